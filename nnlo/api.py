@@ -18,7 +18,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data import names_files
 from nnlo.data.base import piece_size
-from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
+from nnlo.data.datasets.keys import SampleKeys
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.manager.checks import choose_masterless_world
@@ -27,7 +27,7 @@ from nnlo.optimize.python.run import SearchResult, run_python_search
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor
-from nnlo.prediction.setup import open_inputs
+from nnlo.prediction.setup import open_inputs, resolve_list
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model
 from nnlo.resolve.training import Values, training_options
 from nnlo.runtime.launcher import is_launched, launched_rank
@@ -44,7 +44,9 @@ _PREDICTION_OPTIONS = (
     "max_gpus",
     "deterministic",
     "features_name",
+    "labels_name",
     "feature_columns",
+    "label_columns",
     "sample_axis",
 )
 #: How often `fit` has trained each model, and the seed that has divided its samples.
@@ -73,8 +75,8 @@ def fit(
     Args:
         model: A torch module or a Keras model. That keeps the loss, metrics and optimizer of its `compile()`, unless
             others are given, and also takes `class_weight` and `sample_weight`.
-        train_data: A torch `Dataset`, `IterableDataset` or `DataLoader`, a pair of arrays (x, y), or HDF5 files: a
-            path, a glob or a list of paths. It has to be the same on all ranks.
+        train_data: A torch `Dataset`, `IterableDataset` or `DataLoader`; arrays of any library as (x, y), a dict or a
+            table; or HDF5 files: a path, a glob or a list of paths. It has to be the same on all ranks.
         val_data: The validation data, in the same forms.
         step: `step(model, batch)` returns the loss, or a dict with "loss", further numbers to record and optionally
             "samples", the weight of the batch in means. `step(model, batch, optimizers)` calls `backward` and `step`
@@ -194,18 +196,26 @@ def search(
 
 
 def predict(
-    model: nn.Module, data: Any, *, verbose: bool = False, comm: Any = None, **options: Any
+    model: nn.Module,
+    data: Any,
+    *,
+    step: Callable[..., Any] | None = None,
+    verbose: bool = False,
+    comm: Any = None,
+    **options: Any,
 ) -> Tensor | dict[str, Tensor]:
     """Compute a model's outputs in eval mode, in this process or, under mpirun, on all ranks, each of which calls this.
 
     Args:
         model: The model; on every rank it gets the weights and buffers that it has on rank 0.
-        data: An array of inputs, a dict of arrays, a DataFrame, or any kind of data that `fit` takes. Labels are not
-            needed, and nothing is shuffled.
+        data: Any data that `fit` takes, or their inputs alone. Nothing is shuffled. The last item of a tuple counts as
+            the labels unless `forward` requires it; in `((a, b), None)`, all arrays are inputs.
+        step: `step(model, batch)` returns the outputs, in place of a call of the model. The batch includes any labels,
+            except for those in files.
         verbose: Shows progress.
         comm: As for `fit`.
-        **options: `batch`, `device`, `max_gpus`, `deterministic`, `features_name`, `feature_columns` and
-            `sample_axis`, as for `fit`.
+        **options: `batch`, `device`, `max_gpus`, `deterministic`, `features_name`, `labels_name`, `feature_columns`,
+            `label_columns` and `sample_axis`, as for `fit`. Labels that are named may be missing.
 
     Returns:
         On every rank, a tensor on the CPU with the rows in the order of the data. If the output is not one tensor, a
@@ -222,6 +232,8 @@ def predict(
         torch.Size([50, 2])
     """
     model = check_model(model)
+    if step is not None and not callable(step):
+        raise OptionsError(f"step must be a function of (model, batch), not {step!r}")
     if unknown := sorted(options.keys() - _PREDICTION_OPTIONS):
         raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
     options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **training_options().checked(options)}
@@ -230,23 +242,26 @@ def predict(
     async def run(transport: Transport) -> Tensor | dict[str, Tensor]:
         if not isinstance(world, VirtualWorld):
             await broadcast_model(transport, model, model)
-        predictor = await run_on_all(transport, partial(_make_predictor, model, data, options, verbose))
+        predictor = await run_on_all(transport, partial(_make_predictor, model, data, step, options, verbose))
         return await predictor.collect(transport)
 
     with keep_random_state():
         return run_everywhere(world, run)
 
 
-def _make_predictor(model: nn.Module, data: Any, options: Values, verbose: bool) -> Predictor:
+def _make_predictor(
+    model: nn.Module, data: Any, step: Callable[..., Any] | None, options: Values, verbose: bool
+) -> Predictor:
     settings = build_options(DataArguments, options)
     reading = build_options(DataLoadingArguments, options)
+    batch = piece_size(settings.batch)
     sources: Sequence[FileInputs | DatasetInputs]
     if names_files(data):
         sources = open_inputs(data, settings.features_name, reading)
     else:
-        features = ArraySpec.of(settings.features_name, FEATURES_FLAG, reading.feature_columns)
-        sources = [DatasetInputs(data, features.columns)]
-    return Predictor(model, sources, piece_size(settings.batch), build_options(DeviceArguments, options), verbose)
+        keys = SampleKeys.of(options, needs_labels=False, warns=launched_rank() == 0)
+        sources = [DatasetInputs(resolve_list(model, data), keys, batch)]
+    return Predictor(model, sources, batch, build_options(DeviceArguments, options), verbose, step)
 
 
 def _choose_comm(comm: Any) -> Any:

@@ -31,6 +31,7 @@ WORKER_OPTIMIZER = "workers with optimizers of their own"
 ALLREDUCE = "allreduce, or downpour with one worker"
 FILES = "data that are given as paths of files"
 TRAINING_FILES = "training data that are given as paths of files"
+ARRAYS = "arrays or tables"
 DATASET = "arrays or a map-style dataset"
 GENERATOR = "an IterableDataset or generate_data()"
 SAMPLER = "a sampler"
@@ -196,9 +197,13 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule("--sample-weights-name", without=TRAINING_FILES,
              message="--sample-weights-name names a dataset in HDF5 files, and no such paths are given: give "
              "sample_weights to fit(), or sample_weights_name to H5Data"),
-        Rule("--feature-columns | --label-columns | --sample-axis", without=FILES,
+        Rule("--feature-columns | --label-columns", without=f"{FILES} | {ARRAYS}",
+             message="{subject} is for HDF5 files and tables, and none are given: drop it, or give it to H5Data"),
+        Rule("--sample-axis", without=FILES,
              message="{subject} is for HDF5 files, and no such paths are given: drop it, or give it to H5Data"),
-        _unread("--features-name | --labels-name | --preload-data | --cache-data | --copy-command",
+        _unread("--features-name | --labels-name", "on a nnlo.Data that reads files",
+                without=f"{FILES} | {DATASET} | {GENERATOR}"),
+        _unread("--preload-data | --cache-data | --copy-command",
                 "unless the data are given as paths of files", without=FILES),
         _unread("--shuffle-buffer", "on the batches of a generator", beside=GENERATOR),
         _unread("--pairwise", "without validation data", without=VALIDATION),

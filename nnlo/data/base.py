@@ -12,14 +12,17 @@ from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
+import torch
 from torch import Tensor
 
+from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.cache import CacheSettings
+from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.tensors.structure import count_samples, list_arrays
+from nnlo.tensors.structure import Inputs, count_samples, list_arrays
 
 Array: TypeAlias = "np.ndarray[Any, Any]"
 Arrays: TypeAlias = "Array | list[Array]"
@@ -91,6 +94,8 @@ class Data:
     has_sample_weights = False
     #: Puts them there, if `load_data` or `generate_data` does not.
     weight_source: SampleWeights | None = None
+    #: Chooses the features and the labels, if batches have parts with names.
+    sample_keys: SampleKeys | None = None
     #: The weights of the classes in the loss and the metrics: a number for each class, or "balanced".
     class_weights: Sequence[float] | Sequence[str] | None = None
     #: The value of labels that count in neither the loss nor the metrics.
@@ -181,6 +186,8 @@ class Data:
         batches = self.generate_data()
         if not isinstance(batches, Iterable):
             raise DataError(f"{source} returns {type(batches).__name__}: it must yield (x, y) batches")
+        if self.sample_keys and self.makes_batches:
+            batches = map(self.sample_keys.select, batches)
         if self.weight_source and self.makes_batches:
             batches = map(self.weight_source.attach, batches)
         for batch in batches:
@@ -266,7 +273,7 @@ class Data:
             loaded = self.load_data(file)
         x, y = check_pair(file, self.weight_source.attach(loaded) if self.weight_source else loaded)
         self._check_weights(file, y)
-        return self._convert(file, x, y)
+        return self._convert(file, fill_masked(x), fill_masked(y, self.ignore_label))
 
     def _check_weights(self, source: str, y: Arrays, spans: Sequence[Span] | None = None) -> None:
         """Raises DataError unless `y`, the rows `spans` of a file, ends with valid weights if it should."""
@@ -311,14 +318,14 @@ def is_pair(batch: Any) -> bool:
     """Whether a batch is (x, y): two arrays or lists of arrays, all of the same length."""
     if type(batch) not in (tuple, list) or len(batch) != 2:
         return False
-    sides = [side if type(side) in (tuple, list) else [side] for side in batch]
+    sides = [side if type(side) in (tuple, list, Inputs) else [side] for side in batch]
     lengths = {_count_array_rows(array) for side in sides for array in side}
     return all(sides) and len(lengths) == 1 and None not in lengths
 
 
 def _is_named_pair(batch: Any) -> bool:
     """Whether a batch is a pair if named tuples are taken for plain ones."""
-    return isinstance(batch, (tuple, list)) and is_pair([as_list(side) for side in batch])
+    return (isinstance(batch, tuple) or type(batch) is list) and is_pair([as_list(side) for side in batch])
 
 
 def _count_array_rows(array: Any) -> int | None:
@@ -333,6 +340,16 @@ def _count_array_rows(array: Any) -> int | None:
 def split_batch(batch: Any) -> tuple[Any, Any]:
     """(x, y) of a pair; (batch, None) of any other batch."""
     return (batch[0], batch[1]) if is_pair(batch) else (batch, None)
+
+
+def make_empty_labels(samples: int) -> Array:
+    """Labels without columns, with which the samples of unlabelled files are read and shuffled like any others."""
+    return np.empty((samples, 0), np.bool_)
+
+
+def are_empty_labels(y: Any) -> bool:
+    """Whether these are rows of `make_empty_labels`."""
+    return getattr(y, "shape", ())[1:] == (0,) and torch.as_tensor(y).dtype is torch.bool
 
 
 def count_batch(x: Any, y: Arrays | None) -> int:

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from nnlo.data.base import Array, Arrays, Data, as_list, count_batch, count_rows, describe_form
+from nnlo.data.base import Array, Arrays, Data, are_empty_labels, as_list, count_batch, count_rows, describe_form
 from nnlo.data.buffer import storage_dtype
 from nnlo.data.loader import as_batch, labels_dtype
 from nnlo.errors import DataError
@@ -106,6 +106,8 @@ class CheckReport:
                     self.values[0].add(array.double().reshape(1, -1).numpy(force=True), self.samples, dtype)
             self.samples += count_batch(x, y)
             return
+        if are_empty_labels(y):
+            y = []
         arrays = [np.asarray(array) for array in (*as_list(x), *as_list(y))]
         for array in arrays:
             storage_dtype(array.dtype, torch.float32)
@@ -117,7 +119,7 @@ class CheckReport:
             raise DataError(f"{self.name}: samples of form {describe_form(arrays)} after such of form {self.form}")
         for i, (values, array) in enumerate(zip(self.values, arrays, strict=True)):
             values.add(array, self.samples, dtype if i < len(as_list(x)) else labels_dtype(dtype))
-        self.samples += count_rows(y)
+        self.samples += count_rows(x)
 
     def __str__(self) -> str:
         if self.fault:

@@ -23,11 +23,14 @@ from nnlo.data.base import (
     concatenate,
     convert_types,
     copy_rows,
+    count_rows,
     describe_form,
+    make_empty_labels,
     slice_rows,
 )
 from nnlo.data.hdf5.arrays import read_arrays
 from nnlo.data.hdf5.files import OpenFileRegistry, describe_error
+from nnlo.data.hdf5.missing import MissingDatasetError
 from nnlo.data.hdf5.selection import (
     FEATURES_FLAG,
     LABELS_FLAG,
@@ -35,6 +38,7 @@ from nnlo.data.hdf5.selection import (
     ArraySelection,
     ArraySpec,
     DatasetName,
+    describe_contents,
     describe_layout,
     select_arrays,
 )
@@ -56,10 +60,10 @@ class H5Data(Data):
 
     Args:
         batch_size: As for `Data`.
-        features_name: A dataset, a table, or a group, which stands for the list of its datasets in alphabetical order.
-            With `("name", function)`, the function gets the values as they are stored, and returns the arrays to train
-            on, of the same length.
-        labels_name: The same for the labels.
+        features_name: A dataset, a table, a list of datasets, or a group, which stands for the list of its datasets in
+            alphabetical order. With `("name", function)`, the function gets the values as they are stored, and
+            returns the arrays to train on, of the same length.
+        labels_name: The same for the labels. Files need no "labels" if a step or the model computes the loss.
         preloading: The number of fillings of the shuffle buffer that a thread reads ahead.
         cache: As for `Data`.
         copy_command: As for `Data`.
@@ -75,6 +79,9 @@ class H5Data(Data):
     Raises:
         OptionsError: If an argument is invalid.
     """
+
+    #: Whether files without labels are refused. Otherwise their `y` is that of `make_empty_labels`.
+    needs_labels = True
 
     def __init__(
         self,
@@ -151,6 +158,8 @@ class H5Data(Data):
         if not samples:  # a function need not cope with that
             return 0, describe_form([array for arrays in values for array in arrays])
         assembled = [selection.assemble(arrays) for selection, arrays in zip(selections, values, strict=True)]
+        if len(assembled) == 1:
+            assembled.append(make_empty_labels(0))
         return samples, describe_form([array for arrays in assembled for array in as_list(arrays)])
 
     def describe_file(self, file: str) -> FileLayout:
@@ -158,7 +167,12 @@ class H5Data(Data):
             return super().describe_file(file)
         with self._use_file(file) as handle:
             try:
-                return describe_layout(handle, self._select(file, handle))
+                selections = self._select(file, handle)
+                layout = describe_layout(handle, selections)
+                if len(selections) == 1:
+                    contents = describe_contents(file, handle, self._labels)
+                    layout.missing_labels.extend([self.labels_name, contents, LABELS_FLAG])
+                return layout
             except (KeyError, RuntimeError, ValueError) as error:
                 raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
 
@@ -179,6 +193,8 @@ class H5Data(Data):
     def read_labels(self, file: str, spans: Sequence[Span]) -> Arrays:
         if self.whole_files or not spans:
             return super().read_labels(file, spans)
+        if self.schema and self.schema.layout.missing_labels:
+            raise MissingDatasetError(file, *self.schema.layout.missing_labels)
         low = min(start for start, _ in spans)
         [labels] = self._read_sides(file, [(low, max(stop for _, stop in spans))], features=False)
         return concatenate([slice_rows(labels, start - low, stop - low) for start, stop in spans])
@@ -198,9 +214,9 @@ class H5Data(Data):
             super().fill_spans(file, spans, x, y)
             return
         with self._use_file(file) as handle:
-            features, labels, *weights = self._select(file, handle)
+            features, *labels = self._select(file, handle)
             reads_x = not features.fill(spans, as_list(x))
-            reads_y = bool(weights) or not labels.fill(spans, as_list(y))
+            reads_y = bool(self._weights) or not all(selection.fill(spans, as_list(y)) for selection in labels)
         types = self.schema.types if self.schema else []
         unfilled = [(x, types)] if reads_x else []
         if reads_y:
@@ -210,7 +226,10 @@ class H5Data(Data):
                 copy_rows(file, convert_types(file, arrays, dtypes), target)
 
     def _read(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
-        return check_pair(file, self._read_sides(file, spans))
+        sides = self._read_sides(file, spans)
+        if len(sides) == 1:
+            sides.append(make_empty_labels(count_rows(sides[0])))
+        return check_pair(file, sides)
 
     def _read_sides(self, file: str, spans: Sequence[Span], features: bool = True, labels: bool = True) -> list[Arrays]:
         """The features, the labels with their weights, or both."""
@@ -241,9 +260,11 @@ class H5Data(Data):
         raise DataError(f"{file}: {what} have different lengths: {shapes}: {fix}")
 
     def _select(self, file: str, handle: h5py.File) -> list[ArraySelection]:
-        """Features, labels and perhaps weights; kept open with their file, so that HDF5 keeps decompressed chunks."""
+        """Features, and any labels and weights; kept open with their file, so that HDF5 keeps decompressed chunks."""
         if file not in self._selections:
             specs = [self._features, self._labels, *self._weights]
+            if not (self.needs_labels or self._weights) and self._labels.is_default and self.labels_name not in handle:
+                specs = [self._features]
             self._selections[file] = select_arrays(file, handle, specs, self.sample_axis == "last", self.ignore_label)
         return self._selections[file]
 

@@ -19,15 +19,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.balance import BalanceMonitor
-from nnlo.data.base import Arrays, Data, as_list, count_batch, count_rows, split_batch
+from nnlo.data.base import Arrays, Data, are_empty_labels, as_list, count_batch, count_rows, split_batch
 from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
 from nnlo.runtime.rng import RNG_LOCK, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext
-from nnlo.tensors.structure import count_samples, is_array, map_leaves
+from nnlo.tensors.structure import Inputs, count_samples, is_array, map_leaves
 
 __all__ = ["Batch", "BatchLoader", "GeneratorLoader", "IndexedLoader", "PendingBatch", "Tensors", "as_batch"]
 
@@ -151,7 +152,7 @@ class IndexedLoader(BatchLoader):
             x, y = parts[0]
         else:
             x, y = (_concatenate([x for x, _ in parts]), _concatenate([y for _, y in parts]))
-        return Batch(x, y, sum(piece.stop - piece.start for piece in pieces))
+        return _pair_batch(x, y, sum(piece.stop - piece.start for piece in pieces))
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
         if self._order.shortest_window < self._order.batch:  # a batch may span more windows than there is room for
@@ -234,14 +235,7 @@ class GeneratorLoader(BatchLoader):
                 self._batches = iterate_isolated(self._batches, self.epoch_seed(epoch))
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for x, y in self._batches:
-            if not self.data.keeps_types:
-                batch = as_batch(x, y, self.dtype)
-            elif y is None:
-                batch = adopt_batch(x)
-            else:
-                batch = adopt_batch((x, y))
-            if self.data.marks_numpy_floats:
-                batch = cast_numpy_floats(batch, self.dtype)
+            batch = make_batch(self.data, x, y, self.dtype)
             if self.monitor and batch.y is not None:
                 self.monitor.observe(map_arrays(batch.y, Tensor.cpu))
             return batch
@@ -255,6 +249,15 @@ class GeneratorLoader(BatchLoader):
         yield from islice(self.data.checked_batches(), self.turn[0], None, self.turn[1])
 
 
+def make_batch(data: Data, x: Any, y: Any, dtype: torch.dtype, samples: int | None = None) -> Batch:
+    """The tensors for a model of type `dtype`, from `split_batch` of a batch of `data`; `samples` if that is known."""
+    if not data.keeps_types:
+        batch = as_batch(x, y, dtype)
+        return replace(batch, samples=samples) if samples else batch
+    batch = adopt_batch(x if y is None else (x, y), samples)
+    return cast_numpy_floats(batch, dtype) if data.marks_numpy_floats else batch
+
+
 def as_batch(x: Any, y: Arrays | None, dtype: torch.dtype) -> Batch:
     """A batch with copies of the arrays, since a generator may reuse them while this batch waits.
 
@@ -263,11 +266,18 @@ def as_batch(x: Any, y: Arrays | None, dtype: torch.dtype) -> Batch:
     if y is None:
         whole = map_leaves(x, is_array, lambda a: a.clone() if isinstance(a, Tensor) else copy_to_tensor(a, dtype))
         return Batch(whole, None, count_samples(whole))
-    return Batch(
+    return _pair_batch(
         map_arrays(x, lambda a: copy_to_tensor(a, dtype)),
         map_arrays(y, lambda a: copy_to_tensor(a, labels_dtype(dtype))),
         count_rows(y),
     )
+
+
+def _pair_batch(x: Tensors, y: Tensors, samples: int) -> Batch:
+    """The batch (x, y); of files without labels, x alone."""
+    if are_empty_labels(y):
+        return Batch(Inputs(x) if isinstance(x, list) else x, None, samples)
+    return Batch(x, y, samples)
 
 
 def adopt_batch(batch: Any, samples: int | None = None) -> Batch:
@@ -318,7 +328,7 @@ def copy_to_tensor(array: Any, dtype: torch.dtype) -> Tensor:
     """A copy of an array or tensor, with floats in `dtype`."""
     if isinstance(array, Tensor):
         return _cast_floats(array.detach().clone(), dtype)
-    array = np.asarray(array)
+    array = np.asarray(fill_masked(array))
     return _cast_floats(torch.from_numpy(np.array(array, storage_dtype(array.dtype, dtype), order="C")), dtype)
 
 

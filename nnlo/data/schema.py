@@ -29,6 +29,7 @@ class FileLayout:
         unwritten: A text on each dataset with rows that were never written.
         hint: Which option may help if the samples do not fit the model.
         sources: The real paths of the files that hold its features, if these are virtual or an external link.
+        missing_labels: If the file has no labels: their name, what the file has instead, and the flag to name others.
     """
 
     datasets: str = ""
@@ -38,6 +39,7 @@ class FileLayout:
     unwritten: list[str] = field(default_factory=list)
     hint: str = ""
     sources: list[str] = field(default_factory=list)
+    missing_labels: list[str] = field(default_factory=list)
 
 
 def describe_repeated_source(files: Sequence[str], layouts: Sequence[FileLayout]) -> str:
@@ -93,6 +95,8 @@ class Schema:
         Raises:
             DataError: If its samples would mean something else than those of the others.
         """
+        if self.layout.missing_labels and not layout.missing_labels:
+            raise DataError(f"{file}: has labels, while {self.file} has none")
         for name, members in layout.members.items():
             known = self.layout.members.get(name, members)
             if members != known:

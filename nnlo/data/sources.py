@@ -19,10 +19,12 @@ from torch.utils.data import (
 )
 
 from nnlo.adapter import is_keras
-from nnlo.data.base import PIECE_SAMPLES, BatchSize, Data, is_pair
+from nnlo.data.arrays.dataset import ArrayDataset, holds_arrays
+from nnlo.data.base import PIECE_SAMPLES, BatchSize, Data
 from nnlo.data.datasets.batches import PyDatasetData
+from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.datasets.samplers import SampledEpochs
-from nnlo.data.datasets.wrappers import ArrayDataset, DatasetData, IterableData
+from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.h5 import H5Data
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
@@ -36,9 +38,9 @@ def as_data(source: Any, batch_size: BatchSize | None = None, name: str = "data"
     """The `Data` that reads a source.
 
     Args:
-        source: A map-style dataset, an IterableDataset, a DataLoader, arrays or tensors of one length (one, a pair, a
-            tuple or a dict), or a `Data`, which is returned as it is. For HDF5 files (see `names_files`) the result is
-            an `H5Data`, and `source` is its file list.
+        source: A map-style dataset, an IterableDataset, a DataLoader, arrays or tables of any library and of one
+            length (one, a pair, a tuple or a dict), or a `Data`, which is returned as it is. For HDF5 files (see
+            `names_files`) the result is an `H5Data`, and `source` is its file list.
         batch_size: The samples in a batch of one worker; None for those of a DataLoader, or else 100. With
             "all", each step takes all samples; a `Data` or a DataLoader then gives the pieces to compute.
         name: What the source is called in messages.
@@ -46,12 +48,28 @@ def as_data(source: Any, batch_size: BatchSize | None = None, name: str = "data"
     Raises:
         OptionsError: If the source is none of these, or a DataLoader whose batches nnlo cannot reproduce.
     """
+    return open_data(source, SampleKeys(), batch_size, name)
+
+
+def open_data(source: Any, keys: SampleKeys, batch_size: BatchSize | None = None, name: str = "data") -> Data:
+    """As `as_data`, with the features and the labels that `keys` choose."""
     if batch_size == "all":
-        data = copy.copy(as_data(source, None if isinstance(source, DataLoader) else PIECE_SAMPLES, name))
+        data = copy.copy(open_data(source, keys, None if isinstance(source, DataLoader) else PIECE_SAMPLES, name))
         data.is_full_batch = True
         if isinstance(data, DatasetData):
             data.drop_last = False
         return data
+    if holds_arrays(source):
+        data = DatasetData(ArrayDataset(source, keys, name), DEFAULT_BATCH_SIZE if batch_size is None else batch_size)
+    else:
+        data = _wrap_samples(source, batch_size, name)
+    if keys.features or keys.labels:
+        data = copy.copy(data)
+        data.sample_keys = keys
+    return data
+
+
+def _wrap_samples(source: Any, batch_size: int | None, name: str) -> Data:
     if isinstance(source, Data):
         return source
     if is_keras(source, "PyDataset"):
@@ -63,11 +81,6 @@ def as_data(source: Any, batch_size: BatchSize | None = None, name: str = "data"
         return H5Data(size)
     if isinstance(source, IterableDataset):
         return IterableData(DataLoader(source), size)
-    if _holds_arrays(source):
-        lengths = sorted({len(array) if array.ndim else 0 for array in list_arrays(source)})
-        if len(lengths) > 1:
-            raise OptionsError(f"{name}: the arrays have the lengths {lengths}: give each a row for every sample")
-        return DatasetData(ArrayDataset(source), size)
     if isinstance(source, (type, Mapping)) or not (hasattr(source, "__getitem__") and hasattr(source, "__len__")):
         actual = f"the class {source.__name__}" if isinstance(source, type) else type(source).__name__
         fix = ": give it a __len__" if hasattr(source, "__getitem__") and not hasattr(source, "__len__") else ""
@@ -88,7 +101,7 @@ def check_batching(source: Any, data: Data, name: str, is_batch_chosen: bool) ->
         if name == "train_data" and not data.is_full_batch:
             return f"--batch {data.batch_size} replaces the batch_size {source.batch_size} of {name}: give only one"
         return ""
-    if not isinstance(source, list) or not source or _holds_arrays(source) or not _looks_like_batch(source[0]):
+    if not isinstance(source, list) or not source or holds_arrays(source) or not _looks_like_batch(source[0]):
         return ""
     message = (
         f"{name} is a list of samples to nnlo, and its items look like batches: give the DataLoader that made them, "
@@ -112,13 +125,6 @@ def names_files(source: Any) -> bool:
     """Whether a source is a path, or a list or tuple of paths."""
     paths = source if isinstance(source, (list, tuple)) and source else [source]
     return all(isinstance(path, (str, os.PathLike)) for path in paths)
-
-
-def _holds_arrays(source: Any) -> bool:
-    """Whether a source consists of arrays with a row for each sample; a list is one of samples, unless it is a pair."""
-    if isinstance(source, list) and not is_pair(source):
-        return False
-    return _has_only_arrays(source)
 
 
 def _has_only_arrays(part: Any) -> bool:

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from nnlo.adapter import WrappedModel, is_keras
 from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras, swap_values
+from nnlo.model.inputs import list_input_keys
 from nnlo.torch_compat import own_buffers, own_parameters
 
 #: The parameter that makes a model which is not built yet a lazy module.
@@ -198,7 +199,9 @@ class KerasModule(WrappedModel):
         """The arguments of `forward` in the structure that the Keras model takes."""
         names = self.input_names
         if len(names) == 1 and len(inputs) == 1 and not named:
-            return inputs[0]
+            [x] = inputs
+            keys = list_input_keys(x) if isinstance(x, Mapping) else []
+            return x[keys[0]] if len(keys) == 1 and _takes_tensor(self._shared.model) else x
         if len(inputs) + len(named) != len(names) or not named.keys() <= set(names[len(inputs) :]):
             given = ", ".join(named) or len(inputs)
             raise OptionsError(f"the Keras model takes the inputs {', '.join(names)}, not {given}: give it those")
@@ -246,6 +249,12 @@ def name_outputs(model: Any, output: Any = None) -> list[str]:
     """The names of the tensors in a model's output; [""] for a tensor or a list from one that is not functional."""
     output = getattr(model, "_outputs_struct", None) if output is None else output
     return sorted(output) if isinstance(output, Mapping) else list(getattr(model, "output_names", None) or [""])
+
+
+def _takes_tensor(model: Any) -> bool:
+    """Whether a model with one input is known to take no dict. That is not known of a subclass."""
+    structure = getattr(getattr(model, "_functional", model), "_inputs_struct", None)
+    return hasattr(model, "_functional") if structure is None else not isinstance(structure, Mapping)
 
 
 def _name_inputs(model: Any) -> tuple[str, ...]:

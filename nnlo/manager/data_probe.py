@@ -17,7 +17,7 @@ import numpy as np
 
 from nnlo.comm.agreement import raise_on_all, run_and_gather
 from nnlo.comm.base import Transport
-from nnlo.data.base import Data, count_batch, split_batch
+from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.hdf5.missing import MissingDatasetError, common_missing_error
 from nnlo.data.index import SampleIndex
@@ -28,6 +28,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.setup.file_consistency import check_same_files
 from nnlo.model import user_code
+from nnlo.tensors.structure import Inputs
 from nnlo.training.job import Job
 
 #: The number of bad files that an error message names.
@@ -105,10 +106,14 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
     await check_same_files(transport, files, flag)
     own_files = files[transport.rank :: transport.size]
     shares = await run_and_gather(transport, lambda: [asdict(_inspect(data, file)) for file in own_files])
+    has_labels = any(each["samples"] and not each["layout"]["missing_labels"] for share in shares for each in share)
+    has_labels |= data.schema is not None and not data.schema.layout.missing_labels
     summaries = []
     for number, file in enumerate(files):
         fields = shares[number % transport.size][number // transport.size]
         summary = FileSummary(**{**fields, "layout": FileLayout(**fields["layout"])})
+        if has_labels and summary.layout.missing_labels:
+            summary = _summarize_missing(MissingDatasetError(file, *summary.layout.missing_labels))
         if summary.samples:
             try:
                 data.schema = (data.schema or Schema(file, summary.form, summary.layout)).merge(
@@ -125,11 +130,15 @@ def _inspect(data: Data, file: str) -> FileSummary:
     try:
         return FileSummary(*data.inspect_file(file), data.describe_file(file))
     except MissingDatasetError as error:
-        return FileSummary(fault=str(error), absent=(error.what, error.there, error.flag))
+        return _summarize_missing(error)
     except DataError as error:
         return FileSummary(fault=str(error))
     except OSError as error:
         return FileSummary(fault=f"{file}: {error.strerror or error}")
+
+
+def _summarize_missing(error: MissingDatasetError) -> FileSummary:
+    return FileSummary(fault=str(error), absent=(error.what, error.there, error.flag))
 
 
 def _join_first(texts: Sequence[str]) -> str:
@@ -147,6 +156,8 @@ def read_first_rows(data: Data, index: SampleIndex) -> ProbeBatch:
         with user_code(f"reading a batch of {type(data.dataset).__name__}"):
             return _make_probe(data, *split_batch(data.read_batch(rows, 0)), len(rows))
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
+    if are_empty_labels(y):  # a step that expects (x, y) would take two rows for such a pair
+        x, y = index.read(data, 0, min(SAMPLE_ROWS + 1, index.samples))
     names = data.list_feature_members() if isinstance(x, list) else ()
     return ProbeBatch(x, y, data.schema, feature_names=names)
 
@@ -157,11 +168,12 @@ def read_first_batch(data: Data) -> ProbeBatch | None:
 
 
 def _make_probe(data: Data, x: Any, y: Any, samples: int | None = None) -> ProbeBatch:
+    names = data.sample_keys.features if data.sample_keys and isinstance(x, Inputs) else ()
     if not data.keeps_types:
-        return ProbeBatch(x, y)
+        return ProbeBatch(x, y, feature_names=names)
     values = x if y is None else (x, y)
     batch = adopt_batch(values, samples)
-    return ProbeBatch(batch.x, batch.y, batch=batch)
+    return ProbeBatch(batch.x, batch.y, batch=batch, feature_names=names if batch.x is x else ())
 
 
 async def count_dataset(transport: Transport, data: DatasetData, flag: str) -> SampleIndex:
@@ -224,7 +236,7 @@ async def _compare_samples(transport: Transport, data: DatasetData) -> int:
 
 def require_pairs_for_teams(job: Job, sample: ProbeBatch | None) -> None:
     """Raises OptionsError if the ranks of a team would have to divide a batch that has no rows."""
-    if job.topology.processes > 1 and sample is not None and sample.y is None:
+    if job.topology.processes > 1 and sample is not None and (sample.y is None or are_empty_labels(sample.y)):
         raise OptionsError("--n-processes divides only batches that are pairs (x, y) of arrays of one length: drop it")
 
 
@@ -234,6 +246,10 @@ def add_data_hint(schema: Schema | None) -> Iterator[None]:
     try:
         yield
     except OptionsError as error:
+        if schema and schema.layout.missing_labels:
+            raise DataError(
+                f"{MissingDatasetError(schema.file, *schema.layout.missing_labels)}, and {error}"
+            ) from error
         if schema is None or not schema.layout.hint:
             raise
         raise OptionsError(f"{error}; in {schema.file}, {schema.layout.hint}") from error

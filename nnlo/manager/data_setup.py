@@ -204,6 +204,7 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     sample = await run_on_all(
         transport, lambda: read_first_rows(data, require_samples(index, data.num_workers, "--train-data"))
     )
+    await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     if held_out and transport.rank == 0 and is_classification(job) and has_simple_labels(sample.y):
         _warn_of_uneven_split(job, data, index, held_out)
     capacity = job.config.data.shuffle_buffer or _buffer_capacity(data, index, sample)

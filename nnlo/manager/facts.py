@@ -10,6 +10,7 @@ from nnlo.comm.base import World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.compatibility import Facts, check_rules
+from nnlo.data.arrays.dataset import ArrayDataset
 from nnlo.data.base import Data
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.logs import LOG
@@ -29,6 +30,7 @@ def describe_data(data: Data) -> Facts:
     sampler = data.sampler if isinstance(data, DatasetData) else None
     return {
         terms.DATASET: isinstance(data, DatasetData),
+        terms.ARRAYS: isinstance(data, DatasetData) and isinstance(data.dataset, ArrayDataset),
         terms.GENERATOR: data.makes_batches,
         terms.SAMPLER: sampler is not None,
         "--batch all": data.is_full_batch,

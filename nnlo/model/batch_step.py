@@ -12,9 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
-from nnlo.model.inputs import forward, get_entry, split_labels
+from nnlo.model.inputs import forward, split_labels
 from nnlo.model.tracker import MetricTracker
 from nnlo.tensors.placement import read_on_host
+from nnlo.tensors.structure import get_entry
 
 #: A user's step: (model, batch) -> the loss, or a mapping with "loss".
 StepFunction = Callable[[Any, Any], Any]
@@ -133,7 +134,10 @@ class Step:
             loss = output if is_bare_loss else get_entry(output, "loss")
         if loss is None and labels is None:
             fix = "return a `loss` from forward()" if self.prefers_model_loss else "drop the loss"
-            raise OptionsError(f"the batch has no labels to compute the loss from: {fix}, or give a step(model, batch)")
+            raise OptionsError(
+                f"the batch has no labels to compute the loss from: name them (--labels-name), {fix}, or give a "
+                "step(model, batch)"
+            )
         if self.takes_logits and not isinstance(output, tuple) and get_entry(output, "logits") is not None:
             output = get_entry(output, "logits")
         weight = None

@@ -38,7 +38,8 @@ _AnyLoss = TypeVar("_AnyLoss", bound=Loss)
 
 def with_input_names(loss: _AnyLoss, module: nn.Module, members: Sequence[str]) -> _AnyLoss:
     """The loss with a step that passes the `members` of a group by name, if `forward` has these names."""
-    return loss.with_step(replace(loss.step, input_names=match_input_names(module, members) if members else ()))
+    names = match_input_names(module, members, has_step=loss.step.training is not None)
+    return loss.with_step(replace(loss.step, input_names=names))
 
 
 def check_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
@@ -100,6 +101,10 @@ def _check_loss(loss: Loss, output: Any, y: Any) -> None:
 
 
 def _require_tensors(subject: str, output: Any, y: Any) -> None:
+    if isinstance(y, (list, tuple)) and y and isinstance(y[0], str):
+        raise OptionsError(
+            f"the labels are texts, and {subject} needs numbers: give np.unique(y, return_inverse=True)[1]"
+        )
     for what, value in (("the model returns", output), ("the labels are", y)):
         is_list = isinstance(value, (list, tuple)) and value and all(isinstance(item, Tensor) for item in value)
         if not isinstance(value, Tensor) and not is_list:

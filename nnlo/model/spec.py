@@ -14,7 +14,6 @@ from nnlo.adapter import as_torch_module
 from nnlo.errors import OptionsError
 from nnlo.model.user_code import user_code
 from nnlo.registry import closest_names
-from nnlo.tensors.structure import is_array
 
 #: The functions that a `ModelBuilder` takes over.
 HOOKS = ("training_step", "validation_step", "get_optimizer", "get_scheduler")
@@ -164,7 +163,7 @@ class ModelSpec:
         train, val = result if isinstance(result, (tuple, list)) and len(result) == 2 else (result, None)
         if train is None:
             raise OptionsError(f"{self.what}: the training data are None: give a Dataset, arrays or HDF5 files")
-        if val is not None and is_array(train) and is_array(val) and train.shape[1:] != val.shape[1:]:
+        if val is not None and _is_array(train) and _is_array(val) and _have_other_rows(train, val):
             raise OptionsError(
                 f"{self.what}: two arrays count as training and validation data, but their rows differ: for "
                 "inputs and labels, give (x, y) as the training data"
@@ -174,3 +173,13 @@ class ModelSpec:
     def param_groups(self, model: nn.Module) -> Any:
         """The optimizer's parameter groups for `model`; None if there are none."""
         return self.call(self.get_groups, model)
+
+
+def _is_array(part: Any) -> bool:
+    return hasattr(part, "shape") and (hasattr(part, "__array__") or hasattr(part, "tocsr"))
+
+
+def _have_other_rows(first: Any, second: Any) -> bool:
+    """Whether the rows of two arrays differ. Two tables may differ in columns that are not read."""
+    are_tables = hasattr(first, "columns") and hasattr(second, "columns")
+    return not are_tables and first.shape[1:] != second.shape[1:]

@@ -12,10 +12,10 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from nnlo.data import as_data
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.fold import Fold
 from nnlo.data.lists import summarize_files
+from nnlo.data.sources import open_data
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
@@ -462,7 +462,7 @@ class SearchConfig:
         fingerprints = {}
         for name, dataset in {"training": self.resolved.train_set, "validation": self.resolved.val_set}.items():
             if dataset is not None:
-                data = as_data(dataset)
+                data = open_data(dataset, self.resolved.sample_keys(warns=False))
                 samples = None
                 if isinstance(data, DatasetData) and data.sampler:  # whose batches depend on the trial
                     data = DatasetData(data.dataset, 1)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -12,25 +11,23 @@ import h5py
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import (
-    DataLoader,
-    IterableDataset,
-    RandomSampler,
-    SequentialSampler,
-    default_collate,
-    default_convert,
-)
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler, default_collate
 
 from nnlo.adapter import is_keras
+from nnlo.data.arrays.dataset import ArrayDataset
+from nnlo.data.base import Data
 from nnlo.data.buffer import map_arrays
-from nnlo.data.datasets.collate import choose_collate, is_marking
+from nnlo.data.datasets.collate import Collate
+from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.hdf5.arrays import read_arrays
 from nnlo.data.hdf5.files import describe_error, open_file
 from nnlo.data.hdf5.selection import ArraySelection, ArraySpec, describe_layout, select_arrays
 from nnlo.data.loader import Batch, cast_numpy_floats, copy_to_tensor
+from nnlo.data.sources import open_data
 from nnlo.data.stamps import FileStamps
-from nnlo.errors import DataError
-from nnlo.tensors.structure import count_samples, is_array, list_arrays, map_leaves
+from nnlo.errors import DataError, OptionsError
+from nnlo.tensors.structure import Inputs, count_samples, is_array, map_leaves
 
 #: The batches of a chunk. More make fewer messages, and take more memory.
 CHUNK_BATCHES = 8
@@ -88,7 +85,7 @@ class FileInputs:
         return self._rows
 
     def _select(self, handle: h5py.File) -> ArraySelection:
-        return select_arrays(self.file, handle, [self._spec, self._spec], self._samples_last, None)[0]
+        return select_arrays(self.file, handle, [self._spec], self._samples_last, None)[0]
 
     def read(self, start: int, stop: int, batch: int, dtype: torch.dtype) -> Iterator[tuple[Any, int]]:
         """The inputs of the model for the rows [start, stop): each batch with its number of rows. Raises DataError."""
@@ -100,108 +97,111 @@ class FileInputs:
             raise DataError(f"{self.file}: cannot be read: {describe_error(error)}") from None
         for first in range(0, stop - start, batch):
             copy = partial(_copy_rows, rows=slice(first, first + batch), dtype=dtype)
-            yield map_arrays(arrays, copy), min(batch, stop - start - first)
+            x = map_arrays(arrays, copy)
+            yield Inputs(x) if isinstance(x, list) else x, min(batch, stop - start - first)
 
 
 class DatasetInputs:
-    """The inputs in an array, a dict or tuple of arrays, a DataFrame, a torch `Dataset` or a `DataLoader`.
+    """The batches of any data that are no files, as a training gets them, but in the order of the samples.
 
-    The arrays of a tuple stay together, so that labels are told from inputs as in training.
-    Nothing is shuffled. The `columns` of a DataFrame, by default all, are stacked as floats.
     Samples that can only be iterated over count as a single row, so that one rank reads them all.
 
+    Args:
+        source: The user's data.
+        keys: The names of the features, and of labels that the data may have.
+        batch: The number of samples in a batch of a stream.
+
     Raises:
-        DataError: For data of another kind, and for a loader whose sampler chooses among the samples.
+        DataError: For data that `fit` would refuse, and for a loader whose sampler chooses among the samples.
     """
 
-    members = ()
-
-    def __init__(self, data: Any, columns: Sequence[str] = ()) -> None:
-        self._is_batched = is_keras(data, "PyDataset")
-        self._collate = default_convert if self._is_batched else default_collate
-        if isinstance(data, DataLoader):
-            if not isinstance(data.dataset, IterableDataset) and not _takes_all_samples(data):
-                raise DataError("a DataLoader with a sampler has no order of rows: give its dataset, or a Subset of it")
-            self._collate = data.collate_fn
-            self._is_batched = data.batch_size is None
-            data = data.dataset
-        elif isinstance(data, tuple) and len(data) == 2 and not _is_tuple_of_columns(data):
-            data = data[0]
-            if isinstance(data, (list, tuple)):
-                data = [(inputs, 0) for inputs in zip(*data, strict=True)]
-        self._are_arrays = isinstance(data, (Tensor, np.ndarray)) or _is_tuple_of_columns(data)
-        if hasattr(data, "columns") and hasattr(data, "to_numpy"):
-            data = _stack_columns(data, columns)
-            self._are_arrays = True
-        elif isinstance(data, Mapping) and all(isinstance(name, str) for name in data):
-            data = _as_named_arrays(data)
-            self._are_arrays = True
-        if not isinstance(data, IterableDataset) and not (hasattr(data, "__getitem__") and hasattr(data, "__len__")):
-            raise DataError(f"cannot predict for a {type(data).__name__}: give an array, a Dataset or HDF5 files")
-        self._data = data
+    def __init__(self, source: Any, keys: SampleKeys, batch: int) -> None:
+        self.members = keys.features if len(keys.features) > 1 else ()
+        if is_keras(source, "PyDataset"):
+            source = DataLoader(source, batch_size=None)
+        self._is_batched = isinstance(source, DataLoader) and source.batch_size is None
+        if isinstance(source, DataLoader):
+            source = _read_in_order(source, batch)
+        elif _holds_samples(source):
+            source = DatasetData(source, batch)
+        try:
+            self._data = open_data(source, keys, batch)
+        except OptionsError as error:
+            raise DataError(str(error)) from None
+        if not isinstance(self._data, DatasetData) and not (self._data.makes_batches or self._data.file_names):
+            raise DataError(f"the {type(source).__name__} has no files to predict for: call its set_file_names()")
 
     @property
     def has_rows(self) -> bool:
         """Whether any number of samples can be read as a batch, and read again."""
-        return not self._is_batched and not isinstance(self._data, IterableDataset)
+        return not self._is_batched and isinstance(self._data, DatasetData)
 
     def __len__(self) -> int:
-        if self._are_arrays:
-            return len(list_arrays(self._data)[0])
-        return 1 if isinstance(self._data, IterableDataset) else len(self._data)
+        return len(self._data.dataset) if isinstance(self._data, DatasetData) else 1
 
     def read(self, start: int, stop: int, batch: int, dtype: torch.dtype) -> Iterator[tuple[Any, int]]:
         """Each batch of the rows [start, stop), with its labels if the samples have any, and its number of samples."""
         data = self._data
-        if self._are_arrays:
-            for first in range(start, stop, batch):
-                rows = slice(first, min(first + batch, stop))
-                yield map_leaves(data, is_array, partial(_copy_rows, rows=rows, dtype=dtype)), rows.stop - first
-            return
-        keys = None if isinstance(data, IterableDataset) else range(start, stop)
-        collate = choose_collate(self._collate)
-        size = None if self._is_batched else batch
-        for samples in DataLoader(data, size, sampler=keys, collate_fn=lambda samples: samples):
-            whole = collate(samples)
-            if is_marking(collate):
+        casts_tensors = not data.keeps_types or isinstance(getattr(data, "dataset", None), ArrayDataset)
+        for whole, samples in self._read_batches(start, stop, batch):
+            if casts_tensors:
+                whole = map_leaves(whole, is_array, partial(copy_to_tensor, dtype=dtype))
+            elif data.marks_numpy_floats:
                 whole = cast_numpy_floats(Batch(whole, None, 0), dtype).x
-            if self._is_batched or not isinstance(samples, list):  # `__getitems__` may return a whole batch
-                yield whole, count_samples(whole)
-            else:
-                yield whole, len(samples)
+            yield whole, samples or count_samples(whole)
+
+    def _read_batches(self, start: int, stop: int, batch: int) -> Iterator[tuple[Any, int | None]]:
+        data = self._data
+        if not isinstance(data, DatasetData):
+            collate = getattr(data, "collate_fn", None)
+            for x, y in data.checked_batches():
+                yield x if y is None else (x, y), collate.samples if isinstance(collate, _CountingCollate) else None
+        elif self._is_batched:
+            for number in range(start, stop):
+                yield data.read_batch(number), None
+        else:
+            for first in range(start, stop, batch):
+                rows = np.arange(first, min(first + batch, stop))
+                yield data.read_batch(rows), len(rows)
+
+    def close(self) -> None:
+        """End any loader processes."""
+        self._data.close_files()
 
 
-def _is_tuple_of_columns(data: Any) -> bool:
-    """Whether it is a tuple of arrays that all have the same number of rows."""
-    if not isinstance(data, tuple) or not all(is_array(part) and part.ndim for part in data):
-        return False
-    return len({len(part) for part in data}) == 1
+class _CountingCollate:
+    """A user's `collate_fn` that notes the number of samples, which its batch need not show."""
+
+    samples: int | None = None
+
+    def __init__(self, function: Collate) -> None:
+        self._function = function
+
+    def __call__(self, samples: list[Any]) -> Any:
+        self.samples = len(samples)
+        return self._function(samples)
 
 
-def _stack_columns(frame: Any, columns: Sequence[str]) -> Any:
-    """These columns of a DataFrame, or else all, as floats of shape (N, columns). Raises DataError."""
-    if missing := [name for name in columns if name not in frame.columns]:
-        raise DataError(f"feature_columns: the DataFrame has no column '{missing[0]}': name others")
-    try:
-        if columns:
-            frame = frame[list(columns)]
-        return np.asarray(frame.to_numpy(), dtype=np.float64)
-    except (TypeError, ValueError) as error:
-        raise DataError(f"the DataFrame holds more than numbers ({error}): name the feature_columns") from None
+def _read_in_order(loader: DataLoader[Any], batch: int) -> Data:
+    """All samples of a loader. They are read in this process, unless a `worker_init_fn` may have to open them."""
+    size = None if loader.batch_size is None else batch
+    collate = loader.collate_fn
+    if isinstance(loader.dataset, IterableDataset):
+        if size and collate is not default_collate:
+            collate = _CountingCollate(collate)
+        return IterableData(DataLoader(loader.dataset, size, collate_fn=collate), batch)
+    if not _takes_all_samples(loader):
+        raise DataError("a DataLoader with a sampler has no order of rows: give its dataset, or a Subset of it")
+    if loader.worker_init_fn is None:
+        loader = DataLoader(loader.dataset, size, collate_fn=collate)
+    return DatasetData(loader.dataset, batch, loader)
 
 
-def _as_named_arrays(data: Mapping[str, Any]) -> dict[str, Any]:
-    """The values of a dict as arrays. Raises DataError unless all hold numbers, and have one length."""
-    arrays = {}
-    for name, value in data.items():
-        with suppress(ValueError):  # rows of several lengths
-            arrays[name] = value if isinstance(value, Tensor) else np.asarray(value)
-        if not is_array(arrays.get(name)) or not arrays[name].ndim:
-            raise DataError(f"'{name}' of the data is no array of numbers: give one with a row for each sample")
-    lengths = {name: len(array) for name, array in arrays.items()}
-    if len(set(lengths.values())) != 1:
-        raise DataError(f"the arrays have the lengths {lengths}: give each a row for every sample")
-    return arrays
+def _holds_samples(source: Any) -> bool:
+    """Whether a source is a dict of samples by their numbers, or a list of samples that could be taken for (x, y)."""
+    if isinstance(source, Mapping):
+        return all(isinstance(key, int) for key in source)
+    return type(source) is list
 
 
 def _takes_all_samples(loader: DataLoader[Any]) -> bool:

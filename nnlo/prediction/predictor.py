@@ -21,12 +21,13 @@ from torch import Tensor, nn
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.hdf5.files import open_file
-from nnlo.errors import DataError, OptionsError
+from nnlo.errors import DataError, NnloError, OptionsError, describe_with_location
 from nnlo.logs import LOG
 from nnlo.manager.devices import assign_devices
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
-from nnlo.model.inputs import forward, match_input_names, split_labels
+from nnlo.model.batch_step import StepFunction
+from nnlo.model.inputs import forward, match_input_names, name_array_parameter, split_labels
 from nnlo.model.replica import place_model
 from nnlo.model.step import eval_without_grad
 from nnlo.prediction.inputs import Chunk, DatasetInputs, FileInputs, split_into_chunks
@@ -38,7 +39,7 @@ from nnlo.storage.io.atomic import atomic_write, catch_write_errors
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import move_attributes
-from nnlo.tensors.structure import to_device
+from nnlo.tensors.structure import Inputs, map_leaves, to_device
 from nnlo.training.config.devices import DeviceArguments
 
 PREDICTIONS = "predictions"
@@ -57,6 +58,7 @@ class Predictor:
         batch: The rows that the model gets at once.
         devices: What to compute on.
         verbose: Whether rank 0 shows progress.
+        step: Returns the outputs for the model and a batch; None to call the model with the inputs of the batch.
 
     Raises:
         DataError: If the features are groups with different members.
@@ -67,11 +69,13 @@ class Predictor:
     batch: int
     devices: DeviceArguments
     verbose: bool
+    step: StepFunction | None = None
 
     def __post_init__(self) -> None:
         if len({source.members for source in self.sources}) > 1:
             raise DataError("--predict: the groups of features have other members in some files: predict for each kind")
         self._left_out: set[str] = set()
+        self._dropped_item = ""
         self._tried_sizes: set[int] = set()
         self._row_shapes: dict[str, tuple[int, ...]] = {}
 
@@ -102,6 +106,9 @@ class Predictor:
             QuietTqdm(desc="predicting", total=sum(lengths), unit="row", mininterval=interval, disable=is_quiet) as bar,
             ExitStack() as loan,
         ):
+            for source in self.sources:
+                if isinstance(source, DatasetInputs):
+                    loan.callback(source.close)
             await run_on_all(transport, partial(self._place_model, torch.device(device), loan))
             while turn := list(islice(chunks, transport.size)):
                 has_chunk = transport.rank < len(turn)
@@ -109,6 +116,8 @@ class Predictor:
                 gathered = await all_gather_tensors(transport, await run_on_all(transport, compute))
                 bar.update(sum(chunk.stop - chunk.start for chunk in turn))
                 yield list(zip(turn, gathered[: len(turn)], strict=True))
+        if self._dropped_item and transport.rank == 0:
+            LOG.warning("%s", self._dropped_item)
         if self._left_out and transport.rank == 0:
             names = ", ".join(sorted(self._left_out))
             LOG.warning("left out of the predictions, for lack of a row for each sample along axis 0: %s", names)
@@ -123,11 +132,12 @@ class Predictor:
     def _forward(self, x: Any, device: str) -> Any:
         """As in training, tensors that the model has not registered follow it only if it fails without them."""
         x = to_device(x, device)
+        call = self.step or forward
         try:
-            return forward(self.model, x)
+            return call(self.model, x)
         except RuntimeError:
             move_attributes(self.model, torch.device(device))
-            return forward(self.model, x)
+            return call(self.model, x)
 
     def _compute(self, device: str, chunk: Chunk) -> Outputs:
         model = self.model
@@ -155,13 +165,8 @@ class Predictor:
         self, device: str, source: FileInputs | DatasetInputs, start: int, stop: int, batch: int
     ) -> Iterator[tuple[Outputs, int]]:
         """Yield the outputs and the number of samples of each batch, and note the outputs that have other rows."""
-        names = match_input_names(self.model, source.members)
-        for x, samples in source.read(start, stop, batch, parameter_dtype(self.model)):
-            if isinstance(source, DatasetInputs):
-                x, _ = split_labels(self.model, x)
-            elif names:
-                x = dict(zip(names, x, strict=True))
-            outputs = self._take_tensors(self._forward(x, device))
+        for whole, samples in source.read(start, stop, batch, parameter_dtype(self.model)):
+            outputs = self._take_tensors(self._call(self._name_inputs(whole, source.members), device))
             if samples > 1:
                 self._row_shapes = _row_shapes({name: one for name, one in outputs.items() if one.ndim})
             elif any(tensor.shape[:1] != (1,) for tensor in outputs.values()):
@@ -172,6 +177,30 @@ class Predictor:
             outputs = {name: tensor for name, tensor in outputs.items() if tensor.ndim}  # without a loss
             self._left_out |= {name for name, tensor in outputs.items() if len(tensor) != samples}
             yield outputs, samples
+
+    def _name_inputs(self, batch: Any, members: Sequence[str]) -> Any:
+        """The batch with a dict in place of inputs that go to `forward` by the names in `members`."""
+        if names := match_input_names(self.model, members, has_step=self.step is not None):
+            batch = map_leaves(batch, lambda part: isinstance(part, Inputs), lambda x: dict(zip(names, x, strict=True)))
+        return batch
+
+    def _call(self, batch: Any, device: str) -> Any:
+        """The output for a batch. Notes if an array that counts as its labels could be an input as well."""
+        if self.step:
+            return self._forward(batch, device)
+        x, labels = split_labels(self.model, batch)
+        if labels is None or type(batch) not in (tuple, list) or isinstance(batch[0], (tuple, list, Mapping)):
+            return self._forward(x, device)
+        dropped = f"the last of the {len(batch)} items of a batch is left out as its labels"
+        fix = "if it is an input, give ((a, b, ...), None), or step=lambda model, batch: model(*batch)"
+        if parameter := name_array_parameter(self.model, len(batch) - 1):
+            self._dropped_item = f"{dropped}, though forward() could take it as {parameter}: {fix}"
+        try:
+            return self._forward(x, device)
+        except NnloError:
+            raise
+        except Exception as error:
+            raise OptionsError(f"predicting for the data: {describe_with_location(error)}; {dropped}: {fix}") from error
 
     def _take_tensors(self, output: Any) -> Outputs:
         """The tensors and arrays of numbers in an output, on the CPU. Notes what else it has, but for single values."""

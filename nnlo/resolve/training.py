@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -14,11 +15,12 @@ from nnlo.algos.downpour import ASYNCHRONOUS_OPTIONS, DownpourOptions
 from nnlo.compatibility import FILES, TRAINING_FILES
 from nnlo.compress import CODECS
 from nnlo.compress.base import Scope
-from nnlo.data import Data, H5Data, as_data, names_files
+from nnlo.data import Data, H5Data, names_files
 from nnlo.data.base import BatchSize
+from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.data.sample_weights import SampleWeights
-from nnlo.data.sources import add_sample_weights, check_batching, has_own_batches
+from nnlo.data.sources import add_sample_weights, check_batching, has_own_batches, open_data
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, announce_if_slow
 from nnlo.manager import MPIManager
@@ -282,19 +284,26 @@ class ResolvedConfig:
     def algo(self) -> Algo:
         return make_algo(build_options(ModelArguments, *self.layers), self.training, self.layers, self.algo_objects)
 
-    def readers(self, files: H5Data) -> tuple[Data, Data | None]:
+    def sample_keys(self, warns: bool) -> SampleKeys:
+        """The names for the parts of data that are no files; `warns`: whether this rank logs that they are unused."""
+        has_files = self.train_list is not None or self.val_list is not None
+        return SampleKeys.of(ChainMap(*map(dict, self.layers)), may_name_files=has_files, warns=warns)
+
+    def readers(self, files: H5Data, warns: bool) -> tuple[Data, Data | None]:
         """The manager's `data` and `val_data`; `files` reads lists of files. Raises OptionsError and DataError."""
         is_batch_chosen = any("batch" in layer for layer in self.layers)
+        keys = self.sample_keys(warns)
 
         def reader(dataset: Any, default_batch: BatchSize | None, name: str) -> Data:
             has_own_batch = isinstance(dataset, (Data, DataLoader)) and not is_batch_chosen
-            return as_data(dataset, None if has_own_batch else default_batch, name)
+            return open_data(dataset, keys, None if has_own_batch else default_batch, name)
 
         data: Data
         if self.train_set is None:
             data = files
         else:
             data = reader(self.train_set, files.requested_batch, "train_data")
+        keys.warns |= data.makes_batches  # only workers read such batches
         val_data: Data | None = None if data is files or self.val_list is None else files
         if self.val_set is not None:
             val_batch = None if has_own_batches(self.val_set) else data.batch_size
@@ -359,7 +368,7 @@ def build_manager(
         if is_rank_zero and user_options.get(name):
             LOG.warning("%s %s", flag_of(name), warning)
     builder = make_builder(comm, resolved.source, user_options, params)
-    data, val_data = resolved.readers(files)
+    data, val_data = resolved.readers(files, is_rank_zero)
     is_batch_chosen = any("batch" in layer for layer in layers)
     for name, source, reader in (("train_data", resolved.train_set, data), ("val_data", resolved.val_set, val_data)):
         if reader is None or (is_batch_searched and isinstance(source, DataLoader)):

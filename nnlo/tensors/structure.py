@@ -12,6 +12,23 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
 
+#: The keys or attributes under which a batch has its labels, in the order of preference.
+LABEL_NAMES = ("labels", "label", "targets", "target", "y")
+
+
+class Inputs(list[Any]):
+    """Arrays that are all inputs of the model. A plain list that is a whole batch ends with the labels."""
+
+
+def get_entry(container: Any, name: str) -> Any:
+    """The item of a mapping, or the attribute of another object; None if it has none."""
+    return container.get(name) if isinstance(container, Mapping) else getattr(container, name, None)
+
+
+def find_label_key(batch: Any) -> str | None:
+    """The first of `LABEL_NAMES` that a mapping or another object has."""
+    return next((name for name in LABEL_NAMES if get_entry(batch, name) is not None), None)
+
 
 def map_leaves(batch: Any, is_leaf: Callable[[Any], bool], function: Callable[[Any], Any]) -> Any:
     """A batch of the same structure and classes, with `function` applied to each part for which `is_leaf` holds."""

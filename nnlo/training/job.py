@@ -18,6 +18,7 @@ from nnlo.algos.scaling import Situation
 from nnlo.data.base import Data
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.h5 import H5Data
 from nnlo.data.partition import DataSplit
 from nnlo.errors import OptionsError
 from nnlo.model import Loss, Metric, ModelBuilder
@@ -100,6 +101,9 @@ class Job:
         training = config.training
         data_split = config.data_loading.data_split
         loss = _with_hooks(algo.loss, builder, algo.algorithm.worker_optimizer or algo.optimizer)
+        if loss.step.training or loss.step.prefers_model_loss:
+            data = _with_optional_labels(data)
+            val_data = None if val_data is None else _with_optional_labels(val_data)
         if not training.rounds:
             config.schedule.checked(training.epochs)
         return cls(
@@ -310,6 +314,14 @@ class Job:
         if not math.isnan(self.algorithm.rate) or self.optimizer is None:
             return self.algorithm.rate
         return self.optimizer.build(torch.empty(layout.numel, dtype=layout.dtype), model).lr
+
+
+def _with_optional_labels(data: Data) -> Data:
+    """The data, or a copy that also reads files without labels. Trying the step then shows whether it needs any."""
+    if type(data) is H5Data:
+        data = copy.copy(data)
+        data.needs_labels = False
+    return data
 
 
 def _with_hooks(loss: Loss, builder: ModelBuilder, optimizer: OptimizerSpec | None) -> Loss:

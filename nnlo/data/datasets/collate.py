@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from torch.utils.data import default_collate, default_convert
 
+from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.loader import NumpyFloats
 from nnlo.tensors.structure import map_leaves
 from nnlo.torch_compat import collate
@@ -33,13 +34,15 @@ def _collate(samples: list[Any]) -> Any:
 
 
 def _stack(parts: list[Any], **_: Any) -> Any:
+    if any(map(np.ma.isMaskedArray, parts)):
+        parts = list(fill_masked(np.ma.stack(parts)))
     if _is_numpy_float(np.asarray(parts[0])):
         return np.stack(parts).view(NumpyFloats)
     return default_collate(parts)
 
 
 def _convert(batch: Any) -> Any:
-    marked = map_leaves(batch, _is_numpy_float, lambda array: array.view(NumpyFloats))
+    marked = map_leaves(fill_masked(batch), _is_numpy_float, lambda array: array.view(NumpyFloats))
     return default_convert(marked)  # type: ignore[no-untyped-call]
 
 

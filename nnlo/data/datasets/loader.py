@@ -13,20 +13,12 @@ from typing import Any
 import numpy as np
 import torch
 
+from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
 from nnlo.data.datasets.samplers import SampledEpochs
-from nnlo.data.datasets.wrappers import DatasetData, Rows, rows_of
+from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
-from nnlo.data.loader import (
-    Batch,
-    BatchLoader,
-    PendingBatch,
-    Submit,
-    adopt_batch,
-    as_batch,
-    cast_numpy_floats,
-    mix_seed,
-)
+from nnlo.data.loader import Batch, BatchLoader, PendingBatch, Submit, make_batch, mix_seed
 from nnlo.data.scheduler import BatchLocator, BatchSpan, find_share
 from nnlo.data.shuffle import count_training_batches
 
@@ -179,10 +171,7 @@ class DatasetLoader(BatchLoader):
             return self._make_batch(self.data.read_batch(rows, seed, epoch if self.locator else None), len(rows))
 
     def _make_batch(self, collated: Any, samples: int) -> Batch:
-        if not self.data.keeps_types:
-            return as_batch(*split_batch(collated), self.dtype)
-        batch = adopt_batch(collated, samples)
-        return cast_numpy_floats(batch, self.dtype) if self.data.marks_numpy_floats else batch
+        return make_batch(self.data, *split_batch(collated), self.dtype, samples)
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch:
         if not self.data.processes.count:
@@ -205,4 +194,4 @@ class DatasetLoader(BatchLoader):
         return self.data.request_batch(k, self._rows(epoch, k), seed, self.locator(epoch, k) if self.locator else None)
 
     def _receive(self, rows: Any, request: Future[Any]) -> Batch:
-        return self._make_batch(self.data.add_weights(request.result(), rows), len(rows))
+        return self._make_batch(self.data.finish_batch(request.result(), rows), len(rows))

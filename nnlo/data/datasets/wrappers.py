@@ -1,4 +1,4 @@
-"""`Data` for torch's datasets and for arrays in memory."""
+"""`Data` for torch's datasets and for arrays."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import DataLoader, Subset, TensorDataset, default_collate
 
+from nnlo.data.arrays.dataset import ArrayDataset, list_leaves
+from nnlo.data.arrays.masks import fill_masked_batch
+from nnlo.data.arrays.rows import Rows, is_column, take_rows
 from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, split_batch
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
@@ -27,24 +29,12 @@ from nnlo.data.loader import iterate_isolated
 from nnlo.errors import DataError
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo, get_worker_info
-from nnlo.tensors.structure import is_array, list_arrays, map_leaves
+from nnlo.tensors.structure import map_leaves
 from nnlo.torch_compat import set_worker_info
 
-#: Numbers of samples in a dataset, shape (n,).
-Rows: TypeAlias = NDArray[np.int64]
 #: The number of samples by which the datasets of two ranks are compared.
 _COMPARED_SAMPLES = 16
 _STREAM_KEYS = count()
-
-
-class ArrayDataset:
-    """Arrays of one length in any structure, which a batch of them has too."""
-
-    def __init__(self, arrays: Any) -> None:
-        self.arrays = arrays
-
-    def __len__(self) -> int:
-        return len(list_arrays(self.arrays)[0])
 
 
 def _set_epoch(dataset: Any, epoch: int) -> None:
@@ -116,7 +106,7 @@ class _MapReader(_Reader):
     def read(self, rows: Any, seed: int | None, epoch: int | None = None) -> Any:
         if self.indexes_arrays:
             rows = np.asarray(rows if self.subset_rows is None else self.subset_rows[rows], dtype=np.int64)
-            return map_leaves(self.arrays, is_array, partial(_select_rows, rows=rows))
+            return map_leaves(self.arrays, is_column, partial(take_rows, rows=rows))
         randomness = nullcontext() if seed is None else isolated_rng(seed)
         with randomness:
             self.set_epoch(epoch)
@@ -183,7 +173,7 @@ class DatasetData(Data):
         self.collate_fn = self._reader.collate_fn
         #: Whether batches are cut from arrays, so that no code of the user's runs.
         self.indexes_arrays = self._reader.indexes_arrays
-        self.keeps_types = all(isinstance(array, Tensor) for array in list_arrays(self._reader.arrays))
+        self.keeps_types = all(isinstance(array, Tensor) for array in list_leaves(self._reader.arrays))
         self.marks_numpy_floats = is_marking(self._reader.collate_fn) and not self.indexes_arrays
         self.processes = _make_processes(self._reader, None if self.indexes_arrays else loader)
 
@@ -205,15 +195,19 @@ class DatasetData(Data):
         With a seed, its random draws depend on that alone, and disturb no others. `epoch` is for `set_epoch`.
         """
         if self.processes.count:
-            return self.add_weights(self.request_batch(0, rows, seed or 0).result(), rows)
-        return self.add_weights(self._reader.read(rows, seed, epoch), rows)
+            return self.finish_batch(self.request_batch(0, rows, seed or 0).result(), rows)
+        return self.finish_batch(self._reader.read(rows, seed, epoch), rows)
 
     def request_batch(self, process: int, rows: Any, seed: int, info: WorkerInfo | None = None) -> Future[Any]:
-        """Have a loader process read a batch, which then lacks `add_weights`. With `info`, it is for training."""
+        """Have a loader process read a batch, which then lacks `finish_batch`. With `info`, it is for training."""
         return self.processes.submit(process, "read_for", info, rows, seed)
 
-    def add_weights(self, batch: Any, rows: Any) -> Any:
-        """The batch with the weights of its samples, if there are any."""
+    def finish_batch(self, batch: Any, rows: Any) -> Any:
+        """The chosen parts of a batch that has been read, without masks and with any weights of its samples."""
+        if not isinstance(self.dataset, ArrayDataset):
+            batch = self.sample_keys.select(batch) if self.sample_keys else batch
+        elif not self.keeps_types:
+            batch = fill_masked_batch(batch, self.ignore_label)
         return self.weight_source.attach(batch, rows) if self.weight_source else batch
 
     def generate_data(self) -> Iterator[Any]:
@@ -264,13 +258,6 @@ class DatasetData(Data):
 def _spread(count: int) -> Rows:
     """A few numbers from 0 to `count` - 1, evenly spread."""
     return np.linspace(0, count - 1, min(count, _COMPARED_SAMPLES)).astype(np.int64)
-
-
-def _select_rows(array: Any, rows: Rows) -> Any:
-    """These rows of a numpy array, or of a tensor on any device."""
-    if isinstance(array, Tensor):
-        return array.index_select(0, torch.from_numpy(rows).to(array.device))
-    return array[rows]
 
 
 def rows_of(spans: Sequence[Span]) -> Rows:

@@ -25,7 +25,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.options import split_words
 
 Adaptor: TypeAlias = Callable[[Arrays], Arrays]
-DatasetName: TypeAlias = "str | tuple[str, Adaptor]"
+DatasetName: TypeAlias = "str | list[str] | tuple[str, Adaptor]"
 
 FEATURES_FLAG = "--features-name"
 LABELS_FLAG = "--labels-name"
@@ -40,7 +40,7 @@ class ArraySpec:
     """Where to find the features, the labels or the weights in any file.
 
     Attributes:
-        name: A dataset, a group of datasets or a table.
+        name: A dataset, several with commas between them, a group of datasets or a table.
         adaptor: The user's function for what is read.
         flag: The flag that sets `name`.
         columns: The columns to pick, if it is a table.
@@ -51,9 +51,14 @@ class ArraySpec:
     flag: str
     columns: tuple[str, ...] = ()
 
+    @property
+    def is_default(self) -> bool:
+        """Whether the user has named neither a dataset, nor columns, nor a function."""
+        return self.name == _DEFAULT_NAMES[self.flag] and not self.columns and self.adaptor is None
+
     @classmethod
     def of(cls, name: DatasetName, flag: str, columns: str | Sequence[str] | None = None) -> ArraySpec:
-        """From a name or ("name", function), and columns as a list or "a,b". Raises OptionsError for anything else."""
+        """From one or more names or ("name", function), and columns as a list or "a,b". Raises OptionsError."""
         picked: Sequence[str]
         if isinstance(columns, str):
             picked = split_words(columns)
@@ -67,6 +72,8 @@ class ArraySpec:
             return cls(name, None, flag, tuple(picked))
         if isinstance(name, (tuple, list)) and len(name) == 2 and isinstance(name[0], str) and callable(name[1]):
             return cls(name[0], name[1], flag, tuple(picked))
+        if isinstance(name, list) and name and all(isinstance(each, str) for each in name):
+            return cls(",".join(name), None, flag, tuple(picked))
         raise OptionsError(f'{flag}: give a name, or ("name", function), not {name!r}')
 
 
@@ -141,7 +148,7 @@ def select_arrays(
     Args:
         file: The file's name, for messages.
         handle: The open file.
-        specs: The features, the labels and perhaps the weights.
+        specs: The features, perhaps the labels, and after those perhaps the weights.
         samples_last: Whether the samples are on the last axis of a dataset.
         ignore_label: A label that stays a number even if it is the file's fill value.
 
@@ -153,12 +160,19 @@ def select_arrays(
     """
     finder = _ArrayFinder(file, handle, samples_last)
     try:
+        if len(specs) == 1:
+            return [finder.select(finder.locate_table(specs[0], specs[0]))]
         features = finder.locate_table(specs[0], specs[1])
         labels = finder.locate_table(specs[1], features)
         selections = [finder.select(features), finder.select(labels, ignore_label)]
         return selections + [finder.select_weights(weights, (labels, features)) for weights in specs[2:]]
     except (KeyError, RuntimeError, TypeError, ValueError) as error:
         raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
+
+
+def describe_contents(file: str, handle: h5py.File, spec: ArraySpec) -> str:
+    """What a file has that `spec` could name, for a message."""
+    return _ArrayFinder(file, handle, samples_last=False).describe_contents(spec)
 
 
 @dataclass(frozen=True)
@@ -182,8 +196,10 @@ class _ArrayFinder:
         return replace(spec, name=candidates[0]) if len(candidates) == 1 else spec
 
     def select(self, spec: ArraySpec, not_missing: int | None = None) -> ArraySelection:
+        if len(split_words(spec.name)) > 1 and spec.name not in self.handle and not spec.columns:
+            return self._select_several(spec, not_missing)
         if not spec.name or spec.name not in self.handle:
-            raise MissingDatasetError(self.file, spec.name, self._describe_contents(spec), spec.flag)
+            raise MissingDatasetError(self.file, spec.name, self.describe_contents(spec), spec.flag)
         selection = self._pick_columns(spec) if spec.columns else self._take_whole(spec)
         if spec.adaptor is None:
             for name, array in zip(selection.members or spec.columns or [""], selection.arrays, strict=True):
@@ -197,6 +213,14 @@ class _ArrayFinder:
             replace(array, packing=read_packing(self.file, array.dataset, not_missing)) for array in selection.arrays
         ]
         return replace(selection, arrays=arrays)
+
+    def _select_several(self, spec: ArraySpec, not_missing: int | None) -> ArraySelection:
+        """The datasets in a list of names, as if they were the members of a group, but in the order of the list."""
+        parts = [self.select(replace(spec, name=name), not_missing) for name in split_words(spec.name)]
+        members = [member for part in parts for member in part.members or [part.spec.name.rpartition("/")[2]]]
+        if len(set(members)) < len(members):
+            members = [f"{part.spec.name}/{member}".rstrip("/") for part in parts for member in part.members or [""]]
+        return ArraySelection(spec, [array for part in parts for array in part.arrays], tuple(members))
 
     def select_weights(self, weights: ArraySpec, tables: Sequence[ArraySpec]) -> ArraySelection:
         if not weights.name or weights.name not in self.handle:
@@ -214,6 +238,8 @@ class _ArrayFinder:
         return selection
 
     def _table(self, name: str) -> Mapping[str, StoredArray]:
+        if name not in self.handle:  # a list of names
+            return {}
         return open_table(self.file, open_member(self.file, self.handle, name), self.samples_last)
 
     def _top_tables(self) -> dict[str, Mapping[str, StoredArray]]:
@@ -227,7 +253,7 @@ class _ArrayFinder:
                     tables[name] = self._table(name)
         return tables
 
-    def _describe_contents(self, spec: ArraySpec) -> str:
+    def describe_contents(self, spec: ArraySpec) -> str:
         """The names in the file, and the columns of those tables whose columns are not among them."""
         texts = [describe_names(self.handle)]
         for name, table in self._top_tables().items():

@@ -20,11 +20,12 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError, describe_with_location
-from nnlo.model.inputs import LABEL_NAMES, as_positional, split_labels
+from nnlo.model.inputs import as_positional, split_labels
 from nnlo.model.step import eval_without_grad
 from nnlo.options import split_words
 from nnlo.registry import Registry
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
+from nnlo.tensors.structure import LABEL_NAMES
 
 Inputs = tuple[Tensor, ...]
 

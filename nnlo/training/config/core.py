@@ -61,9 +61,14 @@ class DataArguments(Options):
     )
     val_data: Path | None = option(None, help="the validation data, in the same forms", metavar="FILES", several=True)
     features_name: str = option(
-        "features", help="name of the dataset or group of features in each file", metavar="NAME"
+        "features",
+        help="the features' dataset or group in each file, or key in samples; a,b for two",
+        metavar="NAME",
+        or_list=True,
     )
-    labels_name: str = option("labels", help="name of the dataset or group of labels in each file", metavar="NAME")
+    labels_name: str = option(
+        "labels", help="the labels' dataset or group in each file, or key in samples", metavar="NAME", or_list=True
+    )
     class_weights: tuple[str, ...] = option(
         (),
         help="weights of the classes in the loss and the metrics: a number for each class, CLASS=WEIGHT for those "

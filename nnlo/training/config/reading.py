@@ -17,7 +17,7 @@ class DataLoadingArguments(Options):
     feature_columns: tuple[str, ...] | None = option(
         None,
         help="columns to stack as the features, for example pt,eta, from a compound dataset, a group of datasets or a "
-        "pandas store; --features-name names the table if a file has several",
+        "DataFrame; --features-name names the table if a file has several",
         metavar="NAMES",
     )
     label_columns: tuple[str, ...] | None = option(

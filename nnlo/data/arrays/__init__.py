@@ -1,0 +1,1 @@
+"""Arrays, lists and tables of any library, as the rows of a dataset."""

@@ -1,0 +1,175 @@
+"""Tells arrays with a row for each sample, alone or in tuples and dicts, from a collection of samples."""
+
+from __future__ import annotations
+
+import copy
+from collections import UserDict
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+from torch.utils.data import Dataset
+
+from nnlo.data.arrays.rows import as_array, common_length, count_array_rows, is_array_like, is_column
+from nnlo.data.arrays.tables import is_table, name_columns, stack_features, stack_labels
+from nnlo.data.base import is_pair
+from nnlo.data.datasets.keys import SampleKeys
+from nnlo.errors import OptionsError
+from nnlo.tensors.structure import Inputs, map_leaves
+
+#: Where the lengths allow both, a list of up to this many arrays is several inputs, and a longer list the rows of one.
+_MOST_INPUTS = 8
+
+
+class ArrayDataset:
+    """Arrays of one length in any structure, which a batch of them has too.
+
+    Args:
+        source: Anything for which `holds_arrays` is true.
+        keys: Chooses among the columns of a table, or the items of a mapping.
+        name: What the source is called in messages.
+
+    Raises:
+        OptionsError: If the arrays differ in length, or lack what `keys` name.
+    """
+
+    def __init__(self, source: Any, keys: SampleKeys, name: str) -> None:
+        if type(source) is tuple and len(source) == 2 and source[1] is None:
+            source = source[:1]
+        source = _choose(source, keys, name)
+        self.arrays = _convert_parts(source, _count_samples(source), name)
+        self._length = common_length(list_leaves(self.arrays), name)
+
+    def __len__(self) -> int:
+        return self._length
+
+
+def list_leaves(arrays: Any) -> list[Any]:
+    """The single arrays in the `arrays` of an `ArrayDataset`."""
+    leaves: list[Any] = []
+    map_leaves(arrays, is_column, leaves.append)
+    return leaves
+
+
+def holds_arrays(source: Any) -> bool:
+    """Whether a source consists of arrays with a row for each sample; a list is one of samples, unless it is a pair."""
+    if isinstance(source, Mapping):
+        return any(map(_has_rows, source.values()))
+    if isinstance(source, (tuple, Inputs)):
+        parts = source[:1] if len(source) == 2 and source[1] is None else source
+        are_samples = len(parts) > _MOST_INPUTS and not any(map(is_array_like, parts))
+        return bool(parts) and not are_samples and all(map(_has_rows, parts))
+    if isinstance(source, list):
+        if len(source) != 2 or not all(map(_has_rows, source)):
+            return False
+        return is_pair(source) or (any(map(is_array_like, source)) and type(source[0]) is not type(source[1]))
+    return is_array_like(source)
+
+
+def _has_rows(part: Any) -> bool:
+    """Whether an object has rows, or consists of such objects. A sample such as (image, 3) does not."""
+    if isinstance(part, Mapping):
+        return bool(part) and all(map(_has_rows, part.values()))
+    if isinstance(part, (tuple, list)):
+        return len(set(map(_has_rows, part[:_MOST_INPUTS]))) == 1
+    if isinstance(part, (str, bytes, type, np.generic, Dataset)):
+        return False
+    return is_array_like(part) or (hasattr(part, "__len__") and hasattr(part, "__getitem__") and _is_indexed(part))
+
+
+def _is_indexed(part: Any) -> bool:
+    """Whether the first item of an object is a number, a text or a row, as that of a graph or a dataset is not."""
+    try:
+        return np.isscalar(part[0]) or is_array_like(part[0]) or isinstance(part[0], list)
+    except Exception:  # each class has its own error for an index that it does not take
+        return False
+
+
+def _has_names(part: Any) -> bool:
+    return isinstance(part, Mapping) or is_table(part)
+
+
+def _choose(source: Any, keys: SampleKeys, name: str) -> Any:
+    """The parts of a source that `keys` name, as (x, y) or as x alone. The others are never read."""
+    names_labels = bool(keys.labels or keys.label_columns)
+    names_columns = bool(keys.feature_columns or keys.label_columns)
+    if is_table(source) or (isinstance(source, Mapping) and names_columns):
+        x = _choose_features(source, keys, name)
+        is_labelled = keys.needs_labels or set(keys.label_columns or keys.labels) <= set(name_columns(source))
+        return (x, stack_labels(source, keys, name)) if names_labels and is_labelled else x
+    if type(source) in (tuple, list) and len(source) <= 2 and any(map(is_table, source)):
+        x, *rest = source
+        if _has_names(x):
+            x = _choose_features(x, keys, name)
+        return x, *(stack_labels(y, keys, name) if names_labels and _has_names(y) else y for y in rest)
+    if type(source) in (tuple, list) and isinstance(source[0], Mapping) and keys.feature_columns:
+        return stack_features(source[0], keys, name), *source[1:]
+    if names_columns and keys.needs_labels and not keys.may_name_files:
+        flag = "--feature-columns" if keys.feature_columns else "--label-columns"
+        raise OptionsError(f"{flag} is for HDF5 files and tables, and {name} has no named columns: drop it")
+    return keys.select(source)
+
+
+def _choose_features(table: Any, keys: SampleKeys, name: str) -> Any:
+    if keys.features and not keys.feature_columns:
+        return keys.take_features(name_columns(table))
+    return stack_features(table, keys, name) if is_table(table) or keys.feature_columns else table
+
+
+def _walk(part: Any) -> Iterator[Any]:
+    """The arrays and the inner lists of a source."""
+    if not isinstance(part, (tuple, list, Mapping)):
+        yield part
+        return
+    for item in part.values() if isinstance(part, Mapping) else part:
+        yield from [item] if type(item) in (tuple, list) else _walk(item)
+
+
+def _lists_arrays(part: Any) -> bool:
+    """Whether a list or tuple may be several arrays, as opposed to the numbers or texts of one array."""
+    return isinstance(part, (tuple, list)) and len(part) > 0 and _has_rows(part[0])
+
+
+def _count_samples(source: Any) -> int | None:
+    """The number of samples, by which a list of rows is told from several arrays; None if there are only the latter."""
+    parts = [part for part in _walk(source) if _has_rows(part)]
+    for part in parts:
+        if not _lists_arrays(part):
+            return count_array_rows(part)
+    lengths = set(map(len, parts))
+    has_nested_lists = any(isinstance(part[0], list) for part in parts)
+    return lengths.pop() if len(lengths) == 1 and (has_nested_lists or min(lengths) > _MOST_INPUTS) else None
+
+
+def _is_several(part: Any, samples: int | None) -> bool:
+    """Whether a list or tuple holds several arrays, and not the rows of one array."""
+    if isinstance(part, Inputs) or hasattr(part, "_fields"):
+        return True
+    if not _lists_arrays(part):
+        return False
+    all_fit = all(_has_rows(item) and count_array_rows(item) == samples for item in part)
+    if len(part) == samples:
+        return all_fit and len(part) <= _MOST_INPUTS and is_array_like(part[0])
+    return samples is None or all_fit or len(part) <= _MOST_INPUTS
+
+
+def _convert_parts(source: Any, samples: int | None, name: str) -> Any:
+    """The same structure, with the result of `as_array` in the place of each array."""
+
+    def convert(part: Any, name: str) -> Any:
+        if isinstance(part, (tuple, list)) and not _is_several(part, samples):
+            return as_array(part, name)
+        return _convert_parts(part, samples, name)
+
+    if isinstance(source, Mapping):
+        mapping = copy.copy(source) if isinstance(source, (dict, UserDict)) else {}  # others may stand for a file
+        for key, part in source.items():
+            mapping[key] = convert(part, f"'{key}' of {name}")
+        return mapping
+    if isinstance(source, (tuple, list)):
+        return getattr(source, "_make", type(source))([convert(part, name) for part in source])
+    if is_table(source):
+        return stack_features(source, SampleKeys(), name)
+    if not _has_rows(source):
+        raise OptionsError(f"{name} is no array with a row for each sample: drop it, or name others (--features-name)")
+    return as_array(source, name)
