@@ -29,7 +29,7 @@ class ModelAdapter:
     """What depends on the framework of a model. This class answers for torch, and `KerasAdapter` for Keras.
 
     Attributes:
-        name: The name of the class of the user's model.
+        model: The user's model; a Keras model has the module's weights only after `unwrap`.
         compiled: The "optimizer" and the "loss" of `compile()`, which may be None; empty for a torch model.
     """
 
@@ -37,8 +37,13 @@ class ModelAdapter:
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
-        self.name = type(module).__name__
+        self.model = module
         self.compiled: Mapping[str, Any] = {}
+
+    @property
+    def name(self) -> str:
+        """The name of the class of the user's model."""
+        return type(self.model).__name__
 
     def unwrap(self) -> Any:
         """Give the user's model the module's weights, and return the model."""

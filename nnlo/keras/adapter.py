@@ -44,7 +44,7 @@ class KerasAdapter(ModelAdapter):
 
     def __init__(self, module: KerasModule) -> None:
         super().__init__(module)
-        self.name = type(module.shared_model).__name__
+        self.model = module.shared_model
         self.compiled = {name: getattr(module.shared_model, name, None) for name in ("optimizer", "loss")}
 
     def unwrap(self) -> Any:

@@ -244,19 +244,25 @@ class TopKLabels(ClassLabels):
 
 
 class AccuracyLabels:
-    """Labels for accuracy: class numbers, one-hot or soft labels; for a single logit, 0 and 1 (or -1 and 1)."""
+    """Labels for accuracy: class numbers, one-hot or soft labels; for a single logit, 0 and 1 (or -1 and 1).
+
+    The mask of a segmentation may have an axis for its one channel, (N, 1, *), or not.
+    """
 
     _multiclass = ClassLabels(as_indices=True, soft=True)
     _binary = ElementLabels()
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
-        rule = self._binary if is_single_logit(output) else self._multiclass
+        is_single = is_single_logit(output)
+        if output.dim() > 2 and target.dim() > 1 and target.squeeze(1).shape == output[:, 0].shape:
+            target = target.reshape(output.shape) if is_single else target.squeeze(1)
+        rule = self._binary if is_single else self._multiclass
         return rule.prepare(output, target)
 
     def check_values(self, output: Tensor, target: Tensor) -> None:
         if not is_single_logit(output):
             self._multiclass.check_values(output, target)
-        elif not bool(((target == 0) | (target.to(output.dtype).abs() == 1)).all()):
+        elif not bool(((target == 0) | (target.float().abs() == 1)).all()):
             raise LabelsError(f"labels {format_shapes(target)} of a single output are not 0 or 1, as two classes are")
 
 

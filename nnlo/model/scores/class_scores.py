@@ -90,7 +90,8 @@ class ScoreByLabels:
     def update(self, output: Tensor, target: Tensor, weights: Tensor | None = None) -> None:
         """Add a batch to each candidate that its labels fit. Raises LabelsError if they fit none."""
         errors = []
-        if is_single_logit(output):
+        may_be_one_mask = output.dim() == 3 or output.shape[-1:] == (1,)  # whose rows would count as classes
+        if is_single_logit(output) or may_be_one_mask:
             del self._candidates[1:]
         for score in list(self._candidates):
             try:

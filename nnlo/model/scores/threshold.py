@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from nnlo.adapter import adapter_of
 from nnlo.errors import OptionsError
 from nnlo.model.batch_step import StepResult
 from nnlo.model.labels import first_tensor
@@ -30,7 +31,7 @@ def observe_threshold(module: nn.Module, loss: Loss, run_step: Callable[[], Step
     """The value above which an output means that its class is present.
 
     That is 0.5 for probabilities and for values that are fitted to the labels 0 and 1, log(0.5) for logarithms of
-    probabilities, and else the threshold of `loss`.
+    probabilities, and 0 for logits.
 
     Args:
         module: The model, whose weights stay as they are.
@@ -48,7 +49,7 @@ def observe_threshold(module: nn.Module, loss: Loss, run_step: Callable[[], Step
         return math.log(0.5)
     if has_label_for_each and bool((labels >= 0).all()) and _fits_labels(module, loss, labels, run_step):
         return 0.5
-    return loss.threshold
+    return 0.0
 
 
 def _find_range(module: nn.Module, output: Tensor, run_step: Callable[[], StepResult]) -> tuple[float, float]:
@@ -94,12 +95,14 @@ def _fits_labels(module: nn.Module, loss: Loss, labels: Tensor, run_step: Callab
 
     def compute_loss(values: Tensor) -> float:
         def substitute(output: Tensor) -> Tensor:
-            return values.reshape(output.shape).to(output, copy=True) if output.numel() == values.numel() else output
+            if output.numel() != values.numel():
+                return output
+            return values.reshape(output.shape).to(output, copy=True)
 
         def hook(owner: nn.Module, inputs: Any, output: Any) -> Any:
             return map_tensors(output, substitute)
 
-        with nn.Module.register_forward_hook(module, hook):  # TorchScript hides this method
+        with nn.Module.register_forward_hook(adapter_of(module).model, hook):  # TorchScript hides this method
             return float(loss.of(run_step()).detach())
 
     classes = (labels > 0.5).float()

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.reporting.plots.marks import set_up_x_axis
 from nnlo.reporting.plots.panels import (
     draw_learning_rate,
@@ -115,7 +116,8 @@ def _run_details(history: History) -> str:
 def describe_mode(arguments: Any) -> str:
     """Mode, optimizer, learning rate and batch size, as far as the arguments contain them."""
     optimizer = arguments.get("optimizer") or {}
+    name = "the model's optimizer" if optimizer.get("name") == MODEL_OPTIMIZER else optimizer.get("name")
     rate = f"lr {optimizer['lr']:.4g}" if optimizer.get("lr") is not None else ""
     mode = " ".join(filter(None, ("synchronous" if arguments.get("synchronous") else "", arguments.get("mode"))))
     batch = f"batch {arguments['batch']}" if arguments.get("batch") else ""
-    return "   ·   ".join(filter(None, (mode, " ".join(filter(None, (optimizer.get("name"), rate))), batch)))
+    return "   ·   ".join(filter(None, (mode, " ".join(filter(None, (name, rate))), batch)))

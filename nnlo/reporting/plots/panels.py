@@ -105,7 +105,7 @@ def draw_metrics(panel: Axes, history: History, axis: XAxis, only: str | None = 
         _draw_metric_curves(side, group, color)
     add_title_and_legend(panel, "Metrics", right)
     dotted = any(train_set_curve.finite_values for *_, train_set_curve in curves.values())
-    add_explanation(right or panel, f"dashed: validation{', dotted: whole training set' if dotted else ''}")
+    add_explanation(right or panel, f"dashed: validation{', dotted: training set' if dotted else ''}")
     if right:
         right.grid(False)
         right.spines["right"].set_visible(True)

@@ -99,6 +99,20 @@ def test_several_labels_a_sample_on_several_ranks():
     assert entry["val_r2_score"] == pytest.approx(sk.r2_score(TAGS, X.sigmoid()), abs=1e-6)
 
 
+@pytest.mark.parametrize("shape", [(60, 3), (60, 1, 3)])
+@pytest.mark.parametrize("weights", [[1.0], [-1.0, 1.0]])
+def test_a_mask_with_or_without_an_axis_for_its_channel(weights, shape):
+    model = nn.Sequential(nn.Unflatten(1, (1, 3)), nn.Conv1d(1, len(weights), 1, bias=False))
+    model[1].weight.data = torch.tensor(weights).reshape(-1, 1, 1)
+
+    def loss(output, mask):
+        return dice(output[:, -1].sigmoid(), mask.flatten(1))
+
+    entry = measure(model, TAGS.reshape(shape), loss=loss, metrics=["acc", sk.jaccard_score])
+    assert entry["acc"] == pytest.approx(sk.accuracy_score(TAGS.flatten(), X.flatten() > 0))
+    assert entry["val_jaccard_score"] == pytest.approx(sk.jaccard_score(TAGS.flatten(), X.flatten() > 0))
+
+
 def test_scikit_learn_does_not_get_ignored_labels():
     kept = torch.arange(60) % 4 > 0
     entry = measure(make_model(3), CLASSES.where(kept, -100), loss=nn.CrossEntropyLoss(), metrics=[sk.accuracy_score])

@@ -144,7 +144,7 @@ def test_the_training_set_is_a_line_of_its_own(tmp_path: Path) -> None:
     text = svg_of(tmp_path, lambda path: draw_curves(MEASURED, path))
     for part in ("mean while training  0.3333", "training set at epoch's end  0.2500", "0.3333 / 0.6667 / 0.5000"):
         assert part in text
-    assert "dotted: whole training set" in text
+    assert "dotted: training set" in text
     plain = svg_of(tmp_path, lambda path: draw_curves(history(3, metrics=("acc", "mae")), path))
     assert "training set" not in plain and "mean while" not in plain
     assert text.count("stroke-dasharray") - plain.count("stroke-dasharray") == 4  # three lines, one of them with a name
