@@ -37,6 +37,7 @@ from nnlo.manager.setup.schedulers import adopt_schedulers
 from nnlo.manager.setup.step_kinds import plan_norms, plan_steps
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
+from nnlo.model.checks import ModelError
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.replica import place_objective
@@ -151,6 +152,8 @@ async def _probe(
             return None
         try:
             return probe_validation(job, module, sample)
+        except ModelError as error:
+            raise OptionsError(f"in validation, with eval mode, {error}") from error
         except OptionsError as error:
             raise OptionsError(f"--val-data: {error}") from error
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -12,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
+from nnlo.model.derivatives import call_with_derivatives
 from nnlo.model.inputs import forward, split_labels
 from nnlo.model.tracker import MetricTracker
 from nnlo.tensors.placement import read_on_host
@@ -47,6 +49,7 @@ class StepResult(NamedTuple):
         numbers: The further numbers to record, by name; those on a device stay tensors.
         penalty: What the model adds to the loss, such as the regularisers of Keras.
         state: What a training batch adds to the metrics of the step's `tracker`.
+        squeezed: The output as the model gave it, for a user's loss function, if `output` has got an axis back.
     """
 
     output: Any
@@ -56,6 +59,12 @@ class StepResult(NamedTuple):
     numbers: Mapping[str, Any] = {}
     penalty: Tensor | None = None
     state: Tensor | None = None
+    squeezed: Any = None
+
+    @property
+    def loss_input(self) -> Any:
+        """The output that the loss function gets."""
+        return self.output if self.squeezed is None else self.squeezed
 
 
 @dataclass(frozen=True)
@@ -102,13 +111,21 @@ class Step:
         Raises:
             OptionsError: if it gives nothing to compute a loss from.
         """
+        result = self._run(module, x, y, validates)
+        output = _restore_sample_axis(result.output, result.labels)
+        if output is result.output:
+            return result
+        return result._replace(output=output, squeezed=None if self.takes_logits else result.output)
+
+    def _run(self, module: nn.Module, x: Any, y: Any, validates: bool) -> StepResult:
         if self.input_names:
             x = self.name_inputs(x)
         if function := self.function(validates):
-            return _read_result(function(module, x if y is None else (x, y)), function is self.validation)
+            returned = call_with_derivatives(function, module, x if y is None else (x, y))
+            return _read_result(returned, function is self.validation)
         if y is None:
             x, y = split_labels(module, x)
-        output = forward(module, x, {self.label_name: y} if self.label_name else {})
+        output = call_with_derivatives(forward, module, x, {self.label_name: y} if self.label_name else {})
         if y is not None and self.weight is BatchWeight.SAMPLES and isinstance(output, Tensor) and output.dim():
             return StepResult(output, y)
         return self._read_output(output, y)
@@ -163,6 +180,22 @@ class Step:
         ):
             weight = BatchWeight.LABEL_ROWS
         return replace(self, weight=weight, names=tuple(result.numbers))
+
+
+def _restore_sample_axis(output: Any, labels: Any) -> Any:
+    """The output for one sample with the axis that `squeeze()` has taken, as the labels show; else `output` itself."""
+    if type(labels) in (list, tuple) and labels:  # those of several outputs, and then any sample weights
+        if type(output) not in (list, tuple) or len(output) > len(labels):
+            return _restore_sample_axis(output, labels[0])
+        parts = list(map(_restore_sample_axis, output, labels))
+        return output if all(map(operator.is_, parts, output)) else type(output)(parts)
+    if not (isinstance(labels, Tensor) and isinstance(output, Tensor)) or labels.is_nested or labels.shape[:1] != (1,):
+        return output
+    row_shape = tuple(size for size in labels.shape if size != 1)
+    has_classes_first = output.shape[1:] == row_shape
+    if 1 not in output.shape and (output.shape == row_shape or has_classes_first):
+        return output[None]
+    return output
 
 
 def check_same_entries(result: StepResult, names: tuple[str, ...], has_weight: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -12,6 +13,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.model.batch_step import StepResult
+from nnlo.model.derivatives import call_with_derivatives
 from nnlo.model.inputs import forward, match_input_names
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.labels import (
@@ -34,6 +36,10 @@ from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.tensors.structure import list_arrays, map_tensors
 
 _AnyLoss = TypeVar("_AnyLoss", bound=Loss)
+
+
+class ModelError(OptionsError):
+    """The model or a step has raised an exception, of which no option need be the cause."""
 
 
 def with_input_names(loss: _AnyLoss, module: nn.Module, members: Sequence[str]) -> _AnyLoss:
@@ -75,7 +81,7 @@ def check_result(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> N
             loss = loss.unweighted
     with torch.no_grad():
         if result.loss is None:
-            _check_loss(loss, output, y)
+            _check_loss(loss, map_tensors(result.loss_input, Tensor.detach), y)
         accumulators.check(output, result.labels)
         for metric in batch_metrics(metrics):
             subject = f"metric '{metric.name}'"
@@ -131,16 +137,15 @@ def run_step(module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = Fa
         if function is None:
             raise _input_error(x, error) from error
         name = "validation_step" if function is loss.step.validation else "the step"
-        mode = " in eval mode without gradients, as in validation," if validates and name == "the step" else ""
-        fix = "correct it, or give a validation_step" if mode else "correct it"
-        raise OptionsError(f"{name} fails{mode} on a first batch ({describe_with_location(error)}): {fix}") from error
+        fix = "correct it, or give a validation_step" if validates and name == "the step" else "correct it"
+        raise ModelError(f"{name} fails on a first batch ({describe_with_location(error)}): {fix}") from error
 
 
 def output_of(module: nn.Module, x: Any) -> Any:
     """The model's output for a small batch, in eval mode. Raises OptionsError if the model cannot take the input."""
     try:
         with eval_without_grad(module):
-            return forward(module, x)
+            return call_with_derivatives(forward, module, x)
     except Exception as error:
         raise _input_error(x, error) from error
 
@@ -149,14 +154,12 @@ def _input_error(x: Any, error: Exception) -> OptionsError:
     cause = describe_with_location(error)
     if isinstance(x, Tensor) or (type(x) is list and x and all(isinstance(item, Tensor) for item in x)):
         dtype = str(first_tensor(x).dtype).removeprefix("torch.")
-        if first_tensor(x).is_floating_point():
-            advice = "change the model's parameters or the features (--features-name)"
-        else:
-            advice = "store the features as float32, or convert them in the model's forward()"
-        return OptionsError(f"the model cannot take input {format_shapes(x)} {dtype} ({cause}): {advice}")
-    return OptionsError(
-        f"the model cannot take a batch of type {type(x).__name__} ({cause}): give a step(model, batch) that calls it"
-    )
+        advice = "correct the model, or give it other inputs"
+        if not first_tensor(x).is_floating_point() and re.search(r"type|not implemented for", str(error)):
+            advice = "if it needs floats, store the features as float32, or convert them in forward()"
+        return ModelError(f"the model fails on input {format_shapes(x)} {dtype} ({cause}): {advice}")
+    advice = "correct the model, or give a step(model, batch) that calls it"
+    return ModelError(f"the model fails on a batch of type {type(x).__name__} ({cause}): {advice}")
 
 
 def _check_labels(subject: str, rule: LabelRule | None, output: Tensors, y: Tensors, fix: str) -> None:

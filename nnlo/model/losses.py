@@ -90,7 +90,7 @@ class Loss:
 
     def of(self, result: StepResult) -> Tensor:
         """The loss of a batch that the step was run on."""
-        value = self(result.output, result.labels) if result.loss is None else result.loss
+        value = self(result.loss_input, result.labels) if result.loss is None else result.loss
         return value if result.penalty is None else value + result.penalty
 
     def with_step(self, step: Step) -> Self:

@@ -27,6 +27,7 @@ from nnlo.manager.devices import assign_devices
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
 from nnlo.model.batch_step import StepFunction
+from nnlo.model.derivatives import call_with_derivatives
 from nnlo.model.inputs import forward, match_input_names, name_array_parameter, split_labels
 from nnlo.model.replica import place_model
 from nnlo.model.step import eval_without_grad
@@ -132,7 +133,7 @@ class Predictor:
     def _forward(self, x: Any, device: str) -> Any:
         """As in training, tensors that the model has not registered follow it only if it fails without them."""
         x = to_device(x, device)
-        call = self.step or forward
+        call = partial(call_with_derivatives, self.step or forward)
         try:
             return call(self.model, x)
         except RuntimeError:

@@ -204,7 +204,7 @@ def test_a_metric_has_its_own_rule(files, capsys):
 @pytest.mark.parametrize(
     ("inputs", "outputs", "loss", "told"),
     [
-        (3, 3, "categorical_crossentropy", r"the model cannot take input \(2, 2\) float32 "),
+        (3, 3, "categorical_crossentropy", r"the model fails on input \(2, 2\) float32 "),
         (2, 3, "mse", r"model output \(2, 3\) does not fit labels \(2,\): "),
         (
             2,

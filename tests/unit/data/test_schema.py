@@ -77,7 +77,7 @@ def test_validation_samples_of_another_type():
     files = write("bytes.h5", features=counts.astype("u1"), labels=Y), write("floats.h5", features=counts, labels=Y)
     assert losses(["a.h5"], [files[0]]) == losses(["a.h5"], [files[1]])
     files = write("bytes.h5", features=Y, labels=Y), write("floats.h5", features=Y / 2, labels=Y)
-    with pytest.raises(OptionsError, match=r"^--val-data: the model cannot take input \(2,\) float32"):
+    with pytest.raises(OptionsError, match=r"^in validation, with eval mode, the model fails on input \(2,\) float32"):
         manager([files[0]], [files[1]], make=partial(nn.Embedding, 4, 4)).train()
 
 
@@ -149,7 +149,7 @@ def late(array, value):
     ("x", "y", "make", "message"),
     [
         (X, late(np.eye(4)[Y], 1), LINEAR, "row 29: labels (2, 4) are neither classes nor probabilities"),
-        (late(Y, 4), Y, partial(nn.Embedding, 4, 4), "row 29: the model cannot take input"),
+        (late(Y, 4), Y, partial(nn.Embedding, 4, 4), "row 29: the model fails on input"),
         (late(X.astype("f8"), 1e300), Y, LINEAR, "8 inf in float32, the first in row 29"),
     ],
 )

@@ -248,8 +248,8 @@ def test_a_metric_that_does_not_fit_is_named():
 
 def test_input_that_the_model_cannot_take():
     message = refusal(nn.Linear(4, 3), X, torch.tensor([0, 1]), CE)
-    assert message.startswith("the model cannot take input (2, 6) float32 (RuntimeError: mat1 and mat2 shapes ")
-    assert "--features-name" in message
+    assert message.startswith("the model fails on input (2, 6) float32 (RuntimeError: mat1 and mat2 shapes ")
+    assert message.endswith("): correct the model, or give it other inputs")
     assert "float64" in refusal(nn.Linear(6, 3), X.double(), torch.tensor([0, 1]), CE)
     assert "input (2, 6), (2, 6) float32 (TypeError" in refusal(nn.Linear(6, 3), [X, X], torch.tensor([0, 1]), CE)
 
@@ -365,4 +365,4 @@ def test_an_error_in_user_code_is_reported_with_its_line(tmp_path, monkeypatch):
         def forward(self, x):
             return helper.gain(x)
 
-    assert re.search(r"\(IndexError: .* in helper\.py, line 5\): change", refusal(Deep(6, 2), X, torch.zeros(2), CE))
+    assert re.search(r"\(IndexError: .* in helper\.py, line 5\): correct", refusal(Deep(6, 2), X, torch.zeros(2), CE))

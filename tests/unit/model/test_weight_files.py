@@ -141,7 +141,7 @@ def test_evaluating_without_validation_data_is_refused() -> None:
 
 
 def test_data_that_do_not_fit_are_refused() -> None:
-    with pytest.raises(OptionsError, match=r"cannot take input \(\d+, 5\)"):
+    with pytest.raises(OptionsError, match=r"fails on input \(\d+, 5\)"):
         manager(data=Rows(X[:, :5], Y, 7)).evaluate()
 
 

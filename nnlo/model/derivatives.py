@@ -1,0 +1,40 @@
+"""Evaluates models and steps that take derivatives themselves, as for forces or the residual of an equation."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.tensors.structure import map_tensors
+
+#: Autograd has no class of errors for a tensor without a graph.
+_NO_GRAPH = re.compile(r"requires?[ _]grad")
+#: For each model, by the id of a function that has evaluated it: whether that function needs autograd.
+_needs_autograd: WeakKeyDictionary[nn.Module, dict[int, bool]] = WeakKeyDictionary()
+
+
+def call_with_derivatives(function: Callable[..., Any], module: nn.Module, *arguments: Any) -> Any:
+    """`function(module, *arguments)`; under `no_grad`, with autograd if the function has failed for lack of it."""
+    if torch.is_grad_enabled():
+        return function(module, *arguments)
+    known = _needs_autograd.setdefault(module, {})
+    key = id(function)
+    if not known.get(key):
+        spare = arguments if key in known else map_tensors(arguments, Tensor.clone)  # a call may change its batch
+        try:
+            result = function(module, *arguments)
+        except RuntimeError as error:
+            if not _NO_GRAPH.search(str(error)):
+                raise
+            known[key] = True
+            arguments = spare
+        else:
+            known[key] = False
+            return result
+    with torch.enable_grad():
+        return map_tensors(function(module, *arguments), Tensor.detach)
