@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections import UserDict
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 from torch.utils.data import Dataset
@@ -53,7 +53,7 @@ def list_leaves(arrays: Any) -> list[Any]:
 
 def holds_arrays(source: Any) -> bool:
     """Whether a source consists of arrays with a row for each sample; a list is one of samples, unless it is a pair."""
-    if isinstance(source, Mapping):
+    if _is_mapping(source):
         return any(map(_has_rows, source.values()))
     if isinstance(source, (tuple, Inputs)):
         parts = source[:1] if len(source) == 2 and source[1] is None else source
@@ -68,7 +68,7 @@ def holds_arrays(source: Any) -> bool:
 
 def _has_rows(part: Any) -> bool:
     """Whether an object has rows, or consists of such objects. A sample such as (image, 3) does not."""
-    if isinstance(part, Mapping):
+    if _is_mapping(part):
         return bool(part) and all(map(_has_rows, part.values()))
     if isinstance(part, (tuple, list)):
         return len(set(map(_has_rows, part[:_MOST_INPUTS]))) == 1
@@ -85,15 +85,20 @@ def _is_indexed(part: Any) -> bool:
         return False
 
 
+def _is_mapping(part: Any) -> TypeGuard[Mapping[Any, Any]]:
+    """Whether an object maps names to arrays. One of scipy's sparse matrices is a dict too."""
+    return isinstance(part, Mapping) and not hasattr(type(part), "tocsr")
+
+
 def _has_names(part: Any) -> bool:
-    return isinstance(part, Mapping) or is_table(part)
+    return _is_mapping(part) or is_table(part)
 
 
 def _choose(source: Any, keys: SampleKeys, name: str) -> Any:
     """The parts of a source that `keys` name, as (x, y) or as x alone. The others are never read."""
     names_labels = bool(keys.labels or keys.label_columns)
     names_columns = bool(keys.feature_columns or keys.label_columns)
-    if is_table(source) or (isinstance(source, Mapping) and names_columns):
+    if is_table(source) or (_is_mapping(source) and names_columns):
         x = _choose_features(source, keys, name)
         is_labelled = keys.needs_labels or set(keys.label_columns or keys.labels) <= set(name_columns(source))
         return (x, stack_labels(source, keys, name)) if names_labels and is_labelled else x
@@ -102,7 +107,7 @@ def _choose(source: Any, keys: SampleKeys, name: str) -> Any:
         if _has_names(x):
             x = _choose_features(x, keys, name)
         return x, *(stack_labels(y, keys, name) if names_labels and _has_names(y) else y for y in rest)
-    if type(source) in (tuple, list) and isinstance(source[0], Mapping) and keys.feature_columns:
+    if type(source) in (tuple, list) and _is_mapping(source[0]) and keys.feature_columns:
         return stack_features(source[0], keys, name), *source[1:]
     if names_columns and keys.needs_labels and not keys.may_name_files:
         flag = "--feature-columns" if keys.feature_columns else "--label-columns"
@@ -118,7 +123,7 @@ def _choose_features(table: Any, keys: SampleKeys, name: str) -> Any:
 
 def _walk(part: Any) -> Iterator[Any]:
     """The arrays and the inner lists of a source."""
-    if not isinstance(part, (tuple, list, Mapping)):
+    if not isinstance(part, (tuple, list)) and not _is_mapping(part):
         yield part
         return
     for item in part.values() if isinstance(part, Mapping) else part:
@@ -161,7 +166,7 @@ def _convert_parts(source: Any, samples: int | None, name: str) -> Any:
             return as_array(part, name)
         return _convert_parts(part, samples, name)
 
-    if isinstance(source, Mapping):
+    if _is_mapping(source):
         mapping = copy.copy(source) if isinstance(source, (dict, UserDict)) else {}  # others may stand for a file
         for key, part in source.items():
             mapping[key] = convert(part, f"'{key}' of {name}")

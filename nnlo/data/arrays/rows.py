@@ -126,6 +126,8 @@ def as_array(part: Any, name: str) -> Any:
     """A tensor, a numpy array or a `LazyArray` for an object with rows. Raises OptionsError for ragged rows."""
     if hasattr(type(part), "tocsr"):
         return _SparseArray(part)
+    if isinstance(part, Tensor) and part.layout in (torch.sparse_csr, torch.sparse_csc):  # which cannot select rows
+        return part.to_sparse_coo()  # type: ignore[no-untyped-call]
     is_series = hasattr(type(part), "to_numpy") and not hasattr(part, "dims")  # xarray's may be on disk
     if is_series and hasattr(part, "isna") and np.asarray(part).dtype.hasobject:
         part = part.to_numpy(dtype=object, na_value=np.nan)
@@ -150,13 +152,20 @@ def _takes_row_lists(array: Any) -> bool:
 def _convert_items(items: Sequence[Any], name: str) -> Any:
     """The array of a list of numbers, in which None is a missing value, of rows, or of other objects such as texts."""
     if all(item is None or isinstance(item, (Number, np.bool_)) for item in items):
-        numbers = np.array(items)
-        return numbers.astype(np.float64) if numbers.dtype.hasobject else numbers
+        return _convert_numbers(items)
     if not all(is_array_like(item) or isinstance(item, (list, tuple)) for item in items):
         return np.fromiter(items, dtype=object)
     if fault := _describe_ragged(items, name):
         raise OptionsError(fault)
+    if all(isinstance(item, (list, tuple)) for item in items):
+        with suppress(TypeError, ValueError):  # they may hold other objects
+            return _convert_numbers(items)
     return _RowSequence(items, name)
+
+
+def _convert_numbers(items: Sequence[Any]) -> Any:
+    numbers = np.array(items)
+    return numbers.astype(np.float64) if numbers.dtype.hasobject else numbers
 
 
 def _describe_ragged(items: Sequence[Any], name: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC
 from collections.abc import Callable
 from typing import Any
 
@@ -14,6 +15,14 @@ from nnlo.tensors.structure import map_leaves
 from nnlo.torch_compat import collate
 
 Collate = Callable[[Any], Any]
+
+
+class _LabelledArray(ABC):  # noqa: B024
+    """An array of pandas or xarray."""
+
+    @classmethod
+    def __subclasshook__(cls, other: type) -> bool:
+        return hasattr(other, "to_numpy") and hasattr(other, "__array__")
 
 
 def choose_collate(collate_fn: Collate) -> Collate:
@@ -30,7 +39,11 @@ def is_marking(collate_fn: Collate) -> bool:
 
 def _collate(samples: list[Any]) -> Any:
     of_numpy: dict[Any, Any] = dict.fromkeys((np.ndarray, np.float16, np.float32, np.float64), _stack)
-    return collate(samples, of_numpy)
+    return collate(samples, {**of_numpy, _LabelledArray: _stack_values})
+
+
+def _stack_values(parts: list[Any], **_: Any) -> Any:
+    return _stack([part.to_numpy() for part in parts])
 
 
 def _stack(parts: list[Any], **_: Any) -> Any:

@@ -278,6 +278,9 @@ def _read_result(
 def _list_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:
     """The batches to try: the first few samples if they can be cut off, then all, since a step may need that many."""
     batch = sample.to_batch(parameter_dtype(module))
+    if batch.y is None and isinstance(batch.x, Tensor):  # a step that expects (x, y) would unpack two rows
+        rows = batch.x[: SAMPLE_ROWS + 1]
+        return [Batch(rows, None, len(rows)), batch] if len(rows) < len(batch.x) == batch.samples else [batch]
     arrays = list_arrays([batch.x, batch.y])
     if batch.samples <= SAMPLE_ROWS or any(array.shape[:1] != (batch.samples,) for array in arrays):
         return [batch]

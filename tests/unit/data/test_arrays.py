@@ -1,0 +1,122 @@
+"""Whatever has a length and rows gives the batches that numpy's arrays give."""
+
+import h5py
+import numpy as np
+import pandas as pd
+import pytest
+import scipy.sparse
+import torch
+
+from nnlo.data import as_data
+from nnlo.data.base import split_batch
+from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.loader import make_batch
+from nnlo.data.sources import open_data
+from nnlo.errors import OptionsError
+
+X = np.arange(36, dtype=np.float32).reshape(12, 3)
+Y = np.arange(12) % 3
+ROWS = np.array([7, 1, 7, 2])
+FRAME = pd.DataFrame(X, columns=list("abc"), index=range(12, 0, -1))
+TABLE = FRAME.assign(kind=Y)
+
+
+def check(data, x, y):
+    batch = make_batch(data, *split_batch(data.read_batch(ROWS)), torch.float32)
+    torch.testing.assert_close((batch.x, batch.y), (torch.tensor(x[ROWS]), torch.tensor(y[ROWS])), equal_nan=True)
+
+
+class RowByRow:
+    """Has nothing but a length and rows, and notes which are read."""
+
+    def __init__(self):
+        self.read = set()
+
+    def __len__(self):
+        return len(X)
+
+    def __getitem__(self, row):
+        self.read.add(int(row))
+        return X[row]
+
+
+PAIRS = {
+    "a list of frame and series": [FRAME, TABLE["kind"]],
+    "nullable and categorical": (FRAME.convert_dtypes(), TABLE["kind"].astype("category")),
+    "a series of rows": (pd.Series(list(X)), tuple(Y)),
+    "lists of tensors": (list(torch.tensor(X)), list(torch.tensor(Y))),
+    "sparse counts": (scipy.sparse.coo_matrix(X.astype(int)), Y),
+    "sparse by keys": (scipy.sparse.dok_matrix(X), Y),
+    "samples with series": list(zip(map(pd.Series, X), Y, strict=True)),
+    "big-endian records": (np.rec.fromarrays(X.T.astype(">f8")), Y.astype(">i8")),
+}
+
+
+@pytest.mark.parametrize("kind", PAIRS)
+def test_a_pair_gives_its_rows(kind):
+    check(as_data(PAIRS[kind]), X, Y)
+
+
+def test_a_table_of_arrow_gives_its_rows():
+    arrow = pytest.importorskip("pyarrow")
+    check(as_data((arrow.Table.from_pandas(FRAME, preserve_index=False), arrow.array(Y))), X, Y)
+
+
+def test_as_many_rows_as_columns_are_not_several_inputs():
+    square = np.eye(12, dtype=np.float32)
+    check(as_data((list(square), list(2 * square))), square, 2 * square)
+
+
+def test_a_tuple_of_samples_stays_one():
+    check(as_data(tuple(zip(X, Y.tolist(), strict=True))), X, Y)
+
+
+def test_only_the_first_row_and_those_of_the_batch_are_read():
+    rows = RowByRow()
+    check(as_data((rows, Y)), X, Y)
+    assert rows.read == {0, *ROWS}
+
+
+def test_a_compound_dataset_stays_in_its_file(tmp_path):
+    with h5py.File(tmp_path / "table.h5", "w") as file:
+        file["table"] = np.zeros_like(TABLE.to_records(index=False))
+        data = open_data(file["table"], SampleKeys(feature_columns=("c", "a"), label_columns=("kind",)))
+        file["table"][:] = TABLE.to_records(index=False)
+        check(data, X[:, [2, 0]], Y)
+
+
+MASKED = np.ma.masked_equal(X, 4)
+WITH_GAP = {
+    "masked": (MASKED, Y),
+    "masked integers": (MASKED.astype(int), Y),
+    "masked samples": list(zip(MASKED, Y, strict=True)),
+    "None": (MASKED.tolist(), Y),
+    "NA": (FRAME.convert_dtypes().mask(X == 4), Y),
+}
+
+
+@pytest.mark.parametrize("kind", WITH_GAP)
+def test_a_missing_value_is_nan(kind):
+    check(as_data(WITH_GAP[kind]), MASKED.filled(np.nan), Y)
+
+
+def test_masked_classes_get_the_label_to_ignore():
+    data = as_data((X, np.ma.masked_equal(Y, 2)))
+    data.ignore_label = -1
+    check(data, X, np.where(Y == 2, -1, Y))
+
+
+@pytest.mark.parametrize(
+    ("source", "keys", "said"),
+    [
+        (([X[:n] for n in range(1, 13)], Y), SampleKeys(), "pad them"),
+        ((FRAME.assign(day=pd.Timestamp(0)), Y), SampleKeys(), "'day' does not hold numbers"),
+        (TABLE, SampleKeys(label_columns=("class",)), "no column 'class', but a, b, c, kind"),
+        ({"image": X, "label": Y}, SampleKeys(features=("img",)), "no 'img', but image, label"),
+        ((X, Y), SampleKeys(feature_columns=("a",)), "has no named columns"),
+        ((FRAME, Y[1:].tolist()), SampleKeys(), r"lengths \[11, 12\]"),
+    ],
+)
+def test_what_gives_no_batch_is_refused(source, keys, said):
+    with pytest.raises(OptionsError, match=said):
+        open_data(source, keys)
