@@ -129,6 +129,7 @@ def fit(
         if "seed" not in options:
             manager.job = replace(manager.job, seeds=replace(seeds, split=split_seed, earlier_fits=earlier_fits))
         history = manager.train_in_place(model)
+    adapter_of(model).keep_history(history)
     _FITS[given] = (earlier_fits + 1, history["split_seed" if "earlier_fits" in history else "seed"])
     return history
 

@@ -106,7 +106,7 @@ class RegressionMetric(CustomMetric):
     """A metric of scikit-learn for regression. Training has its mean over batches, and validation its exact value."""
 
     def for_validation(self) -> Metric:
-        return ObjectMetric(self.name, WholeSetMetric(self.function), self.labels, mode=self.mode)
+        return replace(_wrap(self.name, WholeSetMetric(self.function)), mode=self.mode)
 
 
 class DatasetMetric(Metric):

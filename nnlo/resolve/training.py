@@ -350,6 +350,8 @@ def build_manager(
         name: value for section in _RECORDED for name, value in build_options(section, *layers).recorded().items()
     }
     arguments |= {"features_name": files.features_name, "labels_name": files.labels_name}
+    if not (resolved.source.is_ready_made or any("model" in layer for layer in layers)):
+        arguments["model"] = None  # the model was given as an object
     train_list = changes.pop("train_list", resolved.train_list)
     val_list = changes.pop("val_list", resolved.val_list)
     found = read_model_params(resolved.source, train_list or val_list, files.features_name, files.labels_name, reading)

@@ -37,7 +37,8 @@ class WholeSetMetric:
 
     def update(self, output: Tensors, labels: Tensors) -> None:
         """Keep a copy of a batch, since a model may reuse the memory of its output."""
-        self._outputs.append(torch.atleast_1d(first_tensor(output).detach().to("cpu", copy=True)))
+        values = first_tensor(output).detach().to("cpu", copy=True)
+        self._outputs.append(values if values.dim() else values[None])  # a model may squeeze a batch of one
         self._labels.append(first_tensor(labels).to("cpu", copy=True))
 
     def compute(self) -> Any:

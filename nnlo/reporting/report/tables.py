@@ -9,8 +9,8 @@ from typing import NamedTuple
 from nnlo.reporting.plots.series import (
     Entry,
     History,
+    distinct_metric_names,
     metric_curve,
-    metric_names,
     rank_sort_key,
     read_number,
     read_numbers,
@@ -176,7 +176,7 @@ def _count_columns(history: History) -> list[Column]:
 
 def _metric_columns(history: History) -> list[Column]:
     """Loss and metrics in training, in validation and on the whole training set; the learning rate if it changed."""
-    names = ["loss", *metric_names(history)]
+    names = ["loss", *distinct_metric_names(history)]
     changed = ["lr"] if len(set(metric_curve(history, "lr").finite_values)) > 1 else []
     metrics = [
         name for name in (*names, *(f"val_{name}" for name in names)) if metric_curve(history, name).finite_values

@@ -1,0 +1,55 @@
+"""What a training of a Keras model records and shows."""
+
+import numpy as np
+import pytest
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+
+keras = pytest.importorskip("keras")
+pytestmark = pytest.mark.slow
+
+X = np.random.default_rng(0).normal(size=(16, 3)).astype("float32")
+DATA = (X, X.argmax(1))
+
+
+def make_model(rate=0.1):
+    keras.utils.set_random_seed(0)
+    model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(3, "softmax")])
+    model.compile(keras.optimizers.SGD(rate), "sparse_categorical_crossentropy", metrics=["accuracy"])
+    return model
+
+
+def test_the_model_has_the_history_of_keras_own_fit():
+    expected = make_model().fit(*DATA, validation_data=DATA, epochs=2, verbose=0)
+    model = make_model()
+    nnlo.fit(model, DATA, DATA, epochs=2, verbose=False)
+    assert model.history.epoch == expected.epoch
+    assert model.history.history == {name: pytest.approx(values) for name, values in expected.history.items()}
+
+
+def test_model_and_metrics_are_shown_by_the_users_names(capsys):
+    history = nnlo.fit(make_model(), DATA, DATA, epochs=1)
+    line = next(line for line in capsys.readouterr().err.splitlines() if "done" in line)
+    assert [word for word in line.split() if "acc" in word] == ["accuracy", "val_accuracy"]
+    assert history["model"] == "Sequential"
+    assert history["epochs"][0]["val_acc"] == history["epochs"][0]["val_accuracy"]
+
+
+@pytest.mark.parametrize(("ranks", "mode"), [(None, None), (3, None), (3, "allreduce"), (3, "local")])
+def test_the_rate_of_a_schedule_is_that_of_the_last_step(ranks, mode):
+    model = make_model(keras.optimizers.schedules.ExponentialDecay(0.1, 1, 0.9))
+    model.fit(*DATA, verbose=0)
+    history = nnlo.fit(model, DATA, batch=4, epochs=2, mode=mode, comm=ranks and VirtualWorld(ranks), verbose=False)
+    assert history["epochs"][-1]["lr"] == pytest.approx(0.1 * 0.9 ** (int(model.optimizer.iterations.numpy()) - 1))
+
+
+@pytest.mark.parametrize(
+    ("loss", "boundary"),
+    [("mse", 0.5), (lambda labels, output: keras.losses.binary_crossentropy(labels, output, True), 0)],
+)
+def test_a_compiled_loss_shows_where_the_classes_part(loss, boundary):
+    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, kernel_initializer="ones")])
+    model.compile(keras.optimizers.SGD(1e-9), loss)
+    data = (X[:, :1], (X[:, :1] > boundary).astype("float32"))
+    assert nnlo.fit(model, data, data, metrics=["acc"], epochs=1, verbose=False)["epochs"][0]["val_acc"] == 1
