@@ -65,6 +65,10 @@ class ModelAdapter:
         """Whether the loss of `compile()` is used, which then gets the weights of samples and classes too."""
         return False
 
+    def drop_sample_weights(self, batch: Any) -> Any:
+        """The batch as (x, y) if the framework takes it for (x, y, sample_weight); else unchanged."""
+        return batch
+
     def enforce_constraints(self) -> None:
         """Apply the model's constraints where they do not hold, as in a mean; other weights keep their bits."""
 

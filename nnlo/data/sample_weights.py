@@ -46,7 +46,10 @@ class SampleWeights:
             labels = list(batch[1]) if isinstance(batch[1], (tuple, list)) else [batch[1]]
         if not labels or not all(map(is_array, labels)):
             form = "(x, y, weights)" if self.values is None else "(x, y)"
-            raise DataError(f"sample_weights needs batches {form} of arrays: give those, or weight the loss in a step")
+            raise DataError(
+                f"sample_weights needs batches {form} of arrays: give those, name the labels of dicts by labels_name, "
+                "or weight the loss in a step"
+            )
         if has_own:
             try:
                 weights = _as_weights(batch[2])

@@ -63,6 +63,9 @@ class KerasAdapter(ModelAdapter):
     def computes_loss(self, job: Job) -> bool:
         return uses_compiled_loss(job, self.module)
 
+    def drop_sample_weights(self, batch: Any) -> Any:
+        return batch[:2] if self.module.has_sample_weights(batch) else batch
+
     def enforce_constraints(self) -> None:
         for name, constraint in self.module.constraints.items():
             weights = self.module.get_parameter(name).detach()

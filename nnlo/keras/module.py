@@ -188,10 +188,16 @@ class KerasModule(WrappedModel):
         with self.bound() as model:
             return call_model(model, x, self.training)
 
+    def has_sample_weights(self, batch: Any) -> bool:
+        """Whether a batch is Keras' (x, y, sample_weight)."""
+        is_triple = type(batch) in (list, tuple) and len(batch) == 3
+        return is_triple and (len(self.input_names) == 1 or not isinstance(batch[0], torch.Tensor))
+
     def pack_batch(self, x: Any) -> Any:
         """The inputs of a batch, a tensor, a list or a dict, in the structure that the Keras model takes."""
         if isinstance(x, Mapping) and (len(self.input_names) > 1 or list(x) == list(self.input_names)):
-            return self._pack_inputs(**x)
+            has_all = set(self.input_names) <= set(x)
+            return self._pack_inputs(**{name: x[name] for name in (self.input_names if has_all else x)})
         is_arguments = isinstance(x, (list, tuple)) and (len(x) == 1 or len(self.input_names) > 1)
         return self._pack_inputs(*x) if is_arguments else self._pack_inputs(x)
 

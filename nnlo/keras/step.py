@@ -84,8 +84,7 @@ class KerasStep(Step):
     def _unpack(self, module: KerasModule, x: Any, y: Any) -> tuple[Any, Any, Any]:
         """The inputs, the labels and the sample weights of a batch."""
         weights = None
-        is_triple = y is None and type(x) in (list, tuple) and len(x) == 3
-        if is_triple and (len(module.input_names) == 1 or not isinstance(x[0], Tensor)):
+        if y is None and module.has_sample_weights(x):
             if not self.is_compiled:
                 raise OptionsError("a batch (x, y, sample_weight) needs the loss of compile(): give no other loss")
             x, y, weights = x

@@ -80,9 +80,11 @@ def forward(module: nn.Module, x: Any, keywords: Mapping[str, Any] = {}) -> Any:
     signature = _signature_of(module)
     if isinstance(x, Mapping):
         if len(signature.required) == 1 and not any(name in x for name in signature.names):
-            return _call_with_mapping(module, x, keywords)
+            return _call_with_container(module, x, keywords)
         return module(**_match_keys(signature, x), **keywords)
     fields = getattr(x, "_fields", ())
+    if len(fields) > 1 and signature.takes_one_argument and find_label_key(x):
+        return _call_with_container(module, x, keywords)
     is_arguments = type(x) in (list, tuple, Inputs) or (fields and fields == signature.positional[: len(fields)])
     if is_arguments and (len(x) == 1 or not signature.takes_one_argument):
         return module(*x, **keywords)
@@ -90,7 +92,7 @@ def forward(module: nn.Module, x: Any, keywords: Mapping[str, Any] = {}) -> Any:
 
 
 class _WatchedMapping(Mapping[str, Any]):
-    """Notes whether a model uses its argument as a mapping."""
+    """Notes whether a model uses its argument as a mapping, or asks for the fields of a named tuple."""
 
     is_read = False
 
@@ -113,10 +115,11 @@ class _WatchedMapping(Mapping[str, Any]):
         return len(self._entries)
 
 
-def _call_with_mapping(module: nn.Module, x: Mapping[str, Any], keywords: Mapping[str, Any]) -> Any:
-    """Call a `forward` whose parameter may stand for a mapping or for a tensor: only a call tells which."""
+def _call_with_container(module: nn.Module, x: Any, keywords: Mapping[str, Any]) -> Any:
+    """Call a `forward` whose parameter may be a mapping or named tuple, or else a tensor: only a call tells which."""
     original = getattr(module, COMPILED_MODULE, module)
-    keys = list_input_keys(x)
+    entries = x if isinstance(x, Mapping) else x._asdict()
+    keys = list_input_keys(entries)
     if original not in _tensor_takers or len(keys) != 1:
         try:
             return module(x, **keywords)
@@ -127,8 +130,8 @@ def _call_with_mapping(module: nn.Module, x: Mapping[str, Any], keywords: Mappin
             if watched.is_read or not keys:
                 raise
             if len(keys) > 1:
-                raise _choice_error(f"forward() takes no dict ({type(error).__name__})", keys) from error
-    output = module(x[keys[0]], **keywords)
+                raise _choice_error(f"forward() takes no {type(x).__name__} ({type(error).__name__})", keys) from error
+    output = module(entries[keys[0]], **keywords)
     _tensor_takers.add(original)
     return output
 

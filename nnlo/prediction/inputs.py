@@ -11,7 +11,15 @@ import h5py
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler, default_collate
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    default_collate,
+)
 
 from nnlo.adapter import is_keras
 from nnlo.data.arrays.dataset import ArrayDataset
@@ -119,7 +127,7 @@ class DatasetInputs:
         self.members = keys.features if len(keys.features) > 1 else ()
         if is_keras(source, "PyDataset"):
             source = DataLoader(source, batch_size=None)
-        self._is_batched = isinstance(source, DataLoader) and source.batch_size is None
+        self._is_batched = isinstance(source, DataLoader) and source.batch_sampler is None
         if isinstance(source, DataLoader):
             source = _read_in_order(source, batch)
         elif _holds_samples(source):
@@ -184,17 +192,22 @@ class _CountingCollate:
 
 def _read_in_order(loader: DataLoader[Any], batch: int) -> Data:
     """All samples of a loader. They are read in this process, unless a `worker_init_fn` may have to open them."""
-    size = None if loader.batch_size is None else batch
+    size = None if loader.batch_sampler is None else batch
     collate = loader.collate_fn
     if isinstance(loader.dataset, IterableDataset):
         if size and collate is not default_collate:
             collate = _CountingCollate(collate)
         return IterableData(DataLoader(loader.dataset, size, collate_fn=collate), batch)
-    if not _takes_all_samples(loader):
+    dataset = loader.dataset
+    sampler: Any = loader.batch_sampler.sampler if type(loader.batch_sampler) is BatchSampler else loader.sampler
+    has_own_batches = loader.batch_sampler is not None and type(loader.batch_sampler) is not BatchSampler
+    if type(sampler) in (list, range) and size:
+        dataset = Subset(dataset, sampler)
+    elif has_own_batches or type(sampler) not in (SequentialSampler, RandomSampler):
         raise DataError("a DataLoader with a sampler has no order of rows: give its dataset, or a Subset of it")
     if loader.worker_init_fn is None:
-        loader = DataLoader(loader.dataset, size, collate_fn=collate)
-    return DatasetData(loader.dataset, batch, loader)
+        loader = DataLoader(dataset, size, collate_fn=collate)
+    return DatasetData(dataset, batch, loader)
 
 
 def _holds_samples(source: Any) -> bool:
@@ -202,11 +215,6 @@ def _holds_samples(source: Any) -> bool:
     if isinstance(source, Mapping):
         return all(isinstance(key, int) for key in source)
     return type(source) is list
-
-
-def _takes_all_samples(loader: DataLoader[Any]) -> bool:
-    has_own_batches = loader.batch_size is None and loader.batch_sampler is not None
-    return type(loader.sampler) in (SequentialSampler, RandomSampler) and not has_own_batches
 
 
 def _copy_rows(array: Any, rows: slice, dtype: torch.dtype) -> Tensor:

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.hdf5.files import open_file
@@ -189,6 +190,7 @@ class Predictor:
         """The output for a batch. Notes if an array that counts as its labels could be an input as well."""
         if self.step:
             return self._forward(batch, device)
+        batch = adapter_of(self.model).drop_sample_weights(batch)
         x, labels = split_labels(self.model, batch)
         if labels is None or type(batch) not in (tuple, list) or isinstance(batch[0], (tuple, list, Mapping)):
             return self._forward(x, device)

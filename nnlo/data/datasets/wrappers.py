@@ -230,7 +230,10 @@ class DatasetData(Data):
         for batch in self._read_in_batches(rows_of(spans)):
             if not is_pair(batch):
                 options = "--classes and a --data-split by classes"
-                raise DataError(f"{options} need labels, and the dataset's batches are no pairs (x, y): drop them")
+                raise DataError(
+                    f"{options} need labels, and the dataset's batches are no pairs (x, y): drop them, "
+                    "or give --features-name and --labels-name"
+                )
             yield map_arrays(split_batch(batch)[side], np.asarray)
 
     def count_epoch_samples(self) -> int:

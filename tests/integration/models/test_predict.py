@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import namedtuple
 from pathlib import Path
 
 import h5py
@@ -36,6 +37,11 @@ class Stream(IterableDataset):
         return iter(X)
 
 
+class Generated(nnlo.Data):
+    def generate_data(self):
+        return zip(X.split(self.batch_size), Y.split(self.batch_size), strict=True)
+
+
 class TwoHeads(nn.Linear):
     def forward(self, x, labels=None):
         return {"loss": x.sum(), "logits": super().forward(x), "features": (x, None)}
@@ -49,6 +55,10 @@ DATA = {
     "shuffled": DataLoader(TensorDataset(X, Y), 7, shuffle=True, drop_last=True),
     "dicts": [{"input": x, "label": y} for x, y in zip(X, Y, strict=True)],
     "stream": Stream(),
+    "named tuples": list(map(namedtuple("Sample", "image label"), X, Y)),
+    "nested lists": X.tolist(),
+    "listed rows": DataLoader(TensorDataset(X.flip(0)), 7, sampler=range(102, -1, -1)),
+    "generator": Generated(9),
 }
 
 
@@ -185,6 +195,25 @@ def test_a_squeezed_batch_of_one_sample_keeps_its_row(width):
     for batch in (1, 2):
         outputs = nnlo.predict(model, X[:5], batch=batch, comm=VirtualWorld(3))
         torch.testing.assert_close(outputs, {"y": X[:5, :width].squeeze()})
+
+
+def test_a_last_array_that_forward_could_take_is_not_dropped_in_silence(caplog):
+    model = Returning(lambda x, mask=None: x if mask is None else x * mask)
+    torch.testing.assert_close(nnlo.predict(model, ((X, X > 0), None)), X.relu())
+    torch.testing.assert_close(nnlo.predict(model, (X, X > 0), step=lambda model, batch: model(*batch)), X.relu())
+    assert not caplog.text
+    torch.testing.assert_close(nnlo.predict(model, (X, X > 0)), X)
+    assert "could take it as mask" in caplog.text
+
+
+def test_a_key_that_may_be_meant_for_a_parameter_is_not_dropped():
+    with pytest.raises(OptionsError, match=r"have x, valid, and forward\(\) takes x, mask"):
+        nnlo.predict(Returning(lambda x, mask=None: x), {"x": X, "valid": X > 0})
+
+
+def test_the_error_of_a_model_that_takes_a_dict_is_its_own():
+    with pytest.raises(OptionsError, match="KeyError: 'picture'"):
+        nnlo.predict(Returning(lambda batch: batch["picture"]), {"image": X})
 
 
 def test_no_part_of_an_output_is_dropped_in_silence(caplog):
