@@ -23,7 +23,6 @@ from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_algorithm, take_devices
 from nnlo.manager.evaluate import measure_worker, run_evaluation
-from nnlo.manager.measured import record_measured
 from nnlo.manager.outputs import prepare_exports
 from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import with_provenance
@@ -36,6 +35,7 @@ from nnlo.manager.schedule_check import (
     describe_epoch_steps,
 )
 from nnlo.manager.setup.loop import connect_loop
+from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.setup.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights
