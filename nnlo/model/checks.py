@@ -134,6 +134,9 @@ def run_step(module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = Fa
     except NnloError:
         raise
     except Exception as error:
+        if function is None and y is None and isinstance(x, Tensor) and x.dim() == 2:
+            hint = "the batch has no labels: if a column of a table holds them, name it (--label-columns)"
+            raise ModelError(f"{_input_error(x, error)}; {hint}") from error
         if function is None:
             raise _input_error(x, error) from error
         name = "validation_step" if function is loss.step.validation else "the step"
@@ -155,7 +158,9 @@ def _input_error(x: Any, error: Exception) -> OptionsError:
     if isinstance(x, Tensor) or (type(x) is list and x and all(isinstance(item, Tensor) for item in x)):
         dtype = str(first_tensor(x).dtype).removeprefix("torch.")
         advice = "correct the model, or give it other inputs"
-        if not first_tensor(x).is_floating_point() and re.search(r"type|not implemented for", str(error)):
+        if isinstance(x, list) and all(item.dim() == 1 for item in x):
+            advice = "correct the model, or stack such columns into one input (--feature-columns)"
+        elif not first_tensor(x).is_floating_point() and re.search(r"type|not implemented for", str(error)):
             advice = "if it needs floats, store the features as float32, or convert them in forward()"
         return ModelError(f"the model fails on input {format_shapes(x)} {dtype} ({cause}): {advice}")
     advice = "correct the model, or give a step(model, batch) that calls it"

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from torch import Tensor, nn
+from torch.nn.utils.rnn import PackedSequence
 
 from nnlo.errors import OptionsError
 from nnlo.tensors.structure import LABEL_NAMES, Inputs, find_label_key, get_entry
@@ -83,12 +84,14 @@ def forward(module: nn.Module, x: Any, keywords: Mapping[str, Any] = {}) -> Any:
             return _call_with_container(module, x, keywords)
         return module(**_match_keys(signature, x), **keywords)
     fields = getattr(x, "_fields", ())
-    if len(fields) > 1 and signature.takes_one_argument and find_label_key(x):
-        return _call_with_container(module, x, keywords)
     is_arguments = type(x) in (list, tuple, Inputs) or (fields and fields == signature.positional[: len(fields)])
     if is_arguments and (len(x) == 1 or not signature.takes_one_argument):
         return module(*x, **keywords)
-    return module(x, **keywords)
+    if not fields or isinstance(x, PackedSequence) or not signature.required:
+        return module(x, **keywords)
+    if len(signature.required) > 1 or set(fields) & set(signature.names[1:]):
+        return module(**_match_keys(signature, x._asdict()), **keywords)
+    return _call_with_container(module, x, keywords)
 
 
 class _WatchedMapping(Mapping[str, Any]):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import UserDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, TypeGuard
 
 import numpy as np
@@ -37,7 +37,8 @@ class ArrayDataset:
         if type(source) is tuple and len(source) == 2 and source[1] is None:
             source = source[:1]
         source = _choose(source, keys, name)
-        self.arrays = _convert_parts(source, _count_samples(source), name)
+        counts = _list_common_counts(source) if isinstance(source, (tuple, list)) or _is_mapping(source) else []
+        self.arrays = _convert_parts(source, counts[0] if counts else None, name)
         self._length = common_length(list_leaves(self.arrays), name)
 
     def __len__(self) -> int:
@@ -112,7 +113,9 @@ def _choose(source: Any, keys: SampleKeys, name: str) -> Any:
     if names_columns and keys.needs_labels and not keys.may_name_files:
         flag = "--feature-columns" if keys.feature_columns else "--label-columns"
         raise OptionsError(f"{flag} is for HDF5 files and tables, and {name} has no named columns: drop it")
-    return keys.select(source)
+    chosen = keys.select(source)
+    is_one_entry = type(chosen) is list and chosen is not source
+    return as_array(chosen, name) if is_one_entry else chosen
 
 
 def _choose_features(table: Any, keys: SampleKeys, name: str) -> Any:
@@ -121,41 +124,42 @@ def _choose_features(table: Any, keys: SampleKeys, name: str) -> Any:
     return stack_features(table, keys, name) if is_table(table) or keys.feature_columns else table
 
 
-def _walk(part: Any) -> Iterator[Any]:
-    """The arrays and the inner lists of a source."""
+def _list_common_counts(container: Any) -> list[int]:
+    """The numbers of samples that all parts of a tuple, a list or a mapping may have, the likeliest first."""
+    has_names = _is_mapping(container) or isinstance(container, Inputs) or hasattr(container, "_fields")
+    parts = container.values() if _is_mapping(container) else container
+    first, *others = [_list_counts(part, has_names) for part in parts] or [[]]
+    return [count for count in first if all(count in counts for counts in others)]
+
+
+def _list_counts(part: Any, has_name: bool) -> list[int]:
+    """The numbers of samples that a part may have: a list may be the rows of one array, or several arrays."""
+    if not _has_rows(part):
+        return []
     if not isinstance(part, (tuple, list)) and not _is_mapping(part):
-        yield part
-        return
-    for item in part.values() if isinstance(part, Mapping) else part:
-        yield from [item] if type(item) in (tuple, list) else _walk(item)
+        return [count_array_rows(part)]
+    if type(part) not in (tuple, list):
+        return _list_common_counts(part)
+    if not _has_rows(part[0]):
+        return [len(part)]
+    as_several = _list_common_counts(part[:_MOST_INPUTS])
+    return [*as_several, len(part)] if _looks_like_several(part) and not has_name else [len(part), *as_several]
 
 
-def _lists_arrays(part: Any) -> bool:
-    """Whether a list or tuple may be several arrays, as opposed to the numbers or texts of one array."""
-    return isinstance(part, (tuple, list)) and len(part) > 0 and _has_rows(part[0])
-
-
-def _count_samples(source: Any) -> int | None:
-    """The number of samples, by which a list of rows is told from several arrays; None if there are only the latter."""
-    parts = [part for part in _walk(source) if _has_rows(part)]
-    for part in parts:
-        if not _lists_arrays(part):
-            return count_array_rows(part)
-    lengths = set(map(len, parts))
-    has_nested_lists = any(isinstance(part[0], list) for part in parts)
-    return lengths.pop() if len(lengths) == 1 and (has_nested_lists or min(lengths) > _MOST_INPUTS) else None
+def _looks_like_several(items: Sequence[Any]) -> bool:
+    """Whether a list is short, and holds more than numbers or lists of numbers."""
+    if not 0 < len(items) <= _MOST_INPUTS or not _has_rows(items[0]):
+        return False
+    return not isinstance(items[0], (tuple, list)) or _has_rows(items[0][0])
 
 
 def _is_several(part: Any, samples: int | None) -> bool:
-    """Whether a list or tuple holds several arrays, and not the rows of one array."""
-    if isinstance(part, Inputs) or hasattr(part, "_fields"):
+    """Whether a list or tuple holds several arrays, and not the rows of one; `samples` is None if no number fits."""
+    if type(part) not in (tuple, list):
         return True
-    if not _lists_arrays(part):
-        return False
-    all_fit = all(_has_rows(item) and count_array_rows(item) == samples for item in part)
-    if len(part) == samples:
-        return all_fit and len(part) <= _MOST_INPUTS and is_array_like(part[0])
-    return samples is None or all_fit or len(part) <= _MOST_INPUTS
+    if samples is None:
+        return _looks_like_several(part)
+    return len(part) != samples or (_looks_like_several(part) and samples in _list_common_counts(part))
 
 
 def _convert_parts(source: Any, samples: int | None, name: str) -> Any:
