@@ -89,7 +89,7 @@ def forward(module: nn.Module, x: Any, keywords: Mapping[str, Any] = {}) -> Any:
         return module(*x, **keywords)
     if not fields or isinstance(x, PackedSequence) or not signature.required:
         return module(x, **keywords)
-    if len(signature.required) > 1 or set(fields) & set(signature.names[1:]):
+    if len(signature.required) > 1:
         return module(**_match_keys(signature, x._asdict()), **keywords)
     return _call_with_container(module, x, keywords)
 
@@ -132,6 +132,9 @@ def _call_with_container(module: nn.Module, x: Any, keywords: Mapping[str, Any])
                 original(watched, **keywords)
             if watched.is_read or not keys:
                 raise
+            signature = _signature_of(module)
+            if set(keys) & set(signature.names[1:]):
+                return module(**_match_keys(signature, entries), **keywords)
             if len(keys) > 1:
                 raise _choice_error(f"forward() takes no {type(x).__name__} ({type(error).__name__})", keys) from error
     output = module(entries[keys[0]], **keywords)
