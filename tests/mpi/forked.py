@@ -28,6 +28,8 @@ IMPORTED = (
     "matplotlib.figure",
     "networkx",
     "nnlo.api",
+    "nnlo.comm.liveness",
+    "nnlo.comm.shm.channel",
     "nnlo.comm.shm.group",
     "nnlo.drivers.ExperimentDriver",
     "nnlo.drivers.OptimizationDriver",
@@ -41,6 +43,8 @@ IMPORTED = (
 MARKER, MARK_LENGTH = "NNLO_TEST_JOB", 32
 #: Without this variable, a job leaves a blank picture in place of its learning curves, which take a second to draw.
 DRAWS_CURVES = "NNLO_TEST_CURVES"
+#: The variable with the process id of the launcher, which is not a fork's parent.
+LAUNCHER = "NNLO_TEST_LAUNCHER"
 PR_SET_PDEATHSIG = 1
 STATUS = struct.Struct("i")
 MOST_BYTES, MOST_FILES = 1 << 17, 64
@@ -58,7 +62,7 @@ def stand_in(address: str, arguments: list[str]) -> None:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     connection.connect(address)
     told = {"arguments": arguments, "environment": dict(os.environ), "folder": os.getcwd(), "files": files}
-    told |= {"cores": list(os.sched_getaffinity(0)), "process": os.getpid()}
+    told |= {"cores": list(os.sched_getaffinity(0)), "process": os.getpid(), "launcher": os.getppid()}
     socket.send_fds(connection, [json.dumps(told).encode()], files)
 
     def pass_on(number: int, _: object) -> None:
@@ -94,6 +98,8 @@ def fork_when_asked(address: str) -> None:
     for name in IMPORTED:
         with suppress(MpiFault):
             importlib.import_module(name)
+    gc.freeze()
+    do_shared_work()
     del sys.modules["mpi4py"]
     gc.enable()
     gc.freeze()
@@ -107,6 +113,19 @@ def fork_when_asked(address: str) -> None:
             return keep(connection)
         connection.close()
     os._exit(0)
+
+
+def do_shared_work() -> None:
+    """Do once what each rank would repeat, at a fifth of the time of a short training."""
+    import weakref
+
+    from nnlo.cli.training import command
+    from nnlo.runtime.scoped import freeze_heap
+
+    with freeze_heap():  # its first call counts all frozen objects
+        command()  # evaluates the types of the options
+    for finalizer in weakref.finalize._registry:
+        finalizer.atexit = False  # torch would unregister thousands of operators
 
 
 def end_quickly() -> None:
@@ -168,6 +187,7 @@ def become(told: dict[str, Any], files: list[int]) -> None:
     ctypes.memmove(getenv(MARKER.encode()), mark.encode(), MARK_LENGTH)  # for /proc/*/environ
     os.environ.clear()
     os.environ.update(told["environment"])
+    os.environ[LAUNCHER] = str(told["launcher"])
     join_host(told["process"])
     os.chdir(told["folder"])
     os.sched_setaffinity(0, told["cores"])

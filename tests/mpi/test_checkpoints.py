@@ -20,8 +20,7 @@ EPOCHS = 4
 
 
 def job(mpi: str, np: int, folder: Path, what: str, mode: dict[str, Any]) -> Result:
-    forks = not (mpi == "openmpi" and "told" in what)  # a fork cannot signal the launcher, which is not its parent
-    return launch(np, [str(SCRIPT), str(folder), what, json.dumps(mode)], mpi=mpi, timeout=60, forks=forks)
+    return launch(np, [str(SCRIPT), str(folder), what, json.dumps(mode)], mpi=mpi, timeout=60)
 
 
 def weights(folder: Path, what: str) -> dict[str, torch.Tensor]:

@@ -15,5 +15,5 @@ test_combinations = bodies_test("bodies_combinations.py", ranks=(MOST_RANKS,), s
 def test_workers_on_a_device_give_the_results_of_cpus():
     cases = [word for case in ON_A_DEVICE for word in ("--case", repr(case))]
     program = [sys.executable, "-m", "tests.combinations", "--standin", *cases]
-    result = launch(3, program, timeout=120, cwd=Path(__file__).parents[2], forks=False)
+    result = launch(3, program, timeout=120, cwd=Path(__file__).parents[2])
     assert result.code == 0 and f"general path {len(ON_A_DEVICE)}" in result.stdout, result

@@ -1,7 +1,6 @@
 """A rank that cannot join torch.distributed is named at once, and no job waits for it without end."""
 
 import re
-import sys
 
 from tests.mpi.launch import launch
 
@@ -27,8 +26,10 @@ fit([2])
 """
 
 
-def test_a_start_that_fails_on_all_workers_is_refused_and_one_that_leaves_some_stuck_ends_the_job():
-    result = launch(3, [sys.executable, "-c", FAILING_START], timeout=60)
+def test_a_start_that_fails_on_all_workers_is_refused_and_one_that_leaves_some_stuck_ends_the_job(tmp_path):
+    script = tmp_path / "failing_start.py"
+    script.write_text(FAILING_START)
+    result = launch(3, script, timeout=60)
     assert result.code == 1, result
     assert result.stdout.count("refused: --collective-backend torch: gloo does not start on rank 1") == 3, result
     assert re.search(r"gloo does not start on rank 2 .*absent0.*waiting up to 0.5 s", result.stderr), result

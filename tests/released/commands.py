@@ -4,11 +4,7 @@ The search and the experiment start new trainings when they resume, so their dat
 there is the order of samples in a new training fixed for all versions.
 """
 
-import contextlib
 import json
-import os
-import signal
-import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -16,11 +12,11 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
+from tests.mpi.launch import launch as launch_ranks
 from tests.released.trainings import learning_curves
 
 DRIVERS = Path(__file__).parents[2] / "drivers"
 MPIRUN = Path(sys.prefix, "bin", "mpirun")
-TIMEOUT = 180
 
 COMMON = "--model linear.py --train-data train.list --val-data val.list --batch 8 --seed 7 --device cpu --epochs 3"
 TRAINING = (
@@ -44,17 +40,8 @@ def call(command, arguments):
 
 def launch(command, arguments, exit_code=0):
     """Run a command on three ranks with one thread each, and check its exit code."""
-    words = [MPIRUN, "-np", "3", sys.executable, DRIVERS / f"{command}.py", *arguments.split()]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    with subprocess.Popen(
-        words, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
-    ) as job:
-        try:
-            output, _ = job.communicate(timeout=TIMEOUT)
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(job.pid, signal.SIGKILL)
-    assert job.returncode == exit_code, output
+    result = launch_ranks(3, [DRIVERS / f"{command}.py", *arguments.split()])
+    assert result.code == exit_code, result
 
 
 def read_weights(path):

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 sys.path.insert(0, str(Path(__file__).parents[3]))
 
 from nnlo.errors import Preempted
+from tests.mpi.forked import LAUNCHER
 from tests.support.jobs import Run, same_bits, train
 from tests.support.resuming import algo_of, network, repeatable
 
@@ -46,7 +47,7 @@ class Stopping(nn.Module):
 
 def tell() -> None:
     launcher = "Open MPI" in MPI.Get_library_version()
-    os.kill(os.getppid() if launcher else os.getpid(), signal.SIGUSR1)
+    os.kill(int(os.environ[LAUNCHER]) if launcher else os.getpid(), signal.SIGUSR1)
 
 
 STOPS = {"told": tell}
