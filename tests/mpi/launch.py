@@ -236,6 +236,7 @@ def environment_of(mpi: Implementation) -> dict[str, str]:
         "PATH": os.pathsep.join(path),
         "OMP_NUM_THREADS": "1",
         "MPI4PY_LIBMPI": str(mpi.prefix / "lib" / mpi.library),
+        "OMPI_MCA_btl_sm_backing_directory": str(_folder()),  # a killed job would leave its files in /dev/shm
     }
     env.setdefault("HOME", os.path.expanduser("~"))  # Open MPI refuses to start without
     return env | dict(mpi.variables)

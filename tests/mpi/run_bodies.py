@@ -126,11 +126,13 @@ def main() -> None:
     sys.path[0] = str(Path(__file__).parents[2])
     from mpi4py import MPI
 
+    from nnlo.comm.mpi.lifecycle import unlink_mpich_memory
     from tests.mpi.cases import list_cases
 
     world = MPI.COMM_WORLD
     records = Path(world.bcast(args.records or (tempfile.mkdtemp() if world.rank == 0 else None)))
     rank = Rank(world, records)
+    unlink_mpich_memory()
     for text in args.bodies:
         path, name, *limit = text.split("::")
         body = getattr(load(path), name.partition("[")[0])

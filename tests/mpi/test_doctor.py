@@ -100,7 +100,8 @@ import sys, time
 import os
 if int(os.environ.get("PMI_RANK") or os.environ.get("PMIX_RANK")) == 1:
     if sys.argv[1] == "MPI starts":
-        from mpi4py import MPI
+        from nnlo.comm.mpi.lifecycle import unlink_mpich_memory
+        unlink_mpich_memory()
     time.sleep(60)
 from nnlo.main import main
 main(["doctor", "--timeout", "2"])

@@ -12,11 +12,12 @@ from tests.mpi.launch import Job, JobFailure, launch
 
 HELLO = "from mpi4py import MPI; c = MPI.COMM_WORLD; print(f'{c.rank} of {c.size} by {MPI.Get_library_version()[:6]}')"
 HANG = """
-from mpi4py import MPI
+from nnlo.comm.mpi.lifecycle import MPI, unlink_mpich_memory
 import subprocess, sys
 subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(60)'], start_new_session=True)
-print('up', flush=True)
 MPI.COMM_WORLD.Barrier()
+unlink_mpich_memory()
+print('up', flush=True)
 if MPI.COMM_WORLD.rank == 1:
     MPI.COMM_WORLD.recv(source=0)
 """
