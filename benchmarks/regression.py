@@ -27,7 +27,7 @@ def compare(workload: Workload, listed: Path, mode: str, arguments: argparse.Nam
     commands = {
         name: (training(workload, listed, flags, workers, root), 1 + workers) for name, root in checkouts.items()
     }
-    with started(commands) as contenders:
+    with started(commands, arguments.rounds * arguments.seconds) as contenders:
         speeds = take_turns(contenders, arguments.rounds, arguments.seconds)
     return median_ratio(speeds["this"], speeds["other"])
 

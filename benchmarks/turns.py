@@ -36,6 +36,8 @@ RUNS = 5
 """The rounds make up this many runs: a short round has too few batches for a median."""
 SHORT = 0.1
 """The seconds of a short turn."""
+WARM_UP = 1.0
+"""The seconds that a contender computes before its first turn, unless all its turns together are shorter."""
 SETTLING = 0.2
 """The seconds of a long turn that do not count, in which caches fill and processes find each other again."""
 
@@ -61,7 +63,7 @@ class Counter:
 class Contender:
     """A command whose processes each have a `Counter` in the folder that its last argument names."""
 
-    def __init__(self, command: Sequence[str], processes: int, folder: Path) -> None:
+    def __init__(self, command: Sequence[str], processes: int, folder: Path, warm_up: float) -> None:
         self._folder, self._said = folder, tempfile.TemporaryFile("w+")  # noqa: SIM115
         self._command = [*command, str(folder)]
         self._started = subprocess.Popen(
@@ -69,7 +71,7 @@ class Contender:
         )
         try:
             self._await(processes)
-            time.sleep(1)
+            time.sleep(warm_up)
         except BaseException:
             self.end()
             raise
@@ -126,14 +128,14 @@ class Contender:
 
 
 @contextmanager
-def started(commands: Mapping[str, Command]) -> Iterator[dict[str, Contender]]:
-    """Start these commands one after another; they are killed at the end."""
+def started(commands: Mapping[str, Command], seconds: float = WARM_UP) -> Iterator[dict[str, Contender]]:
+    """Start these commands one after another, to be measured for `seconds` each; they are killed at the end."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # so that no stopped process is left
     with ExitStack() as stack:
         contenders = {}
         for name, (command, processes) in commands.items():
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-            contenders[name] = Contender(command, processes, folder)
+            contenders[name] = Contender(command, processes, folder, min(WARM_UP, seconds))
             stack.callback(contenders[name].end)
         yield contenders
 
@@ -161,10 +163,10 @@ def compared(
     """Compare all contenders with those in `bases`, of which each is in every group that takes turns."""
     others = [name for name in commands if name not in bases]
     speeds: Speeds = {}
-    with started({name: commands[name] for name in bases}) as always:
+    with started({name: commands[name] for name in bases}, rounds * seconds) as always:
         for first in range(0, max(1, len(others)), TOGETHER):
             group = others[first : first + TOGETHER]
-            with started({name: commands[name] for name in group}) as more:
+            with started({name: commands[name] for name in group}, rounds * seconds) as more:
                 turns = take_turns({**always, **more}, rounds, seconds, kind)
             for name in (*bases, *group) if first == 0 else group:
                 speeds[name] = {SPEED: median_ratio(turns[name], [1.0] * rounds)}
