@@ -1,18 +1,16 @@
 """Checkpoints of format 1 resume, although their buffer vector and their digest include constant buffers."""
 
-import tarfile
-
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from tests.released.make_format1_buffers import ARCHIVE, MODES, train
+from tests.released.trainings import unpack
 
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_checkpoint_with_constant_buffers_resumes_twice(mode, tmp_path):
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack("format1_buffers", ".", tmp_path, ARCHIVE.parent)
     for epochs in (2, 3):
         manager = train(mode, epochs, checkpoint=tmp_path / mode, restore="auto")
         assert manager.restored

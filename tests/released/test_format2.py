@@ -1,20 +1,19 @@
 """Checkpoints of format 2 lead to the results that were reached from them when they were written."""
 
 import json
-import tarfile
 from pathlib import Path
 
 import pytest
 
 from tests.released.make_format2 import EPOCHS, FORMAT2
-from tests.released.trainings import CHECKPOINTS, assert_close, train
+from tests.released.trainings import CHECKPOINTS, assert_close, train, unpack
 
 EXPECTED = json.loads((FORMAT2 / "expected.json").read_text())
 
 
 @pytest.mark.parametrize("name", EXPECTED)
 def test_checkpoint_resumes_with_its_whole_history(name, inputs):
-    with tarfile.open(FORMAT2 / "checkpoints.tar.xz") as tar:
-        tar.extractall("stored", filter="data")
-    training = CHECKPOINTS[name.partition("/")[0]]
+    run = name.partition("/")[0]
+    unpack("checkpoints", run, Path("stored", run), FORMAT2)
+    training = CHECKPOINTS[run]
     assert_close(train(training, epochs=EPOCHS, restore=Path("stored", name)), EXPECTED[name])

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import tarfile
 from pathlib import Path
 
 import h5py
@@ -11,7 +10,7 @@ import pytest
 from nnlo.errors import Preempted
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from tests.released.make_format2_order import CHECKPOINTED, FORMAT2, RECORDED
-from tests.released.trainings import TRAIN_FILES, assert_close, read_expected, train
+from tests.released.trainings import TRAIN_FILES, assert_close, read_expected, train, unpack
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
@@ -21,8 +20,7 @@ def expected(name):
 
 
 def unpack_checkpoint():
-    with tarfile.open(FORMAT2 / "checkpoint.tar.xz") as tar:
-        tar.extractall(filter="data")
+    unpack("checkpoint", "checkpoint", "checkpoint", FORMAT2)
 
 
 def test_checkpoint_resumes_in_the_stratified_order(caplog):
