@@ -4,7 +4,7 @@
 # make test-gpu   runs the tests of devices on a real one; DEVICE=xpu selects another type than cuda
 #                 DEVICE=standin runs every row of the conformance table on the stand-in, which takes an hour
 # make lint    runs ruff and mypy
-# make check   does all three, which every change must pass
+# make check   does lint, test and test-slow, which every change must pass
 # make docs    builds the documentation into site/; open site/index.html
 # make options updates the tables in docs/reference after a change of an option, or of nnlo/compatibility.py
 #
@@ -50,7 +50,10 @@ test-slow: $(VENV)/.test $(VENV)/.openmpi
 test-gpu: $(VENV)/.test
 	@$(PYTEST) --device $(DEVICE) $(ON_DEVICE) $(ARGS)
 
-check: lint test test-slow
+# Collecting the tests compiles their imports, on a core that mypy leaves idle. Both tiers then share their processes.
+check: $(VENV)/.dev $(VENV)/.openmpi
+	@$(PYTEST) --collect-only >/dev/null & $(MAKE) --no-print-directory lint; code=$$?; wait; exit $$code
+	@$(call TIER,slow or not slow)
 
 lint: $(VENV)/.dev
 	@$(RUN) ruff check
