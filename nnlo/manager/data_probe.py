@@ -247,9 +247,8 @@ def add_data_hint(schema: Schema | None) -> Iterator[None]:
         yield
     except OptionsError as error:
         if schema and schema.layout.missing_labels:
-            raise DataError(
-                f"{MissingDatasetError(schema.file, *schema.layout.missing_labels)}, and {error}"
-            ) from error
+            missing = MissingDatasetError(schema.file, *schema.layout.missing_labels)
+            raise DataError(f"{error}; the batch is the features alone, since {missing}") from error
         if schema is None or not schema.layout.hint:
             raise
         raise OptionsError(f"{error}; in {schema.file}, {schema.layout.hint}") from error

@@ -138,7 +138,7 @@ def _list_counts(part: Any, has_name: bool) -> list[int]:
         return []
     if not isinstance(part, (tuple, list)) and not _is_mapping(part):
         return [count_array_rows(part)]
-    if type(part) not in (tuple, list):
+    if isinstance(part, Mapping) or type(part) not in (tuple, list):
         return _list_common_counts(part)
     if not _has_rows(part[0]):
         return [len(part)]

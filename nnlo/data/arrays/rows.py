@@ -191,8 +191,8 @@ def common_length(arrays: Sequence[Any], name: str) -> int:
 
 
 def take_rows(array: Any, rows: Rows) -> Any:
-    """A copy of these rows of a result of `as_array`. What is no number comes in a list, as from torch's loader."""
+    """A dense copy of these rows of a result of `as_array`. Texts and other objects come in a list."""
     if isinstance(array, Tensor):
-        return array.index_select(0, torch.from_numpy(rows).to(array.device))
+        return array.index_select(0, torch.from_numpy(rows).to(array.device)).to_dense()
     taken = array.take(rows) if isinstance(array, LazyArray) else array[rows]
     return taken if isinstance(taken, Tensor) or taken.dtype.kind in "biufc" else list(taken)

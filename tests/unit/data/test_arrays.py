@@ -46,6 +46,7 @@ PAIRS = {
     "a series of rows": (pd.Series(list(X)), tuple(Y)),
     "lists of tensors": (list(torch.tensor(X)), list(torch.tensor(Y))),
     "sparse counts": (scipy.sparse.coo_matrix(X.astype(int)), Y),
+    "sparse tensor": (torch.tensor(X).to_sparse(), Y),
     "sparse by keys": (scipy.sparse.dok_matrix(X), Y),
     "samples with series": list(zip(map(pd.Series, X), Y, strict=True)),
     "big-endian records": (np.rec.fromarrays(X.T.astype(">f8")), Y.astype(">i8")),
