@@ -23,12 +23,14 @@ from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.sharing import broadcast_model
+from nnlo.optimize.python.config import search_options
 from nnlo.optimize.python.run import SearchResult, run_python_search
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor
 from nnlo.prediction.setup import open_inputs, resolve_list
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model
+from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import Values, training_options
 from nnlo.runtime.launcher import is_launched, launched_rank
 from nnlo.training.callbacks import Callback
@@ -53,6 +55,7 @@ _PREDICTION_OPTIONS = (
 _FITS: WeakKeyDictionary[object, tuple[int, int]] = WeakKeyDictionary()
 
 
+@name_keywords(training_options)
 def fit(
     model: nn.Module,
     train_data: Any,
@@ -110,6 +113,7 @@ def fit(
         >>> [epoch["samples"] for epoch in history["epochs"]]
         [160, 320, 480]
     """
+    comm = _choose_comm(comm)
     given = model
     model = check_model(model)
     option_set = training_options()
@@ -123,9 +127,7 @@ def fit(
     earlier_fits, split_seed = _FITS.get(given, (0, seeds.split))
     with keep_random_state(), ExitStack() as at_end:
         at_end.callback(adapter_of(model).unwrap)  # a Keras model may be left with the weights of a copy
-        manager = build_fit_manager(
-            option_set, options, model, (train_data, val_data), _choose_comm(comm), verbose=verbose
-        )
+        manager = build_fit_manager(option_set, options, model, (train_data, val_data), comm, verbose=verbose)
         if "seed" not in options:
             manager.job = replace(manager.job, seeds=replace(seeds, split=split_seed, earlier_fits=earlier_fits))
         history = manager.train_in_place(model)
@@ -134,6 +136,7 @@ def fit(
     return history
 
 
+@name_keywords(search_options)
 def search(
     build: Callable[..., Any],
     space: Mapping[str, Any] | Sequence[Any],
@@ -196,6 +199,7 @@ def search(
         return run_python_search(build, space, (train_data, val_data), trials, verbose, _choose_comm(comm), options)
 
 
+@name_keywords(training_options)
 def predict(
     model: nn.Module,
     data: Any,
@@ -232,13 +236,14 @@ def predict(
         >>> logits.shape
         torch.Size([50, 2])
     """
+    comm = _choose_comm(comm)
     model = check_model(model)
     if step is not None and not callable(step):
         raise OptionsError(f"step must be a function of (model, batch), not {step!r}")
     if unknown := sorted(options.keys() - _PREDICTION_OPTIONS):
         raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
     options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **training_options().checked(options)}
-    world = choose_masterless_world(_choose_comm(comm))
+    world = choose_masterless_world(comm)
 
     async def run(transport: Transport) -> Tensor | dict[str, Tensor]:
         if not isinstance(world, VirtualWorld):
@@ -266,5 +271,5 @@ def _make_predictor(
 
 
 def _choose_comm(comm: Any) -> Any:
-    """A process that no launcher has started does not load MPI."""
+    """A process that no launcher has started does not load MPI. Others need it even to print a refusal only once."""
     return world_comm() if comm is None and is_launched() else comm

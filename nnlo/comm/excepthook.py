@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import io
 import sys
+import time
 from types import TracebackType
 
-from nnlo.errors import Finished, NnloError, Preempted
+from nnlo.errors import Cause, Finished, NnloError, Preempted
 from nnlo.runtime.forks import reset_in_children
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.status import report_error
 
+#: Seconds that a rank holds back a refusal, since rank 0 probably has the same, prints it and ends the job.
+_REFUSAL_DELAY = 3.0
 #: False in a forked child, which cannot remove the hook: another library's hook may call it.
 _is_active = False
 
@@ -40,6 +43,13 @@ def install() -> None:
         aborts = _has_other_ranks() and not (isinstance(error, NnloError) and error.agreed)
         if aborts and isinstance(sys.stderr, io.StringIO):  # torch.distributed's hook prints it only after this one
             sys.stderr = sys.__stderr__
+        if isinstance(error, NnloError) and error.cause is Cause.USAGE and _has_other_ranks():
+            if error.is_duplicate:
+                return
+            trace = error.__traceback__ = _cut_at_library(trace)
+            error.__cause__ = None
+            if aborts and launched_rank() > 0:
+                time.sleep(_REFUSAL_DELAY)
         previous(kind, error, trace)
         if aborts:
             from nnlo.comm.mpi.lifecycle import abort
@@ -47,6 +57,13 @@ def install() -> None:
             abort()
 
     sys.excepthook = hook
+
+
+def _cut_at_library(trace: TracebackType | None) -> TracebackType | None:
+    """The frames of a traceback up to the script's call of nnlo, whose decorators run in contextlib."""
+    if trace is None or trace.tb_frame.f_globals.get("__name__", "").startswith(("nnlo.", "contextlib")):
+        return None
+    return TracebackType(_cut_at_library(trace.tb_next), trace.tb_frame, trace.tb_lasti, trace.tb_lineno)
 
 
 def _has_other_ranks() -> bool:

@@ -22,7 +22,7 @@ from nnlo.resolve.training import ResolvedConfig, Values, build_manager
 from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings, option_names
 
 #: Options of TrainingDriver that name a model or data, or that make it do something other than train.
-_DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")
+DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")
 #: Options for which `Algo` and `MPIManager` take objects too.
 _ALGO_OBJECTS = ("loss", "metrics")
 _MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split")
@@ -46,7 +46,7 @@ def check_keywords(option_set: OptionSet, keywords: Values, function: str, is_of
     Raises:
         OptionsError: For a keyword that is unknown, or whose value is invalid.
     """
-    if refused := [name for name in _DRIVER_OPTIONS if name in keywords]:
+    if refused := [name for name in DRIVER_OPTIONS if name in keywords]:
         raise OptionsError(f"{refused[0]} is an option of TrainingDriver that {function} does not have: drop it")
     options = {name: value for name, value in keywords.items() if value is not None}
     if is_of_keras:

@@ -250,7 +250,7 @@ def test_mixed_precision_is_tried_on_the_device_alone(amp: str, device: torch.de
     model.fails_on = "cpu"
     assert fit(model, device, amp=amp)["loss"] < 1.5
     model.fails_on = device.type
-    with pytest.raises(OptionsError, match=r"--amp: .*no such kernel"):
+    with pytest.raises(OptionsError, match=r"`amp`: .*no such kernel"):
         fit(model, device, amp=amp)
 
 
@@ -299,7 +299,7 @@ def test_the_released_device_gradient_gives_that_of_the_cpu(device: torch.device
 
 
 def test_a_loss_that_cannot_be_moved_is_refused(device: torch.device) -> None:
-    with pytest.raises(OptionsError, match="--device cpu"):
+    with pytest.raises(OptionsError, match="device='cpu'"):
         fit(plain(), device, loss=lambda output, labels: F.cross_entropy(output * WEIGHTS, labels))
 
 

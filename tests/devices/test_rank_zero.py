@@ -84,7 +84,7 @@ def test_only_packed_votes_cross_on_the_master(device, count):
 
 
 def test_several_servers_refuse_master_gpu():
-    with pytest.raises(OptionsError, match="drop --master-gpu"):
+    with pytest.raises(OptionsError, match="drop `master_gpu`"):
         fit(ranks=4, n_servers=2, master_gpu=True)
 
 
@@ -162,7 +162,7 @@ def test_workers_on_devices_share_the_validation_of_a_cpu(monkeypatch):
 
 def test_coins_of_a_vote_need_one_kind_of_device(monkeypatch):
     keep_on_cpu(monkeypatch, 1)
-    with pytest.raises(OptionsError, match="give all workers the same --device"):
+    with pytest.raises(OptionsError, match="give all workers the same `device`"):
         fit(mode="sign", zero="random", exchange="collective")
 
 

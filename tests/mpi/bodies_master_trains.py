@@ -71,5 +71,5 @@ def body_checkpoints_move_between_the_two(comm: MPI.Intracomm, options) -> None:
 
 
 def body_a_parameter_server_is_refused(comm: MPI.Intracomm) -> None:
-    with pytest.raises(OptionsError, match="--master-trains: in --mode downpour, rank 0 is a parameter server"):
+    with pytest.raises(OptionsError, match="`master_trains`: in mode='downpour', rank 0 is a parameter server"):
         fit(comm, master_trains=True)

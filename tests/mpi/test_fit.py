@@ -110,3 +110,14 @@ def test_torchrun_is_refused_with_the_line_for_mpirun(tmp_path):
     result = subprocess.run([driver, "--epochs", "1"], env=variables, cwd=tmp_path, capture_output=True, timeout=120)
     [line] = result.stderr.decode().splitlines()
     assert result.returncode == 2 and "torchrun" in line and line.endswith("mpirun -np 3 TrainingDriver --epochs 1")
+
+
+@pytest.mark.parametrize(
+    ("keywords", "said"), [("epochs=-1", "`epochs` must be"), ("epochs=1", "the model fails on input")]
+)
+def test_a_refusal_is_printed_once_with_the_line_of_the_script(tmp_path, keywords, said):
+    call = f"nnlo.fit(torch.nn.Linear(2, 2), (torch.ones(8, 3), torch.arange(8) % 2), {keywords})"
+    (tmp_path / "program.py").write_text(f"import nnlo, torch\n{call}\n")
+    result = launch(2, tmp_path / "program.py", cwd=tmp_path)
+    assert result.code != 0
+    assert [result.stderr.count(text) for text in (said, call, "api.py")] == [1, 1, 0], result

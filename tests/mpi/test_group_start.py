@@ -31,6 +31,6 @@ def test_a_start_that_fails_on_all_workers_is_refused_and_one_that_leaves_some_s
     script.write_text(FAILING_START)
     result = launch(3, script, timeout=60)
     assert result.code == 1, result
-    assert result.stdout.count("refused: --collective-backend torch: gloo does not start on rank 1") == 3, result
+    assert result.stdout.count("refused: collective_backend='torch': gloo does not start on rank 1") == 3, result
     assert re.search(r"gloo does not start on rank 2 .*absent0.*waiting up to 0.5 s", result.stderr), result
     assert re.search(r"absent0.*rank 1 on \S+ is stuck in it", result.stderr), result

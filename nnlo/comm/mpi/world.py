@@ -150,6 +150,8 @@ class MpiWorld(World):
         except BaseException as error:
             if not getattr(error, "agreed", False):
                 self.abort(error)
+            if isinstance(error, NnloError):
+                error.is_duplicate = self.comm.rank > 0
             self.close(transport)
             raise
         self.close(transport)

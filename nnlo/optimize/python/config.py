@@ -59,6 +59,11 @@ _OPTIMIZER_OPTIONS = ("optimizer", "lr", "learning_rate", "weight_decay")
 _PROBE_POSITIONS = (0.0, 0.5, 1.0)
 
 
+def search_options() -> OptionSet:
+    """The options of a search and of its trials."""
+    return OptionSet([SearchArguments, *training_sections()], "OptimizationDriver --help-all")
+
+
 class PythonSearchConfig(SearchConfig):
     """The search that a call of `nnlo.search` describes, on one rank; see there for the arguments.
 
@@ -79,7 +84,7 @@ class PythonSearchConfig(SearchConfig):
             raise OptionsError(f"build must be a function that returns a new model, not a {type(build).__name__}")
         if not isinstance(space, Mapping | Sequence | Space) or isinstance(space, str):
             raise OptionsError(f"space must be a dict such as {{'lr': (1e-4, 0.1, 'log')}}, not {space!r:.60}")
-        option_set = OptionSet([SearchArguments, *training_sections()], "OptimizationDriver --help-all")
+        option_set = search_options()
         self._given_space = as_space(space)
         self._data = data
         self._state = ObjectState()

@@ -50,7 +50,7 @@ def test_a_models_own_loss_is_used_whatever_the_labels_are_called(data):
 
 
 def test_weights_do_not_replace_a_models_own_loss_in_silence(caplog):
-    with pytest.raises(OptionsError, match="--class-weights: the model computes its own loss"):
+    with pytest.raises(OptionsError, match="`class_weights`: the model computes its own loss"):
         nnlo.fit(Smoothed(4, 3), as_dicts("labels"), class_weights=[1, 2, 3], **SGD)
     nnlo.fit(Smoothed(4, 3), (X, Y), class_weights=[1, 2, 3], **SGD)
     assert "is trained in place of the model's own loss" in caplog.text

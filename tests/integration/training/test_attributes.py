@@ -143,7 +143,7 @@ def test_other_changes_are_refused():
     for message, change in changes.items():
         with pytest.raises(TrainingError, match=message):
             fit(change, rows, loss=loss)
-    with pytest.raises(TrainingError, match="drop --n-processes"):
+    with pytest.raises(TrainingError, match="drop `n_processes`"):
         fit(lambda model: setattr(model, "mask", 1), n_processes=2)
 
 

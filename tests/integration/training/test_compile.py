@@ -47,13 +47,13 @@ def test_one_graph_serves_all_batches_and_trains_the_same_weights(use_backend, o
 
 def test_a_failure_of_the_compiler_names_the_flag(use_backend):
     use_backend(lambda graph, inputs: 1 / 0)
-    with pytest.raises(TrainingError, match=r"cannot compile the step \(.*division by zero.*\): drop --compile"):
+    with pytest.raises(TrainingError, match=r"cannot compile the step \(.*division by zero.*\): drop `compile`"):
         fit(compile=True, step=own_step)
 
 
 def test_a_missing_compiler_is_one_line(monkeypatch):
     monkeypatch.setenv("CXX", "no-such-compiler")
-    with pytest.raises(OptionsError, match=r"--compile needs a C\+\+ compiler, and there is no 'no-such-compiler'"):
+    with pytest.raises(OptionsError, match=r"`compile` needs a C\+\+ compiler, and there is no 'no-such-compiler'"):
         fit(compile=True, step=own_step, device="cpu")
 
 

@@ -138,10 +138,10 @@ def train_frozen(model: Any) -> Any:
 @pytest.mark.parametrize(
     ("options", "error", "message"),
     [
-        ({"mode": "downpour"}, OptionsError, "give --mode allreduce, easgd or local"),
+        ({"mode": "downpour"}, OptionsError, "give mode='allreduce', easgd or local"),
         ({"step": lambda model, batch: model[0](batch[0]).mean()}, OptionsError, r"\(model, batch, optimizers\)"),
         ({"optimizer": "adam"}, OptionsError, "define get_optimizer"),
-        ({"compress": "sign"}, OptionsError, "does not work with --compress"),
+        ({"compress": "sign"}, OptionsError, "does not work with `compress`"),
         ({"model": train_frozen(make_model())}, OptionsError, "was frozen when the model was built"),
         ({"step": step_by_data}, TrainingError, "rank 1 ends its step where rank 2 steps optimizer 0"),
         ({"step": change_by_data}, TrainingError, "different weights"),

@@ -125,8 +125,8 @@ def test_a_distributed_sampler_stands_for_its_whole_dataset():
 @pytest.mark.parametrize(
     ("sampler", "options", "error", "said"),
     [
-        (Uneven(), {"train_split": 0.5}, OptionsError, "--train-split and the Uneven"),
-        (Uneven(), {"batch": 4}, OptionsError, "--batch 4 has no effect"),
+        (Uneven(), {"train_split": 0.5}, OptionsError, "`train_split` and the Uneven"),
+        (Uneven(), {"batch": 4}, OptionsError, "batch=4 has no effect"),
         (iter([[0, 1], [2]]), {}, DataError, "no batch in epoch 2"),
     ],
 )

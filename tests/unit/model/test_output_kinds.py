@@ -155,7 +155,7 @@ def test_a_function_of_scikit_learn_that_cannot_work_is_refused_before_training(
 
 @pytest.mark.parametrize("labels", [VALUES, VALUES.sigmoid(), VALUES.exp().long(), TAGS])
 def test_the_default_loss_refuses_the_targets_of_other_tasks(labels):
-    with pytest.raises(OptionsError, match=r"neither classes nor probabilities .* --loss mse"):
+    with pytest.raises(OptionsError, match=r"neither classes nor probabilities .* loss='mse'"):
         measure(make_model(3), labels)
 
 

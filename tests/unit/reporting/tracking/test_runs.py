@@ -34,7 +34,7 @@ def test_a_fresh_job_in_the_folder_of_an_earlier_job_gets_a_run_of_its_own(tmp_p
 
 
 def test_an_unknown_tracker_is_refused():
-    with pytest.raises(OptionsError, match=r"^--track: unknown value 'comet': choose one of mlflow, wandb$"):
+    with pytest.raises(OptionsError, match=r"^`track`: unknown value 'comet': choose one of mlflow, wandb$"):
         fit(track="comet")
 
 
@@ -43,6 +43,6 @@ def test_a_missing_tracker_is_refused_before_training(tmp_path, monkeypatch):
     (tmp_path / "wandb").mkdir()  # as an earlier run leaves it
     monkeypatch.delitem(sys.modules, "wandb", raising=False)
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
-    with pytest.raises(OptionsError, match=r"^--track wandb needs wandb: pip install wandb, or drop the flag$"):
+    with pytest.raises(OptionsError, match=r"^`track` wandb needs wandb: pip install wandb, or drop the flag$"):
         fit(track="wandb", output="out")
     assert not (tmp_path / "out").exists()

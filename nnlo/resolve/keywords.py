@@ -1,0 +1,53 @@
+"""Rewrites the flags in a message as the keywords that a Python program gives."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from nnlo.errors import NnloError
+from nnlo.model.losses import LOSSES
+from nnlo.model.metrics import METRICS
+from nnlo.resolve.fit import DRIVER_OPTIONS
+from nnlo.resolve.option_set import OptionSet
+
+#: A flag that is no part of a path, of a quotation or of a command, and the word after it.
+_FLAG = re.compile(r"(?<![^\s(])(?<!Driver )--([a-z][a-z0-9-]*)(?: (-?\w+(?:[.-]\w+)*))?")
+_NUMBER = re.compile(r"-?\d+(\.\d+)?(e-?\d+)?")
+#: Known values of the options that take others too, and so declare no choices.
+_OPEN_CHOICES: dict[str, Container[str]] = {"loss": LOSSES, "metrics": METRICS, "batch": ("all",), "device": ("cpu",)}
+
+
+def spell_as_keywords(message: str, option_set: OptionSet) -> str:
+    """The message with "mode='easgd'" for "--mode easgd", and so on; flags that are no keywords stay."""
+    return _FLAG.sub(partial(_spell_flag, option_set), message)
+
+
+def _spell_flag(option_set: OptionSet, match: re.Match[str]) -> str:
+    name = match[1].replace("-", "_")
+    word = match[2]
+    rest = f" {word}" if word else ""
+    if name.startswith("no_") and option_set.field(name.removeprefix("no_")):
+        return f"{name.removeprefix('no_')}=False{rest}"
+    field = option_set.field(name)
+    if field is None or name in DRIVER_OPTIONS:
+        return match[0]
+    choices = field.metadata["choices"]
+    values = list(choices()) if choices else ()
+    if word and _NUMBER.fullmatch(word):
+        return f"{name}={word}"
+    if word and (word in values or word in _OPEN_CHOICES.get(name, ())):
+        return f"{name}={word!r}"
+    return f"`{name}`{rest}"
+
+
+@contextmanager
+def name_keywords(list_options: Callable[[], OptionSet]) -> Iterator[None]:
+    """A context or a decorator whose errors name keywords in place of the flags of these options."""
+    try:
+        yield
+    except NnloError as error:
+        error.args = tuple(spell_as_keywords(str(part), list_options()) for part in error.args)
+        raise
