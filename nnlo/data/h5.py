@@ -302,6 +302,8 @@ class H5Data(Data):
 
     def __copy__(self) -> H5Data:
         """A copy for another rank or thread, with file handles of its own."""
+        if self._shared.is_closed:  # by the copy that an earlier job has read through
+            self._shared = OpenFileRegistry()
         clone = type(self).__new__(type(self))
         clone.__dict__.update(self.__dict__)
         clone._handles = OrderedDict()
