@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
-from nnlo.model.derivatives import call_with_derivatives
+from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.inputs import forward, split_labels
 from nnlo.model.tracker import MetricTracker
 from nnlo.tensors.placement import read_on_host

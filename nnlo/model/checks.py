@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import NnloError, OptionsError, describe_with_location
+from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.batch_step import StepResult
-from nnlo.model.derivatives import call_with_derivatives
 from nnlo.model.inputs import forward, match_input_names
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.labels import (

@@ -27,8 +27,8 @@ from nnlo.logs import LOG
 from nnlo.manager.devices import assign_devices
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
+from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.batch_step import StepFunction
-from nnlo.model.derivatives import call_with_derivatives
 from nnlo.model.inputs import forward, match_input_names, name_array_parameter, split_labels
 from nnlo.model.replica import place_model
 from nnlo.model.step import eval_without_grad

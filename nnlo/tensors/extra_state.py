@@ -83,7 +83,8 @@ class Encoder:
                 return ["path", str(value)]
             case torch.dtype() | torch.device():
                 return [type(value).__name__, str(value)]
-        has_only_attributes = type(value).__new__ in (object.__new__, SimpleNamespace.__new__)
+        allocator: object = type(value).__new__
+        has_only_attributes = allocator in (object.__new__, SimpleNamespace.__new__)
         if has_only_attributes and hasattr(value, "__dict__"):
             return ["object", [self.encode(vars(value), parents), type(value).__name__]]
         self.omitted.add(type(value).__name__)
