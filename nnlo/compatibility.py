@@ -11,7 +11,7 @@ Which mode has which option needs no rule: it follows from the modes' declaratio
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from nnlo.errors import OptionsError
 
@@ -56,6 +56,35 @@ WHOLE_UPDATES = "a codec whose updates cannot be cut"
 WHOLE_REPLIES = "synchronous steps with --compress-down topk or qsgd"
 WHOLE_STATE = "an optimizer of your own, or one with step hooks"
 SAMPLES = "'samples' in the result of the step, with several workers"
+
+# What a user's own loop may do. It is refused at the call, by `refuse`.
+FIT_OPTION = "an option of fit for the data, the loss or the optimizer"
+LOOP_ACCUMULATION = "sync_every in allreduce"
+IDLE_RANK = "master_trains=False without a parameter server"
+VIRTUAL_LOOP = "nnlo.init() on the virtual clock"
+UNKNOWN_OBJECT = "preparing an object without a state_dict"
+KERAS_LOOP = "preparing a Keras model"
+WRAPPED_MODEL = "preparing a model that torch distributes"
+PLAIN_TENSOR = "an optimizer of plain tensors"
+OWN_ITERATOR = "a subclass of DataLoader that does not follow its batch sampler"
+OTHER_SPLIT = "data_split with a sampler, a stream or a later loader"
+NO_MODEL = "training without a prepared model"
+NO_OPTIMIZER = "training without an optimizer, outside allreduce"
+OWN_STEPS = "gem with another optimizer than plain SGD"
+SEVERAL_OPTIMIZERS = "several optimizers, outside allreduce, local and easgd"
+STEP_CLOSURE = "a closure, outside allreduce, local and easgd"
+EXTRA_STEP = "a step without a backward pass, outside allreduce, local and easgd"
+LATE_PARAMETERS = "training further parameters, outside allreduce without a codec"
+OWN_BACKWARD = "a step after loss.backward()"
+UNSYNCED_STEP = "a step within an accumulation"
+UNPREPARED_STEP = "a step of an optimizer that is not prepared"
+UNEVEN_MEETING = "a call of all workers within a pass whose shares differ, outside allreduce"
+MEETING_IN_STEP = "a call of all workers within a step, outside allreduce"
+ENDED = "training after the last epoch or step"
+RANGE_RESUME = "resuming a loop over a plain range"
+OTHER_CHECKPOINT = "resuming a loop from a checkpoint of fit"
+OTHER_OBJECTS = "resuming with other prepared objects"
+OTHER_GROUPS = "resuming with parameter groups of a later model"
 
 
 class Rule(NamedTuple):
@@ -260,6 +289,64 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         _unread("--save-trainable-only", "without --output", without=FOLDER),
         _unread("--trial-name", "without --output", without=f"{FOLDER} | --tensorboard | --track"),
     ),
+    "A loop of your own": (
+        Rule(FIT_OPTION, "nnlo.init() has no option {option}: {fix}"),
+        Rule(LOOP_ACCUMULATION, "sync_every: in a loop, accumulate gradients within run.no_sync() instead"),
+        Rule(IDLE_RANK, "master_trains=False: in this mode, a loop of your own runs on every rank: drop it"),
+        Rule(VIRTUAL_LOOP, "comm: a loop of your own needs a process for each worker: use mpirun, or nnlo.fit"),
+        Rule(UNKNOWN_OBJECT,
+             "run.prepare() takes models, optimizers, DataLoaders and objects with state_dict() and "
+             "load_state_dict(), not a {kind}: choose batches of your own by run.worker"),
+        Rule(KERAS_LOOP, "run.prepare() takes torch models: train a Keras model with nnlo.fit"),
+        Rule(WRAPPED_MODEL, "nnlo distributes the model itself: give model.module, without {kind}"),
+        Rule(PLAIN_TENSOR, "run.prepare(): an optimizer holds a plain tensor: make it an nn.Parameter"),
+        Rule(OWN_ITERATOR,
+             "the {loader} does not yield one batch for each of its batch sampler, so nnlo cannot deal them out: "
+             "prepare a plain DataLoader, and wrap that"),
+        Rule(OTHER_SPLIT,
+             "data_split={split} divides the samples of the first loader, which has to shuffle or go in order: drop "
+             "it"),
+        Rule(NO_MODEL, "training begins: first give run.prepare() a model and its optimizer"),
+        Rule(NO_OPTIMIZER, "--mode {mode} needs an optimizer: give run.prepare() one, or choose allreduce"),
+        Rule(OWN_STEPS,
+             "--mode {mode} takes steps of its own, and only the learning rate from the optimizer: prepare a "
+             "torch.optim.SGD with one group and without momentum or weight decay"),
+        Rule(SEVERAL_OPTIMIZERS,
+             "--mode {mode} works with one optimizer: join them as parameter groups, or choose allreduce, local or "
+             "easgd"),
+        Rule(STEP_CLOSURE, "optimizer.step(): --mode {mode} takes no closure: choose allreduce, local or easgd"),
+        Rule(EXTRA_STEP,
+             "optimizer.step(): --mode {mode} takes one step after run.backward(), before the next batch: choose "
+             "allreduce"),
+        Rule(LATE_PARAMETERS,
+             "--mode {mode} exchanges only the parameters that an optimizer had, unfrozen, at run.prepare(): give "
+             "it all, and freeze some after that call; or choose allreduce without compress"),
+        Rule(OWN_BACKWARD, "the loop calls loss.backward() itself: call run.backward(loss) instead"),
+        Rule(UNSYNCED_STEP,
+             "optimizer.step(): its gradients are not averaged yet: call the last run.backward() before it outside "
+             "run.no_sync()"),
+        Rule(UNPREPARED_STEP,
+             "a {kind} steps a prepared model, but was not prepared itself: give it to run.prepare() too"),
+        Rule(UNEVEN_MEETING,
+             "a worker {call} within a pass over the training data, of which the workers of --mode {mode} get "
+             "unequal shares: move it behind the pass, call run.log() there, or count steps with run.steps()"),
+        Rule(MEETING_IN_STEP,
+             "a worker {call} within a step, and the workers of --mode {mode} meet only between steps: call "
+             "run.log() there, or choose allreduce"),
+        Rule(ENDED,
+             "{call}: training has ended with run.finish(), run.epochs() or run.steps(): give all but the last of "
+             "these loops finish=False"),
+        Rule(RANGE_RESUME,
+             "--restore: to resume, write `for epoch in run.epochs(n)` or `for step in run.steps(n)` instead of "
+             "range(n)"),
+        Rule(OTHER_CHECKPOINT, "--restore: {folder} is not from a loop with nnlo.init(): name another folder"),
+        Rule(OTHER_OBJECTS,
+             "--restore: its loop has prepared {saved} where this one has {prepared}: prepare the same objects, or "
+             "train without --restore"),
+        Rule(OTHER_GROUPS,
+             "--restore: its loop had given the optimizer parameters of another model: give them to it before "
+             "run.prepare(), and train anew"),
+    ),
 }
 # fmt: on
 
@@ -291,6 +378,12 @@ def check_rules(facts: Facts) -> list[str]:
                     raise OptionsError(message)
                 warnings.append(message)
     return warnings
+
+
+def refuse(situation: str, **values: Any) -> NoReturn:
+    """Raise the OptionsError of the rule for a situation, whose message names these values."""
+    rule = next(rule for rules in RULES.values() for rule in rules if rule.subjects == situation)
+    raise OptionsError(rule.message.format_map(values))
 
 
 def split_terms(terms: str) -> list[str]:

@@ -62,8 +62,6 @@ accumulation_hooks = _getter(Tensor, "_post_accumulate_grad_hooks")
 zero_all = _find("torch:_foreach_zero_", _zero_each)
 copy_all = _find("torch:_foreach_copy_", _copy_each)
 has_storage = _find("torch._C:_has_storage", lambda tensor: tensor.layout is torch.strided)
-#: The number that the next node of an autograd graph will get.
-next_node_number = _find("torch._C:_autograd._get_sequence_nr")
 
 #: A module's own dicts, which also have the entries that are None or tied.
 own_parameters = _getter(nn.Module(), "_parameters")
@@ -97,9 +95,9 @@ def may_share_storage(tensor: Tensor) -> bool:
         return True
 
 
-def node_number(node: object) -> int:
-    """What `next_node_number` was when a node of an autograd graph was created."""
-    return int(_read(node, "_sequence_nr")())
+def forget_iterator(loader: Any) -> None:
+    """Have a copy of a DataLoader start persistent processes of its own."""
+    loader._iterator = None
 
 
 def saved_argument(node: object, name: str) -> Any:

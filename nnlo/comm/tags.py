@@ -25,12 +25,18 @@ ESTIMATES = 22
 VALIDATION = 40
 #: The weights for these pieces.
 VALIDATION_WEIGHTS = 41
-#: The end of an epoch, from rank 0 to the workers of a user's own loop.
-EPOCH_ENDS = 50
-#: What these loops have logged, and whether training goes on.
-EPOCH_REPORTS = 51
+#: A sync point, from rank 0 to the workers of a user's own loop.
+SYNC_POINTS = 50
+#: What their scripts report there, and what rank 0 answers.
+SCRIPT_REPORTS = 51
 #: With --log-every, the names of what they log.
 LOGGED_NAMES = 52
+#: Their requests for batches, in asynchronous modes.
+BATCH_CLAIMS = 53
+#: What the first worker's script does before the training, for the scripts of the servers.
+SCRIPT_CALLS = 54
+#: The step at which the first worker's script waits for the others.
+WAITING_STEP = 55
 #: Added to the tag of a channel to a coordinator that runs in the first worker's process.
 COORDINATOR_OFFSET = 1 << 10
 #: The messages of the fault-tolerant all-gather; channels use lower tags.

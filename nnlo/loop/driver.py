@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import nn
@@ -15,17 +15,22 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, World
 from nnlo.errors import Finished, NnloError, Preempted
 from nnlo.logs import LOG
-from nnlo.loop.group import WorkerGroup
+from nnlo.loop.data.deals import Place
+from nnlo.loop.group import ServerLink, WorkerGroup
+from nnlo.loop.handover import Handover, Request, Stage
+from nnlo.loop.objects import LoopObjects
+from nnlo.loop.roles.engine import LoopEngine
+from nnlo.loop.roles.peers import AllreduceWorker
+from nnlo.loop.roles.setup import Length, LoopRoles
 from nnlo.manager import MPIManager
 from nnlo.manager.devices import take_devices
 from nnlo.manager.session import Session
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model
 from nnlo.runtime.forks import ParentOnly
+from nnlo.storage.io.files import OutputFiles
 from nnlo.topology import Topology
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.history import History
-from nnlo.training.loop.handover import Loop, Request, Stage
-from nnlo.training.seeds import JobSeeds, keep_random_state
 
 
 class RoleDriver:
@@ -35,71 +40,105 @@ class RoleDriver:
         world: The ranks.
         topology: Their roles.
         devices: The options that choose their devices.
-        loop: What the roles share with the user's loop.
-        build_manager: Builds the manager for a number of epochs, and returns it with the module that is trained.
+        handover: Where the script and its worker meet.
+        objects: What the script prepares.
+        build_manager: Builds the manager for a length and the script's seed.
 
     Attributes:
         device: That of this rank's worker; the CPU on a server.
         group: The workers; None on a server.
-        epochs: The length of the training, once the loop has begun it.
-        script_seeds: The seeds that follow from the script's own, as it was when training began.
+        servers: The link between the first worker's script and those of the servers.
+        stream: The number of this worker's random stream.
+        resumes: How often the worker has gone on.
+        roles: The loop's parts of the roles, from the start of the training.
         history: The history, once training is done.
+        files: The output files, if there are any.
+        at_end: Is closed when training ends, however it does.
         is_open: Whether the roles can still be resumed.
         is_running: Whether one of them is running.
     """
+
+    servers: ServerLink
+    roles: LoopRoles
 
     def __init__(
         self,
         world: World,
         topology: Topology,
         devices: DeviceArguments,
-        loop: Loop,
-        build_manager: Callable[[int], tuple[MPIManager, nn.Module]],
+        handover: Handover,
+        objects: LoopObjects,
+        build_manager: Callable[[Length, int], MPIManager],
     ) -> None:
         self._world = world
         self._topology = topology
         self._devices = devices
-        self._loop = loop
+        self._objects = objects
         self._build_manager = build_manager
-        self._contexts = ExitStack()
-        self._session: tuple[Session, nn.Module] | None = None
+        self._session: Session | None = None
+        self._wanted: tuple[Length, int] | None = None
+        self.handover = handover
+        self.at_end = ExitStack()
         self.device = torch.device("cpu")
         self.group: WorkerGroup | None = None
-        self.epochs: int | None = None
+        self.stream = 0
+        self.resumes = 0
+        self.has_remote_server = not world.hosts_coordinator
         self.history: History | None = None
-        self.script_seeds = JobSeeds.of_script()
+        self.files: OutputFiles | None = None
         self.is_open = True
         self.is_running = False
         self._parent_only = ParentOnly(self._detach)
-        self._roles = world.start(self._run_rank)
+        self._coroutines = world.start(self._run_rank)
         self._send(None)
 
-    # The loop's side.
+    # The script's side.
+
+    @property
+    def place(self) -> Place:
+        """This worker among those that are known not to be lost; a server has the place of the first."""
+        if self.group is None:
+            return Place(0, self._topology.workers)
+        if worker := self.allreduce:
+            self.group.peers = [peer for peer in self.group.peers if peer in worker.collectives.transport.peers]
+        return Place(self.group.index, len(self.group.peers))
+
+    @property
+    def engine(self) -> LoopEngine:
+        """The worker's engine, during the training."""
+        assert self.roles.follower is not None
+        return self.roles.follower.engine
+
+    @property
+    def allreduce(self) -> AllreduceWorker | None:
+        """The worker of `allreduce`, between two sync points; else None."""
+        return self.roles.allreduce if self.handover.stage is Stage.TRAINING else None
 
     def ask(self, request: Request) -> Any:
         """Have the paused worker await something; returns the result."""
         self._send(request)
-        answer = self._loop.answer
-        self._loop.answer = None
+        answer = self.handover.answer
+        self.handover.answer = None
         return answer
+
+    def start(self, length: Length, seed: int) -> None:
+        """Set the training up, and let the worker run until it waits for its first turn."""
+        self._wanted = (length, seed)
+        self.resume()
 
     def resume(self) -> None:
         """Let the worker go on until it pauses again."""
-        loop = self._loop
-        if loop.stage is Stage.SETUP:
-            self.script_seeds = JobSeeds.of_script()
-            self._contexts.enter_context(keep_random_state())
-        if loop.stage in (Stage.BATCH, Stage.STEPPED):
+        self.resumes += 1
+        if self.handover.stage is Stage.TRAINING:
             self._send(None)
         else:
-            with _keep_modes(loop.objects.modules):
+            with _keep_modes(self._objects.modules):
                 self._send(None)
-        if loop.stage is Stage.DONE:
-            self._contexts.close()
+        if self.handover.stage is Stage.DONE:
+            self.at_end.close()
 
-    def serve(self) -> None:
+    def serve(self) -> NoReturn:
         """On a server: run its role to the end, and end this process with the job's exit code."""
-        self.script_seeds = JobSeeds.of_script()
         try:
             while self.is_open:
                 self._send(None)
@@ -109,23 +148,23 @@ class RoleDriver:
         sys.exit(0)
 
     def abort(self, error: BaseException) -> None:
-        """End the job after an error of the loop, of which other ranks know nothing. One process just cleans up."""
+        """End the job after an error of the script, of which other ranks know nothing. One process just cleans up."""
         if self.is_open:
             with suppress(type(error)):
-                self._roles.throw(error)
+                self._coroutines.throw(error)
             self._release(error)
 
     def _send(self, request: Request | None) -> None:
         self.is_running = True
         try:
-            self._roles.send(request)
+            self._coroutines.send(request)
         except StopIteration:
             self._release()
         except BaseException as error:
             self._release(error)
             if not isinstance(error, Preempted):
                 raise
-            if self.group is None or self.group.index == 0:
+            if self.place.worker == 0:
                 LOG.warning("%s", error)
             sys.exit(error.exit_code)
         finally:
@@ -134,37 +173,51 @@ class RoleDriver:
     def _detach(self) -> None:
         """From now on, the script's calls find a training that has ended, and do not reach the roles."""
         self.is_open = False
-        self._loop.stage = Stage.DONE
+        self.handover.stage = Stage.DONE
+        self.handover.turn = None
 
     def _release(self, error: BaseException | None = None) -> None:
         self._parent_only.release()
         self._detach()
         if error is None:
-            self._contexts.close()
+            self.at_end.close()
         else:
-            self._contexts.__exit__(type(error), error, error.__traceback__)
+            self.at_end.__exit__(type(error), error, error.__traceback__)
 
     # The roles' side.
 
     async def _run_rank(self, transport: Transport) -> None:
         """A coordinator in the first worker's process runs this too, but never pauses."""
-        is_worker = self._topology.nodes[transport.rank].worker > 0
-        has_loop = is_worker or not transport.shares_process
-        assignment = await take_devices(self._world, transport, self._devices, self._topology.leads, [0])
+        topology = self._topology
+        is_worker = topology.nodes[transport.rank].worker > 0
+        has_script = is_worker or not transport.shares_process
+        assignment = await take_devices(self._world, transport, self._devices, topology.leads, [0])
         workers = await transport.split(0 if is_worker else None)
         if workers is not None:
             self.device = torch.device(assignment.devices[transport.rank])
             self.group = WorkerGroup(workers)
-        if has_loop:
-            await self._loop.hand_over(Stage.SETUP)
-        epochs = [count for count in await all_gather_object(transport, self.epochs if is_worker else None) if count]
-        if epochs:
-            await self._train(transport, max(epochs))
-        if has_loop:
-            await self._loop.hand_over(Stage.DONE)
+            self.stream = topology.rank_with_one_server(transport.id)
+        if has_script:
+            self.servers = ServerLink(transport, self._list_linked_peers(transport))
+            await self.handover.pause(Stage.SETUP)
+        wanted = next(filter(None, await all_gather_object(transport, self._wanted if is_worker else None)), None)
+        if wanted:
+            await self._train(transport, Length(*wanted[0]), wanted[1])
+        if has_script:
+            await self.handover.pause(Stage.DONE)
 
-    async def _train(self, transport: Transport, epochs: int) -> None:
-        session, module = await run_on_all(transport, partial(self._open_session, epochs))
+    def _list_linked_peers(self, transport: Transport) -> list[int]:
+        first = self._topology.leads[0]
+        servers = [node.rank for node in self._topology.nodes if not node.worker]
+        if transport.rank in servers:
+            return [transport.peers[first]]
+        if transport.rank == first and not transport.shares_process:
+            return [transport.peers[rank] for rank in servers]
+        return []
+
+    async def _train(self, transport: Transport, length: Length, seed: int) -> None:
+        session = await run_on_all(transport, partial(self._open_session, length, seed))
+        module = self._objects.module
         if not self._world.hosts_coordinator:
             await broadcast_model(transport, module, module, root=self._topology.leads[0])
         try:
@@ -177,16 +230,20 @@ class RoleDriver:
             await broadcast_model(transport, module, module)
         self.history = (await all_gather_tensors(transport, result and result.history))[0]
 
-    def _open_session(self, epochs: int) -> tuple[Session, nn.Module]:
+    def _open_session(self, length: Length, seed: int) -> Session:
         if self._session is None:  # two roles may share this process
-            manager, module = self._build_manager(epochs)
-            self._session = (self._contexts.enter_context(manager.open_session()), module)
+            manager = self._build_manager(length, seed)
+            assert isinstance(manager.job.loop, LoopRoles)
+            self.roles = manager.job.loop
+            self.files = manager.files
+            self.at_end.callback(self.roles.release)
+            self._session = self.at_end.enter_context(manager.open_session())
         return self._session
 
 
 @contextmanager
 def _keep_modes(modules: list[nn.Module]) -> Iterator[None]:
-    """The start and the end of a run set `training` and `requires_grad`, which in a loop are the user's to set."""
+    """The start and the end of a run set `training` and `requires_grad`, which are the script's to set."""
     together = nn.ModuleList(modules)
     modes = [(module, module.training) for module in together.modules()]
     flags = [(parameter, parameter.requires_grad) for parameter in together.parameters()]

@@ -1,65 +1,81 @@
-"""What the loops of the workers tell each other: means, gathered tensors, and whether they go on."""
+"""What the scripts tell each other outside the roles: the workers among themselves, and the first one the servers."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-from typing import Any
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
 
-import torch
-from torch import Tensor, nn
-
+from nnlo.comm import tags
 from nnlo.comm.base import CollectiveTransport, Transport
-from nnlo.errors import PeerLost, TrainingError
-from nnlo.logs import LOG
+from nnlo.comm.messages import Header, Kind
+from nnlo.errors import PeerLost
+from nnlo.loop.logs import Totals
+from nnlo.roles.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree, deserialize, serialize
+from nnlo.tensors.flat import HEADER_BYTES
 
-#: The calls that may meet each other between two epochs.
-NEXT_EPOCH = "goes on with the training"
-FINISH = "ends its training"
+
+class Answer(NamedTuple):
+    """A worker's part in a call of all workers.
+
+    Attributes:
+        peer: The worker.
+        call: What its script does, in words.
+        value: What the call needs.
+        loader: Stands for the loader whose batch it has; 0 without one.
+        counts: False if that is a filler batch.
+        is_resumable: Whether its script could go on from a checkpoint that is saved now.
+        has_read: Whether it has gone through its share of a loader since the last call, other than to train.
+        logs: What it has logged after the training.
+    """
+
+    peer: int
+    call: str
+    value: Tree
+    loader: int
+    counts: bool
+    is_resumable: bool
+    has_read: bool
+    logs: Totals
+
+    def encode(self) -> bytes:
+        return serialize(list(self))
+
+    @classmethod
+    def decode(cls, data: bytes) -> Answer:
+        return cls(*deserialize(data, "a worker"))
 
 
 class WorkerGroup:
-    """The workers, for all that their loops do together outside a batch. It goes on without those that are lost.
+    """The workers, before and after the training and at its sync points. It goes on without those that are lost.
 
     Attributes:
         peers: The workers that took part in the last call.
-        passes: How often this worker has gone through its share of a loader since then, other than to train.
     """
 
     def __init__(self, transport: Transport) -> None:
         assert isinstance(transport, CollectiveTransport)
         self.transport = transport
         self.peers = list(transport.peers)
-        self.passes = 0
-        self._has_warned = False
+        self._is_first = transport.rank == 0
+        others = self.peers[1:] if self._is_first else self.peers[:1]
+        self._notices = [transport.channel(peer, tags.WAITING_STEP, HEADER_BYTES) for peer in others]
+        self._is_listening = False
+        self._calls = 0
+        self._waiting = Header(Kind.IDLE, version=-1)
 
     @property
     def index(self) -> int:
         """This worker's position in `peers`."""
         return self.peers.index(self.transport.id)
 
-    async def exchange(self, call: str, value: Tree = None) -> list[tuple[str, Tree]]:
-        """Each worker's call and value. Raises TrainingError unless the calls, which are in words, fit together."""
-        parts = await self._gather(serialize([self.transport.id, call, value, self.passes]))
-        answers = [deserialize(part, "a worker") for part in parts]
-        self.peers, calls, values, passes = map(list, zip(*answers, strict=True))
-        if self.passes and not min(passes) and not self._has_warned:
-            self._has_warned = True
-            LOG.warning(
-                "worker %d has gone through a prepared loader and worker %d has not, so it has seen only its share of "
-                "the data: evaluate on all workers with run.mean(), or use a loader that is not prepared",
-                self.index,
-                passes.index(0),
-            )
-        self.passes = 0
-        for other, other_call in enumerate(calls):
-            if other_call != calls[0] and {other_call, calls[0]} != {NEXT_EPOCH, FINISH}:
-                raise TrainingError(
-                    f"worker 0 {calls[0]} where worker {other} {other_call}: call run.mean() and run.gather() on all "
-                    "workers, not only if run.is_main"
-                )
-        return list(zip(calls, values, strict=True))
+    async def exchange(self, own: Answer) -> list[Answer]:
+        """Each worker's answer."""
+        answers = list(map(Answer.decode, await self._gather(own.encode())))
+        self.peers = [answer.peer for answer in answers]
+        self._calls += 1
+        return answers
 
     async def _gather(self, data: bytes) -> list[bytes]:
         lost: set[int] = set()
@@ -73,47 +89,57 @@ class WorkerGroup:
                     raise
                 lost.add(error.peer)
 
+    def announce_wait(self, step: int) -> None:
+        """On the first worker, tell the others that its next call belongs to a step, since they may not make it."""
+        for channel in self._notices if self._is_first else ():
+            if channel.peer in self.peers:
+                channel.send_header(Header(Kind.IDLE, version=self._calls, first=step))
 
-class GatheredRows(torch.autograd.Function):
-    """The rows of all workers as a function of this one's: each gets the sum of all gradients for its own rows."""
-
-    @staticmethod
-    def forward(ctx: Any, own: Tensor, parts: list[Tensor], index: int, counts: list[bool], add_up: Any) -> Tensor:
-        """Join `parts`, of which number `index` is `own`. Only those that `counts` marks are seen by all workers."""
-        ctx.sizes = [len(part) for part in parts]
-        ctx.index = index
-        ctx.counts = counts
-        ctx.add_up = add_up
-        return join_rows(parts, index, counts).to(own.device)
-
-    @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        add_up: Callable[[Tensor], None] = ctx.add_up
-        sizes = [size * counts for size, counts in zip(ctx.sizes, ctx.counts, strict=True)]
-        if ctx.counts[ctx.index]:
-            total = gradient.clone(memory_format=torch.contiguous_format)
-            add_up(total.view(-1))
-            return torch.split(total, sizes)[ctx.index], None, None, None, None
-        add_up(gradient.new_zeros(sum(sizes), *gradient.shape[1:]).view(-1))
-        return gradient.new_zeros(ctx.sizes[ctx.index], *gradient.shape[1:]), None, None, None, None
+    def is_awaited(self, step: int) -> bool:
+        """Whether the first worker is known to wait for this one in an earlier step than `step`."""
+        if self._is_first or not self._notices:
+            return False
+        channel = self._notices[0]
+        try:
+            while not self._is_listening or channel.ready:
+                if self._is_listening:
+                    self._waiting = channel.recv_header()
+                self._is_listening = True
+                channel.post_recv()
+        except PeerLost:
+            self._notices = []
+        return self._waiting.version == self._calls and self._waiting.first < step
 
 
-def join_rows(parts: list[Tensor], index: int, counts: list[bool]) -> Tensor:
-    """The rows of the workers whose batch counts. One with a filler batch gets all, since its loop expects its own."""
-    if counts[index]:
-        parts = [part for part, is_counted in zip(parts, counts, strict=True) if is_counted]
-    return torch.cat(parts)
+class ServerLink:
+    """Lets the script of a parameter server follow the first worker's, up to the last `prepare` that it needs.
 
+    Args:
+        transport: All ranks.
+        peers: On the first worker, the servers; on a server, the first worker; else nobody.
+    """
 
-class NormForward:
-    """Stands for the `forward` of a prepared `SyncBatchNorm`. A copy or a pickle of the layer gets torch's own."""
+    def __init__(self, transport: Transport, peers: Sequence[int]) -> None:
+        self._channels = [BlobChannel(transport, peer, tag=tags.SCRIPT_CALLS) for peer in peers]
+        self._received: deque[Tree] = deque()
 
-    def __init__(self, layer: nn.SyncBatchNorm, normalize: Callable[[nn.SyncBatchNorm, Tensor], Tensor]) -> None:
-        self._layer = layer
-        self._normalize = normalize
+    async def tell(self, call: str, value: Tree = None) -> None:
+        """On a worker: its script makes this call."""
+        for channel in self._channels:
+            await channel.send_tree([call, value])
 
-    def __call__(self, x: Tensor) -> Tensor:
-        return self._normalize(self._layer, x)
+    def close(self) -> None:
+        """On a worker: the servers serve, and their scripts have ended."""
+        self._channels = []
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return partial, (type(self._layer).forward, self._layer)
+    async def foresee(self, *calls: str) -> str:
+        """On a server: wait until the first worker makes one of these calls, and return that."""
+        while not (found := [call for call, _ in self._received if call in calls]):
+            self._received.append(await self._channels[0].receive_tree("the first worker"))
+        return str(found[0])
+
+    def take(self, call: str) -> Tree:
+        """On a server: the value of a call that it has foreseen."""
+        while (received := self._received.popleft())[0] != call:
+            pass
+        return received[1]

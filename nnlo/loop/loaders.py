@@ -1,127 +1,432 @@
-"""The loaders that `Run.prepare` returns."""
+"""The loaders that `Run.prepare` returns, and what happens when the script asks one for a batch."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from functools import cached_property
-from itertools import islice
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any
+from weakref import WeakSet
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch import nn
+from torch.utils.data import DataLoader
 
-from nnlo.data.datasets.samplers import without_shards
-from nnlo.data.loader import iterate_isolated, mix_seed
+from nnlo.compatibility import OTHER_SPLIT, refuse
+from nnlo.loop.course import Clock, Course
+from nnlo.loop.data.deals import SharedDeal
+from nnlo.loop.data.orders import find_rows
+from nnlo.loop.data.passes import Pass
+from nnlo.loop.data.reading import Ticket, is_plain
+from nnlo.loop.data.source import FIRST, LoaderSource, Sharing
+from nnlo.loop.driver import RoleDriver
+from nnlo.loop.handover import Stage, Stepping, Turn
+from nnlo.loop.meetings import Meetings, name_loader
+from nnlo.loop.seeding import Seeding
+from nnlo.loop.state import LoopState
+from nnlo.runtime.worker_info import WorkerInfo
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.structure import to_device
-
-#: Gives the worker's number, the number of workers, and the seed that they share.
-Place = Callable[[], tuple[int, int, int]]
-#: What a loader for a worker's share takes over from the user's.
-_KEPT_ARGUMENTS = (
-    "num_workers",
-    "collate_fn",
-    "pin_memory",
-    "timeout",
-    "worker_init_fn",
-    "multiprocessing_context",
-    "prefetch_factor",
-    "persistent_workers",
-)
+from nnlo.torch_compat import BATCH_NORMS
 
 
-class _Share:
-    """Every n-th item of a sampler, whose random draws are the same on all workers."""
+class PreparedLoader:
+    """Yields this worker's share of a DataLoader's batches, on its device. Other attributes are the DataLoader's."""
 
-    def __init__(self, sampler: Any, place: Place) -> None:
-        self._sampler = without_shards(sampler)
-        self._place = place
-        self._passes = 0
+    _source: LoaderSource
+    _fetcher: Fetcher
 
-    def __iter__(self) -> Iterator[Any]:
-        worker, workers, seed = self._place()
-        self._passes += 1
-        pass_seed = mix_seed(seed, self._passes) if seed else self._passes  # seed 0 keeps its released order
-        return islice(iterate_isolated(self._sampler, pass_seed), worker, None, workers)
-
-
-class ShardedLoader:
-    """Yields this worker's share of a DataLoader's batches, on its device. Each batch goes to one worker.
-
-    Attributes such as `dataset` are those of the DataLoader. `on_end` is called after each whole pass.
-
-    Attributes:
-        current_batch: The batch that the loop has during a pass for evaluation; else None.
-    """
-
-    current_batch: Any = None
-
-    def __init__(self, loader: DataLoader[Any], place: Place, device: torch.device, on_end: Callable[[], None]) -> None:
-        self.loader = loader
-        self._on_end = on_end
-        self._place = place
-        self._device = device
+    def __init__(self, source: LoaderSource, fetcher: Fetcher) -> None:
+        vars(self).update(_source=source, _fetcher=fetcher, loader=source.loader)
 
     def __getattr__(self, name: str) -> Any:
         if name == "loader":  # while the object is being copied
             raise AttributeError(name)
         return getattr(self.loader, name)
 
-    def _count_all(self) -> int:
-        loader = self.loader
-        if isinstance(loader.dataset, IterableDataset):
-            return len(loader)
-        return len(without_shards(loader.sampler if loader.batch_sampler is None else loader.batch_sampler))
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self.loader, name, value)
 
     def __len__(self) -> int:
-        worker, workers, _ = self._place()
-        return len(range(worker, self._count_all(), workers))
-
-    @cached_property
-    def _own_loader(self) -> DataLoader[Any]:
-        loader = self.loader
-        kept = {name: getattr(loader, name) for name in _KEPT_ARGUMENTS}
-        kept["generator"] = torch.Generator()  # or each pass would draw from the training's random numbers
-        if loader.batch_sampler is None:
-            return DataLoader(loader.dataset, None, sampler=_Share(loader.sampler, self._place), **kept)
-        return DataLoader(loader.dataset, batch_sampler=_Share(loader.batch_sampler, self._place), **kept)
+        return self._fetcher.count_batches(self._source)
 
     def __iter__(self) -> Iterator[Any]:
-        batches: Iterator[Any]
-        if not isinstance(self.loader.dataset, IterableDataset):
-            batches = iter(self._own_loader)
-        else:
-            worker, workers, seed = self._place()
-            batches = islice(iterate_isolated(self.loader, seed), worker, None, workers)
-        try:
-            for batch in batches:
-                self.current_batch = batch
-                yield batch if self._device.type == "cpu" else to_device(batch, self._device)
-        finally:
-            self.current_batch = None
-        self._on_end()
+        return _SizedIterator(self._fetcher.iterate(self._source), self)
+
+    @property
+    def samples(self) -> int:
+        """The samples in the current batch of this loader; 0 for a filler batch."""
+        return self._fetcher.count_samples(self._source)
 
 
-class TrainingLoader(ShardedLoader):
-    """Yields this worker's batches of the current epoch. Any further pass is one for evaluation, as of a second loader.
+class _SizedIterator:
+    """Has the length of its loader, as torch's iterators do."""
 
-    Args:
-        take_pass: Gives the batches to train on; None if this pass is not for training.
+    def __init__(self, batches: Iterator[Any], loader: PreparedLoader) -> None:
+        self._batches = batches
+        self._loader = loader
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+
+class Fetcher:
+    """Gives the script its batches. A fetch completes the turn of the batch before, if the script has trained on that.
+
+    Attributes:
+        first: The first loader that is prepared to train on.
+        before_end: Called when the script has used all batches of the leading pass.
     """
 
     def __init__(
         self,
-        loader: DataLoader[Any],
-        place: Place,
-        device: torch.device,
-        on_end: Callable[[], None],
-        take_pass: Callable[[], Iterator[Any] | None],
+        driver: RoleDriver,
+        state: LoopState,
+        meetings: Meetings,
+        course: Course,
+        seeding: Seeding,
+        sharing: Sharing,
     ) -> None:
-        super().__init__(loader, place, device, on_end)
-        self._take_pass = take_pass
+        self._driver = driver
+        self._handover = driver.handover
+        self._state = state
+        self._passes = state.passes
+        self._meetings = meetings
+        self._course = course
+        self._seeding = seeding
+        self._sharing = sharing
+        self._thread = threading.current_thread()
+        self._prepared: Counter[str] = Counter()
+        self._unbegun: WeakSet[Pass] = WeakSet()
+        self._open: dict[Pass, None] = {}
+        self._knows_fillers = False
+        self._has_trained = False  # since the last fetch
+        self.first: LoaderSource | None = None
+        self.before_end: Callable[[], None] = lambda: None
+        course.on_start.append(self._follow_start)
+        driver.at_end.callback(state.passes.end_processes)
 
-    def __len__(self) -> int:
-        """The steps of an epoch, which is the same number on all workers."""
-        return -(-self._count_all() // self._place()[1])
+    def prepare(self, loader: DataLoader[Any], trains: bool | None, ahead: int | None) -> PreparedLoader:
+        when = self._course.moment
+        self._prepared[when] += 1
+        if self.first is None and trains is not False and self._handover.stage is Stage.SETUP:
+            source = self.first = LoaderSource(loader, FIRST, True, ahead)
+            source.set_epoch(0)
+        else:
+            source = LoaderSource(loader, f"{when}, {self._prepared[when]}", trains, ahead)
+        self._passes.add_source(source)
+        return PreparedLoader(source, self)
 
-    def __iter__(self) -> Iterator[Any]:
-        return self._take_pass() or super().__iter__()
+    def count_batches(self, source: LoaderSource) -> int:
+        return source.count_batches(self._driver.place)
+
+    # The current batch.
+
+    def find_reading(self) -> Pass | None:
+        """The pass whose batch the script has fetched last; None if that pass has ended."""
+        latest = self._passes.latest
+        if latest is None or not latest.is_trained:
+            return latest if latest is not None and latest.is_active else None
+        return self.find_training()
+
+    def find_training(self) -> Pass | None:
+        """The leading pass, or the one that a backward pass would make that, while the script has a batch of it."""
+        lead = self._passes.lead
+        if lead is not None and (lead.is_active or self._handover.turn is not None):
+            return lead
+        sources = (one for one in self._passes.find_sources() if one.source.trains)
+        return self._passes.last_tail or next(sources, None)
+
+    def count_samples(self, source: LoaderSource | None = None) -> int:
+        """The samples in the current batch of a loader, or of any."""
+        self._knows_fillers = True
+        candidates = (self.find_reading(), self.find_training(), *reversed(self._open))
+        if source is None:
+            return next((one.current.samples for one in candidates[:2] if one), self._passes.kept_batch_size)
+        return next((one.current.samples for one in candidates if one and one.source is source), source.last_samples)
+
+    def keep_in_step(self, one: Pass) -> None:
+        """The workers make a common call for a batch of this pass, so each needs one in every step."""
+        if not one.is_in_step:
+            one.is_in_step = True
+            self._cut_last_step(one)
+
+    def _cut_last_step(self, one: Pass) -> None:
+        has_batch_norm = any(
+            isinstance(part, BATCH_NORMS) for part in nn.ModuleList(self._state.objects.modules).modules()
+        )
+        one.deal.keep_in_step(one.source.find_least_part(has_batch_norm and bool(one.source.trains)))
+
+    # A pass.
+
+    def iterate(self, source: LoaderSource) -> Iterator[Any]:
+        one = Pass(source, self._state.epoch if self._course.clock is Clock.EPOCHS else None)
+        partners = sum(other.source is source for other in self._unbegun)  # as in zip(loader, loader)
+        self._unbegun.add(one)
+        return self._yield_batches(one, partners)
+
+    def _yield_batches(self, one: Pass, partners: int) -> Iterator[Any]:
+        self._unbegun.discard(one)
+        self._begin(one, partners)
+        # A loop over a plain range draws the random numbers of its first step before it calls nnlo.
+        may_begin_training = self._handover.stage is Stage.SETUP and one.source is self.first and not one.is_threaded
+        if may_begin_training and self._state.objects.modules:
+            self._seeding.use_workers()
+        self._open[one] = None
+        try:
+            while batches := self._fetch(one):
+                yield batches.pop()
+        finally:
+            del self._open[one]
+            one.is_open = False
+            one.deal.close()
+            if may_begin_training and self._handover.stage is Stage.SETUP:
+                self._seeding.use_scripts()
+
+    def _begin(self, one: Pass, partners: int) -> None:
+        source = one.source
+        passes = self._passes
+        one.is_threaded = threading.current_thread() is not self._thread
+        if not (one.is_threaded or partners):
+            self._course.begin_pass()
+        if self._course.clock is Clock.EPOCHS:
+            one.earlier_reads = 0 if one.epoch is None else passes.reads[source.key] - partners
+            passes.reads[source.key] += 1
+        one.number = max(source.passes, one.epoch or 0) + partners
+        self._deal(one, self._find_saved(one, partners))
+
+    def _find_saved(self, one: Pass, partners: int) -> Tree | None:
+        """The position in a checkpoint from which this pass goes on, if there is one."""
+        states = self._passes.resumed.get(one.source.key, [])
+        if partners >= len(states):
+            return None
+        saved = states[partners]
+        if saved["spans_epochs"] or (self._state.is_within_epoch and one.earlier_reads >= saved["earlier_reads"]):
+            return saved
+        if saved["spans_epochs"] is None and not self._state.is_within_epoch:
+            self._meetings.warn("--restore: a pass over a loader was left open at the end of an epoch, and begins anew")
+        return None
+
+    def _deal(self, one: Pass, saved: Tree | None) -> None:
+        source = one.source
+        place = self._driver.place
+        if saved is not None:
+            one.number = saved["number"]
+            if self._course.clock is not Clock.EPOCHS:
+                source.set_epoch(one.number)
+        first_step = self._state.step
+        with suppress(TypeError, NotImplementedError):  # a stream or a sampler may have no length
+            first_step = one.number * source.count_batches(place)
+        info = WorkerInfo(*place, self._state.epoch if self._course.clock is Clock.EPOCHS else one.number, first_step)
+        models = nn.ModuleList(self._state.objects.list_trained())
+        one.seed = self._seeding.seed
+        one.deal = source.deal(one.number, one.seed, info, self._sharing, parameter_dtype(models), not one.is_threaded)
+        if source.trains and self._handover.stepping is Stepping.AVERAGED:
+            self._cut_last_step(one)
+            # A prefetcher may come to the last step before the first backward pass.
+            one.is_in_step |= bool(saved or source.ahead or one.is_threaded)
+        if saved is not None:
+            one.is_resumed = True
+            one.fetched = saved["index"]
+            one.deal.load_state_dict(saved["all"], saved["own"])
+            if one.epoch is not None and not saved["spans_epochs"]:
+                self._course.reload()
+                self._meetings.warn(
+                    f"--restore: the epoch goes on with batch {one.fetched}, as run.batch_index does; enumerate() and "
+                    "sums of your own start over"
+                )
+
+    def _follow_start(self, _: object) -> None:
+        """Passes that have begun before the training go on with its seed, and from their places in its checkpoint."""
+        for one in self._open:
+            saved = self._find_saved(one, 0)
+            if one.is_threaded or not (saved["spans_epochs"] if saved else one.seed != self._seeding.seed):
+                continue
+            taken = one.deal.position
+            one.deal.close()
+            self._deal(one, saved)
+            if saved:
+                one.fetched += taken
+                self._meetings.warn("--restore: a batch that was fetched before the loop is one from the very start")
+            for _ in range(taken):
+                one.deal.take()
+
+    def _fetch(self, one: Pass) -> list[Any]:
+        """The next batch in a list, which is empty at the end of the pass."""
+        while True:
+            if not one.is_threaded:
+                self._complete_turn(one)
+            is_halted = one.is_trained and self._course.is_halted and not self._course.is_finished
+            taken = None if is_halted else one.deal.take() or self._take_filler(one)
+            self._passes.note_fetch(one)
+            if taken is not None:
+                batch, ticket = taken
+                one.add(batch, ticket)
+                return [batch if self._driver.device.type == "cpu" else to_device(batch, self._driver.device)]
+            if not self._end(one):
+                return []
+
+    def _complete_turn(self, one: Pass) -> None:
+        handover = self._handover
+        course = self._course
+        self._passes.last_tail = None
+        if handover.stage is Stage.TRAINING and (one.source.trains or self._driver.engine.has_trained):
+            self._driver.engine.restart_timer()
+        is_next = self._has_trained and (one.is_trained or self._is_after_end(one))
+        has_skipped = one is self._passes.lead and one.is_fresh and bool(one.pending)
+        if not (is_next or has_skipped):
+            return
+        self._has_trained = False
+        self._state.count_step()
+        self._meetings.end_turn()
+        if one is self._passes.lead and one.deal.position != one.deal.steps:
+            course.leave_sync_point()
+        self._passes.forget_reading(keeps_training_loaders=not is_next)
+        if has_skipped:
+            one.use_current()
+            if handover.stage is Stage.TRAINING and not course.is_halted:
+                handover.turn = Turn(one.current.samples)
+                self._meetings.end_turn()
+        elif one in course.opening_passes and one.deal.position != one.deal.steps:
+            course.pause_if_wanted()
+        if one.epoch not in (None, self._state.epoch):
+            one.source.spans_epochs = True
+
+    def _is_after_end(self, one: Pass) -> bool:
+        """Whether the script has left the pass of its last turn, and begins another."""
+        return not one.fetched and self._passes.lead is None and self._handover.turn is None
+
+    def _take_filler(self, one: Pass) -> tuple[Any, Ticket] | None:
+        deal = one.deal
+        if one.is_in_step and deal.steps is not None:
+            is_needed = deal.position < deal.steps
+        else:
+            is_unknown = one.is_in_step or (deal.is_short and not (one.is_trained or one.is_resumed))
+            is_needed = is_unknown and not one.is_threaded and self._meetings.is_followed(one)
+        if not is_needed:
+            return None
+        one.is_in_step = True
+        if not self._knows_fillers and one.fetched:
+            self._meetings.warn(
+                "the last step of a pass has no samples for this worker, which gets a filler batch. nnlo leaves that "
+                "out of gradients, logs, run.mean() and run.gather(): in sums of your own, count by run.samples",
+                everywhere=True,
+            )
+        return deal.take_filler()
+
+    def _end(self, one: Pass) -> bool:
+        """This worker has no more batches; returns whether it gets some of a lost worker."""
+        passes = self._passes
+        if not (one.is_threaded and one.source.trains):
+            one.keep_pending(one.ahead if one.is_joined else one.source.ahead or 0)
+        if one.is_resumed and not (one.is_trained or one.samples):
+            passes.begin_training(one)
+            self._course.opening_passes.append(one)
+        if one is passes.lead and not (one.pending or one.is_threaded):
+            self.before_end()
+            if self._course.end_pass(one):
+                return True
+        elif one.is_trained and self._course.clock is not Clock.EPOCHS:
+            one.source.set_epoch(one.source.passes)
+        elif not (one.is_trained or one.pending) and one.deal.place.workers > 1:
+            self._meetings.has_read = True
+            if not (one.is_joined or (torch.distributed.is_available() and torch.distributed.is_initialized())):
+                self._meetings.unjoined = one
+        one.is_exhausted = True
+        return False
+
+    # Training.
+
+    def use(self, sources: Sequence[Pass], ended: Sequence[Pass], has_samples: bool) -> None:
+        """A backward pass belongs to the current batches of `sources`; `has_samples` if the script has counted them."""
+        passes = self._passes
+        course = self._course
+        new = [one for one in sources if not one.is_trained]
+        for one in new:
+            self._learn_lead(one)
+        passes.use(sources, ended)
+        self._has_trained = True
+        if sources and passes.lead is None:
+            passes.lead = sources[0]
+        if sources and sources[0].is_exhausted:
+            passes.last_tail = sources[0]
+        if course.is_halted:
+            return
+        if course.turns == 1 and course.clock is not Clock.STEPS:
+            course.opening_passes += [one for one in new if one.epoch is not None or course.clock is Clock.PASSES]
+        for one in new:
+            if one is passes.lead and course.turns == 1 and passes.resumed.keys() - passes.sources.keys():
+                self._meetings.warn("--restore: the checkpoint is from within another loader, so this one starts over")
+            self._begin_training(one, is_alone=len(sources) == 1)
+        if not has_samples and any(abs(one.current.share - sources[0].current.share) > 1e-9 for one in sources):
+            self._meetings.warn(
+                "the batches of two loaders are shared unequally among the workers, and the loss counts by the first: "
+                "give each loss its own run.backward(loss, samples=loader.samples)",
+                everywhere=True,
+            )
+        self._check_kept_batches([*ended, *passes.trained], sources, has_samples)
+
+    def _learn_lead(self, one: Pass) -> None:
+        """The first backward pass on a loader shows how far the script fetches ahead."""
+        if one.source.ahead is not None or one.is_threaded:
+            return
+        one.source.ahead = one.ahead
+        if len(one.pending) > 1 and (one.deal.place.workers > 1 or self._sharing.has_checkpoints):
+            self._meetings.warn(
+                f"the loop has taken {len(one.pending)} batches before its first run.backward(), and nnlo assumes that "
+                f"it fetches ahead by {one.ahead}: say how far with run.prepare(loader, ahead={one.ahead})"
+            )
+
+    def _begin_training(self, one: Pass, is_alone: bool) -> None:
+        source = one.source
+        deal = one.deal
+        roles = self._driver.roles
+        if deal.place.workers == 1:
+            return
+        if not one.is_resumed:
+            self._course.note_order(one)
+        if self._handover.stepping is Stepping.AVERAGED:
+            self.keep_in_step(one)
+        if one is not self._passes.lead:
+            return
+        if roles.follower:
+            roles.follower.take_arrived()
+        split = self._sharing.split
+        if split and split.name != "even" and (source is not self.first or find_rows(source.loader) is None):
+            refuse(OTHER_SPLIT, split=split)
+        may_share = is_alone and not (split or one.is_threaded or one.is_exhausted) and is_plain(source.loader)
+        if roles.claims and may_share and type(deal) is SharedDeal and self._course.clock is not Clock.STEPS:
+            deal.share_by_speed(partial(self._claim, name_loader(one), one.number))
+
+    def _claim(self, loader: int, number: int, in_turn: int, batches: int) -> tuple[int, range]:
+        self._course.leave_sync_point()
+        claims = self._driver.roles.claims
+        if claims is None or self._course.is_halted:
+            return in_turn, range(batches, batches)
+        answer: tuple[int, range] = self._driver.ask(partial(claims.claim, loader, number, in_turn, batches))
+        return answer
+
+    def _check_kept_batches(self, candidates: Sequence[Pass], sources: Sequence[Pass], has_samples: bool) -> None:
+        """Warn if the script trains on batches of a pass that has ended, where their sizes or their position matter."""
+        for one in candidates:
+            if not one.is_exhausted or one.is_joined or one in sources or one is self._passes.last_tail:
+                continue
+            if not one.is_kept:
+                continue
+            if self._meetings.unjoined is one:
+                self._meetings.unjoined = None
+            if (one.is_uneven and not has_samples) or (one.is_trained and self._sharing.has_checkpoints):
+                self._meetings.warn(
+                    "the loop trains on batches that it has kept, as itertools.cycle() and list() do, so nnlo knows "
+                    "neither their sizes nor their position: write `while True: yield from loader`",
+                    everywhere=one.is_uneven,
+                )

@@ -7,9 +7,12 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from nnlo.algos import MODES
-from nnlo.errors import OptionsError
-from nnlo.optim.loop import make_cloner
+from nnlo.algos import MODES, Algorithm, Pattern
+from nnlo.compatibility import FIT_OPTION, LOOP_ACCUMULATION, OWN_STEPS, refuse
+from nnlo.data.partition import DataSplit
+from nnlo.loop.data.deals import Place
+from nnlo.loop.data.source import Sharing
+from nnlo.loop.optimizers import make_cloner
 from nnlo.reporting.profiling.session import MonitoringArguments
 from nnlo.training.config.callbacks import CallbackArguments
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -41,7 +44,6 @@ _INSTEAD = {
     "amp": "use torch.autocast in your loop",
     "compile": "call torch.compile on your model",
     "ema": "use torch.optim.swa_utils.AveragedModel, and prepare it",
-    "bucket_mib": "drop it",
 }
 
 
@@ -49,9 +51,18 @@ def check_options(options: dict[str, Any]) -> None:
     """Raises OptionsError for an option that a loop does not take."""
     for name in options:
         if name in _INSTEAD or not (name in _TAKEN or modes_with_option(name)):
-            raise OptionsError(f"nnlo.init() has no option {name}: {_INSTEAD.get(name, 'drop it')}")
+            refuse(FIT_OPTION, option=name, fix=_INSTEAD.get(name, "drop it"))
     if options["mode"] == "allreduce" and options.get("sync_every", 1) != 1:
-        raise OptionsError("sync_every: in a loop, accumulate gradients within run.no_sync() instead")
+        refuse(LOOP_ACCUMULATION)
+
+
+def choose_sharing(options: dict[str, Any], algorithm: Algorithm, place: Place) -> Sharing:
+    """How the workers share the first loader. Nodes of a graph always have samples of their own."""
+    on_graph = algorithm.pattern is Pattern.GOSSIP
+    split = DataSplit.of(options.get("data_split", "even" if on_graph else "shared"))
+    has_parts = on_graph or split.name != "shared"
+    graph_batches = algorithm.sync_every if on_graph else 0
+    return Sharing(split if has_parts else None, place, graph_batches, "checkpoint" in options)
 
 
 def describe_optimizer(mode: str, optimizer: Optimizer, module: torch.nn.Module) -> dict[str, Any]:
@@ -64,10 +75,7 @@ def describe_optimizer(mode: str, optimizer: Optimizer, module: torch.nn.Module)
     group, *others = optimizer.param_groups
     is_plain = type(optimizer) is torch.optim.SGD and not others
     if not is_plain or any(group[key] for key in ("momentum", "weight_decay", "maximize")):
-        raise OptionsError(
-            f"--mode {mode} takes steps of its own, and only the learning rate from the optimizer: prepare a "
-            "torch.optim.SGD with one group and without momentum or weight decay"
-        )
+        refuse(OWN_STEPS, mode=mode)
     if "gem_lr" not in option_names(MODES[mode].options):
         return {}
     return {"gem_lr": float(group.get("initial_lr") or group["lr"])}

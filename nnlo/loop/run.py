@@ -4,58 +4,54 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import replace
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from types import TracebackType
-from typing import Any, Self, overload
-from weakref import WeakSet
+from typing import Any, Self, TypeVar, overload
 
-import torch
-from torch import Tensor, nn
-from torch.optim import Optimizer
-from torch.utils.data import DataLoader
+from torch import Tensor
 
-from nnlo.adapter import is_keras
 from nnlo.algos import MODES, Pattern
 from nnlo.comm import world_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
-from nnlo.data.loader import adopt_batch
-from nnlo.errors import OptionsError
+from nnlo.compatibility import IDLE_RANK, VIRTUAL_LOOP, refuse
 from nnlo.logs import configure_logging
+from nnlo.loop.course import Clock, Course
 from nnlo.loop.driver import RoleDriver
-from nnlo.loop.group import GatheredRows, NormForward, join_rows
-from nnlo.loop.loaders import ShardedLoader, TrainingLoader
-from nnlo.loop.options import check_options, describe_optimizer
-from nnlo.loop.passes import Passes
+from nnlo.loop.handover import Handover, Stepping
+from nnlo.loop.job import build_loop_manager
+from nnlo.loop.joins import Joins
+from nnlo.loop.loaders import Fetcher
+from nnlo.loop.meetings import EXIT, Meetings
+from nnlo.loop.options import check_options, choose_sharing
+from nnlo.loop.preparation import Preparation
+from nnlo.loop.roles.setup import Length
+from nnlo.loop.schedules import check_schedulers
+from nnlo.loop.seeding import Seeding
+from nnlo.loop.state import LoopState
 from nnlo.loop.steps import Steps
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
-from nnlo.manager.sharing import broadcast_model
-from nnlo.model import user_code
-from nnlo.model.replica import place_model
-from nnlo.model.spec import ModelSpec
-from nnlo.optim.loop import GroupSettings, LoopOptimizer
 from nnlo.options import build_options
-from nnlo.resolve.training import ResolvedConfig, build_manager, make_algo, training_options
-from nnlo.roles.peers.sync_norm import normalize
+from nnlo.resolve.keywords import name_keywords
+from nnlo.resolve.training import make_algo, training_options
 from nnlo.runtime.launcher import is_launched, launched_rank
-from nnlo.storage.checkpoint.serialize import SerializedTree, deserialize, serialize
+from nnlo.tensors.structure import map_leaves
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.history import History
-from nnlo.training.loop.handover import Loop, Stage, Stepping
-from nnlo.training.recorder import NON_METRIC_KEYS
 from nnlo.training.seeds import SeedPurpose, derive_seed, keep_random_state, read_script_seed, seed_everything
+
+T = TypeVar("T")
 
 #: The run of this process, as long as it is connected to the others.
 _open_runs: list[Run] = []
 
 
+@name_keywords(training_options)
 def init(*, callbacks: Sequence[Callback] = (), verbose: bool = True, comm: Any = None, **options: Any) -> Run:
     """Begin a training with a loop of your own, in this process or, under mpirun, on all ranks.
 
@@ -114,69 +110,98 @@ class Run:
         algo = make_algo(ModelArguments(), training, [options])
         has_server = algo.algorithm.pattern is Pattern.SERVER
         if not (options.setdefault("master_trains", not has_server) or has_server):
-            raise OptionsError("master_trains=False: in this mode, a loop of your own runs on every rank: drop it")
+            refuse(IDLE_RANK)
         self._world = choose_world(comm, training.wait, training.transport, options["master_trains"])
         if has_virtual_clock(self._world):
-            raise OptionsError("comm: a loop of your own needs a process for each worker: use mpirun, or nnlo.fit")
+            refuse(VIRTUAL_LOOP)
         if isinstance(self._world, LocalWorld):  # a notebook may rest for long
             options.setdefault("stall_timeout", 0.0)
-        self._topology = make_topology(self._world, algo, build_options(RanksArguments, options))
+        topology = make_topology(self._world, algo, build_options(RanksArguments, options))
         devices = options_for_algorithm(build_options(DeviceArguments, options), algo.algorithm, warns=False)
         self._options = options
         self._keywords = keywords
-        self._loader: DataLoader[Any] | None = None
-        self._prepared_loaders: WeakSet[ShardedLoader] = WeakSet()
-        self._moved: dict[Tensor, Tensor] = {}
-        self._loop = Loop(algo.algorithm)
-        self._driver = RoleDriver(self._world, self._topology, devices, self._loop, self._build_manager)
-        self._steps = Steps(self._loop, self._driver, options["mode"], self.mean)
-        self._steps.watches_weights = self._loop.stepping is Stepping.SENT and not options.get("hogwild")
-        self._passes = Passes(self._loop, self._driver, self._steps, options.get("epochs"))
-        self.device = self._driver.device
+        self._state = state = LoopState()
+        handover = Handover(Stepping.of(algo.algorithm))
+        self._driver = driver = RoleDriver(self._world, topology, devices, handover, state.objects, self._build_manager)
+        seeding = Seeding(options.get("seed"), driver.stream)
+        sharing = choose_sharing(options, algo.algorithm, driver.place)
+        self._meetings = meetings = Meetings(driver, state)
+        self._course = course = Course(driver, state, meetings, seeding, options.get("epochs"))
+        self._fetcher = fetcher = Fetcher(driver, state, meetings, course, seeding, sharing)
+        self._steps = steps = Steps(driver, state, meetings, course, fetcher, options)
+        self._joins = joins = Joins(driver, state, meetings, course, fetcher, steps, options, keywords["verbose"])
+        self._preparation = Preparation(driver, state.objects, seeding, course, fetcher, steps, joins)
+        steps.mean = joins.mean
+        course.on_start.append(self._check_schedulers)
+        self.device = driver.device
         _open_runs.append(self)
+
+    def _build_manager(self, length: Length, seed: int) -> MPIManager:
+        for parameter in self._steps.trainable:  # one that the loop has frozen since may be trained later
+            parameter.requires_grad = True
+        arguments = (self._world, self._options, self._keywords, self._driver.handover, self._state)
+        return build_loop_manager(*arguments, self._fetcher.first, length, seed)
+
+    def _check_schedulers(self, length: Length) -> None:
+        roles = self._driver.roles
+        if self.is_main and roles.restored is None:
+            batches = -(-roles.batches // self.num_workers)
+            check = check_schedulers(self._state, length, batches, self.num_workers, is_paced=roles.claims is None)
+            self._driver.at_end.enter_context(check)
 
     @property
     def worker(self) -> int:
-        """The number of this worker, from 0; -1 on a parameter server, which does not return from `prepare`."""
-        group = self._driver.group
-        return -1 if group is None else group.index
+        """The number of this worker, from 0. A parameter server, whose script ends in `prepare`, has 0 too."""
+        return self._driver.place.worker
 
     @property
     def num_workers(self) -> int:
-        """The number of workers. After one is lost, this and `worker` change at the end of the epoch."""
-        group = self._driver.group
-        return self._topology.workers if group is None else len(group.peers)
+        """The number of workers. After one is lost, this and `worker` change, by the end of the epoch at the latest."""
+        return self._driver.place.workers
 
     @property
     def is_main(self) -> bool:
         """Whether this is the first worker: the one to print and to save."""
-        return self.worker == 0
+        return self._driver.group is not None and self.worker == 0
 
     @property
     def samples(self) -> int:
-        """The samples in the current batch; 0 outside the loop, and for a filler batch, which counts for nothing.
+        """The samples in the current batch of a prepared loader; 0 without one, and for a filler batch."""
+        return self._fetcher.count_samples()
 
-        Between epochs, the current batch is that of a prepared loader for validation.
+    @property
+    def step(self) -> int:
+        """The number of the current step, from 0 and through all epochs; a resumed run goes on with its count.
+
+        Within `steps`, each run of the loop's body is a step. Otherwise, this counts the batches after which this
+        worker has called `optimizer.step()`, and goes up when the loop fetches the next batch.
         """
-        if self._passes.has_batch:
-            return self._loop.turn.samples
-        batches = [loader.current_batch for loader in self._prepared_loaders if loader.current_batch is not None]
-        return max((adopt_batch(batch, None).samples for batch in batches), default=0)
+        return self._state.step
 
-    # Before training.
+    @property
+    def batch_index(self) -> int:
+        """The number of the current training batch within its pass, from 0. Unlike `enumerate`, it survives a resume.
 
-    def prepare(self, *objects: Any) -> Any:
-        """Make objects a part of the run. It may be called several times, until training begins.
+        Without a prepared loader, it counts the steps of the epoch.
+        """
+        one = self._fetcher.find_training() or self._fetcher.find_reading()
+        return one.index if one else self._course.turns - (self._driver.handover.turn is not None)
+
+    def prepare(self, *objects: Any, train: bool | None = None, ahead: int | None = None) -> Any:
+        """Make objects a part of the run. All workers call this, at any time and as often as needed.
 
         Models move to `device`, and get the first worker's weights. They stay the objects that they are, as do
-        optimizers. The first DataLoader is the one to train on; each further one yields this worker's share of its
-        batches. Checkpoints hold all of these, and any other object with `state_dict` and `load_state_dict`.
+        optimizers. A DataLoader yields this worker's share of its batches. Checkpoints hold all of these, and any other
+        object with `state_dict` and `load_state_dict`.
 
-        A parameter server serves within the call that completes a model, an optimizer and a loader, and then ends its
-        process.
+        A parameter server serves within the call that completes a model, an optimizer and a loader, or else within the
+        last call before the training. It then ends its process.
 
         Args:
             *objects: Models, optimizers, DataLoaders, schedulers and so on, in any order. None is passed through.
+            train: Whether the loop trains on these loaders, so that their `len` is the same on all workers. By default,
+                that holds for the first loader, and for any other from its first `backward` on.
+            ahead: How many batches the loop fetches from these loaders before it needs them, as a prefetcher does.
 
         Returns:
             The objects in the same order, with new loaders in the place of the DataLoaders; one object by itself.
@@ -187,146 +212,52 @@ class Run:
         Example:
             >>> model, optimizer, loader, val_loader = run.prepare(model, optimizer, loader, val_loader)
         """
-        for model in filter(lambda one: isinstance(one, nn.Module), objects):
-            self._prepare_one(model)
-        prepared = [self._prepare_one(one) for one in objects]
-        known = self._loop.objects
-        for optimizer in known.optimizers:
-            if optimizer.state and any(optimizer is one for one in objects):  # that moves the state to the device
-                optimizer.load_state_dict(optimizer.state_dict())
-        if self._driver.group is None and known.modules and known.optimizers and self._loader is not None:
-            self._driver.serve()
+        prepared = self._preparation.prepare(objects, train, ahead)
         return prepared[0] if len(prepared) == 1 else tuple(prepared)
-
-    def _prepare_one(self, one: Any) -> Any:
-        known = self._loop.objects
-        if one is None or isinstance(one, ShardedLoader):
-            return one
-        if isinstance(one, DataLoader) and self._loader is not None:
-            loader = ShardedLoader(one, self._find_place, self.device, self._count_pass)
-            self._prepared_loaders.add(loader)
-            return loader
-        if any(one is other for other in (*known.modules, *known.optimizers, *known.others)):
-            return one
-        if self._loop.stage is not Stage.SETUP:
-            raise OptionsError(f"run.prepare(): training has begun: prepare the {type(one).__name__} before the loop")
-        if isinstance(one, DataLoader):
-            self._loader = one
-            loader = TrainingLoader(one, self._find_place, self.device, self._count_pass, self._passes.take_pass)
-            self._prepared_loaders.add(loader)
-            return loader
-        if isinstance(one, nn.Module):
-            self._prepare_model(one)
-        elif isinstance(one, Optimizer):
-            self._follow_move(one)
-            self._steps.adopt(one)
-            known.add_optimizer(one)
-        elif hasattr(one, "state_dict") and hasattr(one, "load_state_dict"):
-            known.others.append(one)
-        else:
-            raise OptionsError(
-                f"run.prepare() takes models, optimizers, DataLoaders and objects with state_dict() and "
-                f"load_state_dict(), not a {type(one).__name__}"
-            )
-        return one
-
-    def _prepare_model(self, model: nn.Module) -> None:
-        if is_keras(model, "Model"):
-            raise OptionsError("run.prepare() takes torch models: train a Keras model with nnlo.fit")
-        if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
-            raise OptionsError(f"nnlo distributes the model itself: give model.module, without {type(model).__name__}")
-        before = list(model.parameters())
-        place_model(model, self.device)
-        self._moved |= {old: new for old, new in zip(before, model.parameters(), strict=True) if new is not old}
-        self._loop.objects.modules.append(model)
-        group = self._driver.group
-        if group is None or len(group.peers) == 1:
-            return
-        self._driver.ask(partial(group.exchange, "prepares a model"))
-        self._driver.ask(partial(broadcast_model, group.transport, model, model))
-        for layer in model.modules():
-            if isinstance(layer, nn.SyncBatchNorm):
-                self._steps.replace_method(layer, "forward", NormForward(layer, self._normalize))
-
-    def _follow_move(self, optimizer: Optimizer) -> None:
-        """On some kinds of device, a model that moves there gets new parameters."""
-        for group in optimizer.param_groups:
-            group["params"][:] = [self._moved.get(parameter, parameter) for parameter in group["params"]]
-        for old in self._moved.keys() & optimizer.state.keys():
-            optimizer.state[self._moved[old]] = optimizer.state.pop(old)
-
-    def _normalize(self, layer: nn.SyncBatchNorm, x: Tensor) -> Tensor:
-        if not (layer.training and self._is_in_turn and self._passes.has_batch):
-            return type(layer).forward(layer, x)
-
-        def add_up(values: Tensor) -> Tensor:
-            return torch.stack(self._exchange("runs a SyncBatchNorm", values)[0]).sum(0)
-
-        self._steps.has_gathered = True
-        return normalize(layer, x, self.samples > 0, add_up, add_up)
-
-    def _find_place(self) -> tuple[int, int, int]:
-        self._passes.settle()
-        return max(0, self.worker), self.num_workers, self._loop.seed
-
-    def _count_pass(self) -> None:
-        if self._driver.group and not self._passes.is_idling:
-            self._driver.group.passes += 1
-
-    def _build_manager(self, epochs: int) -> tuple[MPIManager, nn.Module]:
-        loop = self._loop
-        objects = loop.objects
-        if not objects.optimizers or not objects.split_modules()[0] or self._loader is None:
-            raise OptionsError("training begins: first give run.prepare() a model, its optimizer and a DataLoader")
-        if self._options.get("checkpoint"):
-            with user_code("--checkpoint: state_dict() of a prepared object"):
-                SerializedTree(objects.state_dict())
-        for parameter in self._steps.trainable:  # one that the loop has frozen since may be trained later
-            parameter.requires_grad = True
-        module = objects.join_trained()
-        loop.optimizer = LoopOptimizer(objects.optimizers)
-        loop.settings = GroupSettings(objects.optimizers[0])
-        loop.logs_steps = "log_every" in self._options
-        options = self._options | describe_optimizer(self._options["mode"], objects.optimizers[0], module)
-        options |= {"epochs": epochs, "scale": "off"}
-        name = type(objects.split_modules()[0][0]).__name__
-        source = ModelSpec(name, "nnlo.init()", lambda: module, get_datasets=lambda: (self._loader, None))
-        option_set = training_options()
-        resolved = ResolvedConfig.of(option_set, options, source)
-        changes = {"output": options.get("output"), **self._keywords}
-        manager = build_manager(option_set, options, self._world, resolved, **changes)
-        manager.job = replace(manager.job, loop=loop, metrics=())
-        if "seed" not in options:
-            manager.job = replace(manager.job, seeds=self._driver.script_seeds)
-        return manager, module
 
     # The loop.
 
-    def epochs(self, count: int | None = None) -> Iterator[int]:
+    def epochs(self, count: int | None = None, *, finish: bool = True) -> Iterator[int]:
         """Like `range(count)`, but a resumed run begins with the epoch that it has reached, and a stop ends it.
 
         A checkpoint is loaded when the iteration starts. When it ends, all workers have the final weights.
 
         Args:
             count: The number of epochs; by default that of the option `epochs`, and without that no limit.
+            finish: False if more training follows this loop.
         """
-        return self._passes.iterate_epochs(count)
+        return self._course.iterate(Clock.EPOCHS, count, finish)
+
+    def steps(self, count: int | None = None, *, finish: bool = True) -> Iterator[int]:
+        """Like `epochs`, for a loop that counts steps. A checkpoint can follow any of them.
+
+        For the history, callbacks and checkpoints, an epoch ends after each step in which the loop has logged a
+        validation, and after the last step.
+
+        Args:
+            count: The number of steps that each worker takes; by default no limit.
+            finish: False if more training follows this loop.
+
+        Example:
+            >>> for step in run.steps(10_000):
+            ...     optimizer.zero_grad()
+            ...     run.backward(model.loss(*draw_batch()))
+            ...     optimizer.step()
+        """
+        return self._course.iterate(Clock.STEPS, count, finish)
 
     def backward(self, loss: Tensor, samples: float | Tensor | None = None, **keywords: Any) -> None:
         """Call this in the place of `loss.backward()`. It adds to `.grad`: in `allreduce`, the mean of all workers.
 
         Args:
             loss: The mean loss of this worker's batch.
-            samples: What that is the mean of, such as the number of tokens; by default the samples of the batch.
-                Workers count by it in the mean. With 0, the batch is left out.
+            samples: What that is the mean of, such as the number of tokens. Workers count by it in the mean, and with
+                0 the batch is left out. By default, it is the samples of the current batch of a prepared loader, or 1.
             **keywords: Those of `Tensor.backward`, such as `retain_graph`.
 
         Raises:
-            OptionsError: If the loop has no batch of the training loader.
+            OptionsError: If the script has ended the training.
         """
-        if self._passes.is_idling:
-            return
-        self._passes.check_backward(loss)
         self._steps.backward(loss, None if samples is None else float(samples), keywords)
 
     @contextmanager
@@ -337,7 +268,7 @@ class Run:
             is_active: False for a context that does nothing.
 
         Example:
-            >>> with run.no_sync(step % 4 < 3):
+            >>> with run.no_sync(run.batch_index % 4 < 3):
             ...     run.backward(loss / 4)
         """
         before = self._steps.syncs
@@ -350,25 +281,22 @@ class Run:
     def log(self, **values: float | Tensor) -> None:
         """Record numbers for the history, the progress line and the loggers, as means over the epoch and the workers.
 
-        A value counts by the samples of the batch, if the loop has one. Names that begin with val_ are those of a
-        validation, which `early_stopping` and `keep_best` can follow. The loss is recorded without this.
+        A value counts by the samples of the current batch, if the loop has one. Names that begin with val_ are those of
+        a validation, which `early_stopping` and `keep_best` can follow. The loss is recorded without this. After the
+        training, values go to the last epoch; `finish` or the end of the script then joins and writes them.
 
         Example:
             >>> run.log(acc=(output.argmax(1) == y).float().mean())
         """
-        if self._passes.is_idling:
-            return
-        weight = self._loop.turn.samples if self._passes.has_batch else 1
         for name, value in values.items():
-            if name in NON_METRIC_KEYS and name != "lr":
-                raise OptionsError(f"run.log(): '{name}' has another meaning in the history: rename it")
-            if isinstance(value, Tensor) and value.numel() != 1:
-                raise OptionsError(f"run.log(): {name} has the shape {tuple(value.shape)}: give one number")
-            if self._loop.stage is Stage.DONE:
-                raise OptionsError("run.log(): training has ended, and its history is complete: log within the epochs")
-            is_on_device = isinstance(value, Tensor) and not value.is_cpu
-            number = value.detach().float().reshape(()) if isinstance(value, Tensor) else value
-            self._loop.add_log(name, number if is_on_device else float(number), weight, self._passes.has_batch)
+            self._joins.log(name, value)
+        if self not in _open_runs and isinstance(self._world, LocalWorld):  # so that these are written at the end
+            _open_runs.append(self)
+
+    def print(self, *values: object, **keywords: Any) -> None:
+        """Like `print`, but only on the first worker."""
+        if self.is_main:
+            print(*values, **{"flush": True, **keywords})
 
     # The workers together.
 
@@ -390,91 +318,50 @@ class Run:
         Example:
             >>> accuracy = run.mean(correct / max(1, count), count)
         """
-        own = torch.as_tensor(value, dtype=None if isinstance(value, Tensor) else torch.float64).detach()
-        parts, _, counts = self._exchange("calls run.mean()", [own, float(weight)])
-        total = torch.zeros(own.shape, dtype=torch.float64)
-        total_weight = 0.0
-        for (part, part_weight), is_counted in zip(parts, counts, strict=True):
-            if part_weight and is_counted:
-                total += part.cpu().double() * part_weight
-                total_weight += part_weight
-        mean = total / total_weight
-        if not isinstance(value, Tensor):
-            return mean.item()
-        return mean.to(value.device, value.dtype if value.is_floating_point() else torch.get_default_dtype())
+        return self._joins.mean(value, weight)
 
-    def gather(self, tensor: Tensor) -> Tensor:
+    def gather(self, tensor: T) -> T:
         """The tensors of all workers, joined along axis 0 in their order; all have to call this.
 
-        The tensors may differ in length, and a scalar counts as one row. In `allreduce`, gradients flow back to each
-        worker's own rows, as a contrastive loss needs.
+        The tensors may differ in length, and a scalar counts as one row. Tuples, lists and dicts of tensors are
+        gathered tensor by tensor. Called for each batch of a prepared loader, this gives every sample once, in the
+        loader's order. In `allreduce`, gradients flow back to each worker's own rows, as a contrastive loss needs.
 
         Example:
             >>> logits = queries @ run.gather(keys).T
         """
-        tensor = tensor if tensor.dim() else tensor[None]
-        parts, index, counts = self._exchange("calls run.gather()", tensor.detach())
-        if len(parts) == 1:
-            return tensor
-        if not (tensor.requires_grad and torch.is_grad_enabled() and self._is_in_turn):
-            return join_rows(parts, index, counts).to(tensor.device)
-        self._steps.has_gathered = True
-        gathered: Tensor = GatheredRows.apply(tensor, parts, index, counts, self._add_up)  # type: ignore[no-untyped-call]
+        gathered: T = map_leaves(tensor, lambda part: not isinstance(part, tuple | list | Mapping), self._joins.gather)
         return gathered
 
-    def _add_up(self, vector: Tensor) -> None:
-        self._driver.ask(partial(self._loop.collectives.sum, vector))
+    def broadcast(self, value: T) -> T:
+        """The first worker's value, which may be anything that can be pickled; all workers have to call this.
 
-    @property
-    def _is_in_turn(self) -> bool:
-        """Whether the workers are known to have a batch each."""
-        return self._loop.stepping is Stepping.AVERAGED and self._loop.stage is Stage.BATCH
+        Example:
+            >>> folder = run.broadcast(time.strftime("runs/%H-%M-%S"))
+        """
+        first: T = self._joins.broadcast(value, "calls run.broadcast()")
+        return first
 
-    def _exchange(self, call: str, value: Any) -> tuple[list[Any], int, list[bool]]:
-        """The values of all workers, the place of this one's among them, and whether each counts."""
-        self._passes.settle()
-        group = self._driver.group
-        if group is None or len(group.peers) == 1:
-            return [value], 0, [True]
-        if not self._driver.is_open:
-            raise OptionsError(f"a worker {call} after the job has ended: call it before the next nnlo.init()")
-        if self._is_in_turn:
-            own = serialize([group.transport.id, self._loop.turn.samples > 0, value])
-            parts = self._driver.ask(partial(self._loop.collectives.exchange, own))
-            peers, counts, values = zip(*(deserialize(part, "a worker") for part in parts), strict=True)
-            return list(values), peers.index(group.transport.id), list(counts)
-        self._require_no_batch(f"a worker {call}", "call run.log() there")
-        answers = self._driver.ask(partial(group.exchange, call, value))
-        return [value for _, value in answers], group.index, [True] * len(answers)
-
-    def _require_no_batch(self, subject: str, other_fix: str) -> None:
-        if self._passes.has_batch and not self._passes.is_peeking:
-            raise OptionsError(
-                f"{subject} within an epoch, and the workers of --mode {self._options['mode']} meet only between "
-                f"epochs: move it there, or {other_fix}"
-            )
+    def barrier(self) -> None:
+        """Wait until all workers have come here, as after the first has written a file that the others read."""
+        self._joins.broadcast(None, "calls run.barrier()")
 
     def centre(self) -> AbstractContextManager[object]:
         """A context in which the model has the weights to evaluate and to save, instead of this worker's own.
 
-        These are the centre weights of `easgd`, and the mean of all nodes of a graph. Both are known between epochs. In
-        other modes, the model has them anyway. One worker may call this alone.
+        These are the centre weights of `easgd`, and the mean of all nodes of a graph. In other modes, the model has
+        them anyway after a pass, where one worker may call this alone. Elsewhere, it waits for all workers.
 
         Example:
             >>> with run.centre():
             ...     torch.save(model.state_dict(), "model.pt")
         """
-        self._passes.settle()
-        loop = self._loop
-        if loop.stepping in (Stepping.AVERAGED, Stepping.SENT):
-            return nullcontext()
-        self._require_no_batch("run.centre() is called", "use the worker's own weights")
-        return loop.use_centre()
+        return self._joins.use_centre()
 
     # The end.
 
     def finish(self) -> History | None:
-        """End the training, unless `epochs` has done so. All workers then have the final weights.
+        """End the training, unless `epochs` or `steps` has done so. All workers then have the final weights.
 
         If one worker calls this early, the others stop at the end of their epoch. `mean` and `gather` go on working.
         The global random generators go on from their state before the training.
@@ -482,8 +369,8 @@ class Run:
         Returns:
             The history, on every worker; None if nothing was trained.
         """
-        self._passes.finish()
-        self._steps.close()
+        self._course.finish()
+        self._joins.publish_late_logs()
         if isinstance(self._world, LocalWorld):
             self._close_world()
         return self._driver.history
@@ -491,17 +378,15 @@ class Run:
     def _close_world(self) -> None:
         if self in _open_runs:
             _open_runs.remove(self)
-        group = self._driver.group
-        if self._driver.is_open and group is not None and len(group.peers) > 1:
-            self._driver.ask(partial(group.exchange, "has come to the end of its script"))
         if self._driver.is_open:
+            self._meetings.meet(EXIT)
+            self._meetings.warn_of_unjoined()
             self._driver.resume()
 
     def _disconnect(self) -> None:
-        if self._driver.is_open:
-            self.finish()
-        self._steps.close()
+        self.finish()
         self._close_world()
+        self._joins.publish_late_logs()
 
     def __enter__(self) -> Self:
         return self

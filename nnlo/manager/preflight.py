@@ -22,7 +22,6 @@ from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.setup.agree import Agreement, agree
-from nnlo.manager.setup.loop import assume_facts
 from nnlo.manager.setup.own_model import borrow_model, forbid_old_views, forbid_original, shape_and_place
 from nnlo.manager.setup.probe import (
     NO_FACTS,
@@ -58,7 +57,6 @@ from nnlo.tensors.ownership import ModelTurn
 from nnlo.topology import Role
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
-from nnlo.training.loop.handover import Stepping
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 
 
@@ -83,7 +81,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         await run_on_all(transport, partial(_check_mixed_devices, job))
     report_if_slow = partial(announce_if_slow, rank=transport.rank, verbose=job.config.verbose)
     with report_if_slow("inspecting the data"):
-        train_data = await plan_training_data(transport, job)
+        train_data = await (job.loop.plan_data if job.loop else plan_training_data)(transport, job)
         if job.validate_every == 0:
             job = replace(job, validate_every=None)
             val_data = None
@@ -104,7 +102,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     job = replace(job, loss=loss, metrics=metrics)
     with report_if_slow("trying the model on a few samples"):
         if job.loop:
-            facts = await run_on_all(transport, partial(assume_facts, module))
+            facts = ModelFacts(changes=await run_on_all(transport, partial(job.loop.assume_changes, module)))
         else:
             facts = await _probe(transport, job, module, train_data, val_data)
     with report_if_slow("comparing the models of the ranks"):
@@ -296,7 +294,7 @@ def _describe_for_optimizer(agreement: Agreement, module: nn.Module) -> Optimize
     with user_code("param_groups()"):
         wanted = groups_of(module, layout, job.builder.param_groups(module))
     model = OptimizedModel(wanted, module, layout, job.algorithm.keeps_missing, job.builder.get_optimizer)
-    if job.loop and job.loop.stepping is not Stepping.SENT:
+    if job.loop and job.loop.optimizer:
         model.optimizers = job.loop.optimizer
     spec = job.torch_optimizer
     is_function = spec is not None and spec.kind is None

@@ -39,12 +39,13 @@ def with_provenance(job: Job, context: RankContext) -> RankContext:
     layout = context.layout
     initial = job.builder.weights if isinstance(job.builder, ModelPytorch) else None
     is_stored = config.folder or config.checkpoints.checkpoint or config.checkpoints.source
+    has_data = job.loop is None or job.loop.has_dataset
     provenance = {
         "model": job.builder.name,
         "model_params": describe_params(job.builder),
         "layers": list_layers(context.module),
         "loss": _describe_loss(job),
-        "data": _fingerprint_training_data(job, context.train_data) if is_stored else [],
+        "data": _fingerprint_training_data(job, context.train_data) if is_stored and has_data else [],
     }
     set_provenance(context.module, provenance)
     for_checkpoints = {

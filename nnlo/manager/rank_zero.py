@@ -108,7 +108,11 @@ async def _train(
     files = reporting.files
     log = RunLogger(job, history)
     aliases = history.get("metric_aliases", ())
-    progress = [ProgressLogger(job.epochs, context.train_data.samples, aliases=aliases)] if job.config.verbose else []
+    progress = (
+        [context.choose(ProgressLogger)(job.epochs, context.train_data.samples, aliases=aliases)]
+        if job.config.verbose
+        else []
+    )
     _warn_of_hazards(job, context, history)
     check = LearningCheck(job, is_resumed=context.restored is not None)
     callbacks = CallbackList([*reporting.callbacks, log, check, *progress])
@@ -134,7 +138,7 @@ async def _train(
     with record_failure(files, history, coordinator, guard), guard.follow(coordinator):
         await coordinator.run()
         guard.verify()
-        coordinator.failure = coordinator.failure or _untrained_error(history)
+        coordinator.failure = coordinator.failure or (None if job.loop else _untrained_error(history))
         _record_outcome(coordinator, state, history)
         folder = job.config.checkpoints.checkpoint
         last = coordinator.checkpointer.newest

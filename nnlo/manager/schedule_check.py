@@ -6,16 +6,13 @@ A resumed run is not checked: its schedule goes on as the checkpoint has it.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 from nnlo.algos import Pattern
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.logs import LOG
-from nnlo.optim.scheduler_length import SchedulerLength, find_length
+from nnlo.optim.scheduler_length import SchedulerLength
 from nnlo.text.formatting import pluralize
 from nnlo.training.job import Job
-from nnlo.training.loop.handover import OPEN_END, Loop
 
 
 def has_known_steps(job: Job) -> bool:
@@ -24,8 +21,8 @@ def has_known_steps(job: Job) -> bool:
 
 
 def count_epoch_steps(job: Job, data: TrainingDataPlan) -> int:
-    """The steps of an epoch that a scheduler can go by: a worker's batches in an own loop, else the counted steps."""
-    return _divide_epoch(job, data, job.topology.workers if job.loop else job.round_batches)
+    """The steps of an epoch that a scheduler can go by."""
+    return _divide_epoch(job, data, job.round_batches)
 
 
 def describe_epoch_steps(job: Job, data: TrainingDataPlan) -> str:
@@ -85,40 +82,3 @@ def check_optimizer_schedule(job: Job, data: TrainingDataPlan, length: Scheduler
     steps, rounding = _count_steps(job, data, step_batches)
     if not length.fits(steps, rounding):
         LOG.warning("%s, and this run has %d: %s", length, steps, length.advise(steps))
-
-
-@contextmanager
-def check_loop_schedulers(job: Job, data: TrainingDataPlan, loop: Loop) -> Iterator[None]:
-    """A context around a worker's training, which warns of prepared schedulers that do not fit the user's own loop.
-
-    The loop may step them for each batch, for several batches or for each epoch. So before the training, only a
-    schedule with more steps than there are batches is known to be wrong. The others are judged by the steps they took.
-    """
-    steps, _ = _count_steps(job, data, job.topology.workers)
-    undecided = []
-    for scheduler in loop.objects.others:
-        length = find_length(scheduler)
-        if length is None:
-            continue
-        if length.remaining > steps and not length.fits(steps):
-            fault = f"a worker gets {steps} batches, {count_epoch_steps(job, data)} an epoch"
-            LOG.warning("%s, and %s: to step it for each batch, %s", length, fault, length.advise(steps))
-        else:
-            undecided.append((scheduler, length))
-    yield
-    if job.algorithm.synchronous or job.topology.workers == 1:  # otherwise a worker's steps depend on its speed
-        for scheduler, length in undecided:
-            steps = (find_length(scheduler) or length).taken - length.taken
-            if steps and _has_missed_end(job, loop, length, steps):
-                LOG.warning("%s, and the loop has taken %d: %s", length, steps, length.advise(steps))
-
-
-def _has_missed_end(job: Job, loop: Loop, length: SchedulerLength, steps: int) -> bool:
-    """Whether a loop's steps do not fit the schedule, for another reason than an early stop."""
-    if length.fits(steps, rounding=loop.epoch if steps > loop.epoch else 0):
-        return False
-    if job.epochs != OPEN_END:
-        return loop.epoch >= job.epochs
-    workers = job.topology.workers
-    is_for_one_process = (steps - loop.epoch) * workers < length.remaining <= steps * workers
-    return steps > loop.epoch and is_for_one_process

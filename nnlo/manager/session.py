@@ -29,12 +29,10 @@ from nnlo.manager.provenance import with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.restore import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.schedule_check import (
-    check_loop_schedulers,
     check_optimizer_schedule,
     check_scheduler,
     describe_epoch_steps,
 )
-from nnlo.manager.setup.loop import connect_loop
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.setup.sample_order import choose_order
@@ -155,7 +153,7 @@ class Session:
             context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
             await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
             if job.loop:
-                context = await connect_loop(transport, job, job.loop, context)
+                context = await job.loop.connect(transport, job, context)
             transport.is_starting = False
             transport.trace.add("setup", 0.0)
             if transport.rank:
@@ -270,10 +268,7 @@ class Session:
         watchdog = self.state.guard.watchdog
         watchdog.name = f"rank {transport.id} on {host}"
         try:
-            with ExitStack() as checks:
-                if job.loop and transport.rank == job.topology.leads[0] and not context.resuming:
-                    checks.enter_context(check_loop_schedulers(job, context.train_data, job.loop))
-                await run_role(transport, job, replace(context, watchdog=watchdog))
+            await run_role(transport, job, replace(context, watchdog=watchdog))
         finally:
             watchdog.end()
             if context.team:
@@ -298,11 +293,17 @@ class Session:
         ranks = "one process (for more: mpirun -np 3 ...)" if is_alone else str(self.job.topology)
         if self.world.hosts_coordinator and not is_alone:
             ranks += ", the first of them in the master's process"
-        samples = f"{context.train_data.samples:,} training samples"
+        sizes = f"{context.optimized.layout.numel:,} parameters"
+        if job.loop is None or job.loop.has_dataset:
+            sizes += f", {context.train_data.samples:,} training samples"
         if context.val_data and context.val_data.samples:
-            samples += f", {context.val_data.samples:,} to validate on"
-        steps = describe_epoch_steps(job, context.train_data)
-        summary = f"{job.builder.name}: {context.layout.numel:,} parameters, {samples}; {ranks}; {steps}"
+            sizes += f", {context.val_data.samples:,} to validate on"
+        steps = (
+            job.loop.describe_length(job.topology.workers)
+            if job.loop
+            else describe_epoch_steps(job, context.train_data)
+        )
+        summary = "; ".join(filter(None, [f"{job.builder.name}: {sizes}", ranks, steps]))
         announce(summary, job.config.verbose and bool(job.scheduler or job.loop or job.counts_batches))
         LOG.info("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
@@ -331,10 +332,10 @@ class Session:
             hosts=[host for host, _ in places],
             threads=threads,
             devices=devices,
-            parameters=context.layout.numel,
+            parameters=context.optimized.layout.numel,
             train_data=describe_file_list(self.train_list),
             val_data=describe_file_list(self.val_list),
-            train_samples=context.train_data.samples,
+            train_samples=0 if self.job.loop and not self.job.loop.has_dataset else context.train_data.samples,
             val_samples=context.val_data.samples if context.val_data else 0,
         )
 

@@ -49,7 +49,7 @@ async def broadcast_model(transport: Transport, source: nn.Module | None, target
         memory = {name: _find_room(outline[name], own.get(name)) for name in dict.fromkeys(names.values())}
         extra = {name: value for name, value in own.items() if not isinstance(value, Tensor)}
         state = extra | outline | {name: memory[first] for name, first in names.items()}
-    await _broadcast_tensors(transport, [state[name] for name in dict.fromkeys(names.values())], root)
+    await broadcast_tensors(transport, [state[name] for name in dict.fromkeys(names.values())], root)
     await run_on_all(transport, partial(set_model_state, target, state))
 
 
@@ -90,7 +90,7 @@ def _find_room(wanted: Tensor, own: object) -> Tensor:
     return torch.empty(wanted.shape, dtype=wanted.dtype)
 
 
-async def _broadcast_tensors(transport: Transport, tensors: list[Tensor], root: int) -> None:
+async def broadcast_tensors(transport: Transport, tensors: list[Tensor], root: int) -> None:
     """Overwrite the other ranks' contiguous `tensors` with those of rank `root`; lost ranks are left out."""
     for pieces in _cut_into_messages(tensors):
         if transport.rank == root:

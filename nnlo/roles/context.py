@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import nn
@@ -14,13 +14,12 @@ from nnlo.comm.torch_group import TorchGroup
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import OptimizedModel
-from nnlo.roles.loop.epochs import EpochAnnouncer, EpochFollower
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import MessageOrder
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import Team
 from nnlo.runtime.watchdog import Watchdog
-from nnlo.storage.checkpoint.contents import RestoredCheckpoint, fingerprint
+from nnlo.storage.checkpoint.contents import ANY, RestoredCheckpoint, fingerprint
 from nnlo.storage.provenance import Provenance
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.ownership import ModelTurn
@@ -28,6 +27,8 @@ from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice
 from nnlo.training.job import Job
 from nnlo.training.signals import SignalCatcher
+
+T = TypeVar("T")
 
 #: Waits as `Transport.wait` of the given group does, without a deadline.
 IdleWait = Callable[[Transport, Sequence[Waitable]], Awaitable[list[Waitable]]]
@@ -59,8 +60,7 @@ class RankContext:
         turn: On rank 0, its use of the model, if a worker in its process trains the same object.
         torch_group: The workers' group in torch.distributed, if their collectives go that way.
         slices: The slice of each server, if there are several.
-        announcer: With a user's own loop, rank 0's connection to the loops.
-        follower: With a user's own loop, a worker's connection to rank 0.
+        substitutes: What a user's own loop builds in the place of classes of the roles.
         provenance: On rank 0, a description of the model and the data, which is stored with the results.
         shares_cores: Whether the job has more threads than cores where this rank runs.
         idle_wait: How a worker waits for what rank 0 has to decide; it may validate meanwhile.
@@ -87,14 +87,21 @@ class RankContext:
     turn: ModelTurn | None = None
     torch_group: TorchGroup | None = None
     slices: tuple[LayoutSlice, ...] = ()
-    announcer: EpochAnnouncer | None = None
-    follower: EpochFollower | None = None
+    substitutes: Mapping[type, Callable[..., Any]] = field(default_factory=dict)
     provenance: Provenance = field(default_factory=dict)
     shares_cores: bool = False
     idle_wait: IdleWait = field(default=lambda transport, sources: transport.wait(sources))
+
+    def choose(self, part: type[T]) -> type[T]:
+        """A class of the roles, or its substitute, which takes the same arguments."""
+        return cast(type[T], self.substitutes.get(part, part))
 
     def fingerprint(self, job: Job) -> dict[str, Any]:
         """What a checkpoint or a record stores to recognise the job that wrote it."""
         data = self.train_data
         same = fingerprint(job, self.layout, data.samples, data.batches_per_assignment, data.files_digest, data.order)
+        if job.loop:  # its loaders hold their positions themselves
+            same |= dict.fromkeys(
+                ("grain", "files") if job.loop.has_dataset else ("grain", "files", "samples", "batch"), ANY
+            )
         return {**same, "provenance": self.provenance}

@@ -22,9 +22,9 @@ from nnlo.comm.base import Channel, CollectiveTransport, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import TrainingError
 from nnlo.optim import FlatOptimizer
-from nnlo.optim.loop import Groups
 from nnlo.tensors.flat import HEADER_BYTES, Layout
 from nnlo.training.job import Job
+from nnlo.training.own_loop import Groups
 
 #: Room in a message for each parameter, which may have a group of its own, and once more for all else.
 _BYTES_PER_PARAMETER = 512
@@ -62,7 +62,7 @@ class Control:
     def with_loop_settings(self, job: Job, groups: Groups) -> Control:
         """A copy of this control with the optimizer's settings from the user's own loop."""
         assert job.loop is not None
-        return replace(self, groups=groups, lr_ratio=job.loop.settings.rate_ratio(groups))
+        return replace(self, groups=groups, lr_ratio=job.loop.rate_ratio(groups))
 
     def configure(self, state: State) -> None:
         """Set up the torch optimizer in an algorithm's state, if there is one."""

@@ -9,7 +9,6 @@ from nnlo.comm.base import Transport
 from nnlo.roles.compute.team_engine import TeamMember
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
-from nnlo.roles.loop.allreduce import LoopWorker
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.gossip import GossipWorker
@@ -30,7 +29,6 @@ from nnlo.roles.validation.assistant import ValidationAssistant
 from nnlo.roles.validation.pieces import list_assistants
 from nnlo.topology import Role
 from nnlo.training.job import Job
-from nnlo.training.loop.handover import Stepping
 
 
 def make_coordinator(job: Job, context: RankContext, observers: Observers) -> Coordinator:
@@ -48,7 +46,7 @@ def make_coordinator(job: Job, context: RankContext, observers: Observers) -> Co
         role = Master
     else:
         role = SharedMemoryMaster
-    return role(context.exchange_group, job, context, observers)
+    return context.choose(role)(context.exchange_group, job, context, observers)
 
 
 async def run_role(transport: Transport, job: Job, context: RankContext) -> None:
@@ -73,10 +71,8 @@ async def _run_training(transport: Transport, job: Job, context: RankContext) ->
         await SliceServer(group, job, context).run()
     elif plan.pattern is Pattern.SERVER:
         await _server_worker_class(context)(group, job, context).run()
-    elif job.loop and job.loop.stepping is Stepping.AVERAGED:
-        await run_peer(LoopWorker, group, job, context)
     else:
-        await run_peer(_peer_worker_class(plan), group, job, context)
+        await run_peer(context.choose(_peer_worker_class(plan)), group, job, context)
 
 
 def _peer_worker_class(plan: ExchangePlan) -> type[PeerWorker]:

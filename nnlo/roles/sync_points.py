@@ -58,6 +58,10 @@ class SyncPointSchedule:
         epoch = self.epochs_closed + 1
         return epoch < self.epochs and samples >= self._count_samples(epoch)
 
+    def may_be_last(self, finished: bool) -> bool:
+        """Whether training may end at the sync point that is due."""
+        return finished
+
     def has_skipped_epoch(self, samples: int) -> bool:
         """Once training has finished, whether another epoch has to be closed before the last one.
 

@@ -356,6 +356,16 @@ class FlatModel:
             buffer = getattr(owner, name)
             buffer.data = buffer.data.contiguous()  # what expand() returns cannot be written to
 
+    def separate_storages(self) -> None:
+        """Give each view a storage of its own, in the same memory, so that it is saved as an ordinary tensor is."""
+        if self.vector.device.type not in ("cpu", "cuda"):
+            return
+        for parameter, view in self._attached.items():
+            parameter.data = self._attached[parameter] = _with_own_storage(view)
+        self._float_buffers = [(owner, name, _with_own_storage(view)) for owner, name, view in self._float_buffers]
+        for owner, name, view in self._float_buffers:
+            getattr(owner, name).data = view
+
     def unshare(self) -> None:
         """Give new memory to the parameters and integer buffers that are no views, if another role uses the old."""
         for tensor in (*self._cast, *(getattr(owner, name) for owner, name, _, _ in self._integer_buffers)):
@@ -475,9 +485,13 @@ def _can_be_view(module: nn.Module, name: str, parameter: Tensor, view: Tensor) 
 
 def _with_aligned_offset(view: Tensor) -> Tensor:
     """The same memory, in a storage that begins with it if need be: `view_as_complex` refuses an odd offset."""
-    if view.storage_offset() * view.itemsize % PARAMETER_ALIGNMENT == 0 or not (view.is_cpu and view.numel()):
+    if view.storage_offset() * view.itemsize % PARAMETER_ALIGNMENT == 0 or not view.is_cpu:
         return view
-    return from_dlpack(view).view(view.shape)
+    return _with_own_storage(view)
+
+
+def _with_own_storage(view: Tensor) -> Tensor:
+    return from_dlpack(view).view(view.shape) if view.numel() else view
 
 
 def is_all_finite(vector: Tensor) -> bool:

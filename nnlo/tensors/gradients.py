@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from itertools import compress
 
 import torch
 from torch import Tensor, nn
@@ -84,5 +85,8 @@ class GradientVector:
 
 
 def _copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:
-    if targets:
-        copy_all(targets, sources)
+    """Before pytorch#173531, CUDA's kernel writes all targets as if they had the type of the first."""
+    dtypes = [target.dtype for target in targets]
+    for dtype in set(dtypes):
+        chosen = [other is dtype for other in dtypes]
+        copy_all(list(compress(targets, chosen)), list(compress(sources, chosen)))

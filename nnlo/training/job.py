@@ -33,7 +33,7 @@ from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
 from nnlo.training.config.run_config import RunConfig
-from nnlo.training.loop.handover import Loop
+from nnlo.training.own_loop import OwnLoop
 from nnlo.training.scale import AutoScale, Scale
 from nnlo.training.seeds import JobSeeds, SeedPurpose, derive_seed
 from nnlo.training.snapshots import SnapshotKeeper
@@ -90,7 +90,7 @@ class Job:
     auto_scale: AutoScale | None = None
     scale: Scale | None = None
     snapshots_per_epoch: int = 0
-    loop: Loop | None = None
+    loop: OwnLoop | None = None
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)
 
     @classmethod

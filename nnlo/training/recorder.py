@@ -210,19 +210,20 @@ class EpochRecorder:
         """The totals of a worker since the epoch began, as in a history entry."""
         return self._worker_entry(self._totals_by_worker[worker], self.seconds() - self._start_time)
 
-    def close_epoch(self, epoch_number: int, clock_samples: int, lr: float | None) -> Entry:
+    def close_epoch(self, epoch_number: int, clock_samples: int, lr: float | None, end: float | None = None) -> Entry:
         """End the epoch and begin the next.
 
         Args:
             epoch_number: Its number, from 1.
             clock_samples: The samples done since training began.
             lr: The learning rate, if there is one.
+            end: The time at which it has ended, if that is not now.
 
         Returns:
             Its history entry, without the val_ metrics. A mean over nothing is NaN. The ranks' samples per second add
             up to the epoch's.
         """
-        seconds = self.seconds()
+        seconds = self.seconds() if end is None else end
         elapsed = seconds - self._start_time
         tallies = [tally for _, tally in sorted(self._totals_by_worker.items())]
         entry = {

@@ -55,7 +55,7 @@ class SampledEpochs:
         batches = self._kept.get(epoch)
         if batches is None:
             batches = self._keep(epoch, self._draw(epoch))
-            if _digest(batches) != self._digests[epoch]:
+            if digest_batches(batches) != self._digests[epoch]:
                 raise DataError(
                     f"a slow worker needs epoch {epoch + 1} again, which the {self.name} does not repeat: have it "
                     "shuffle by set_epoch() or with the global generator of torch, numpy or random"
@@ -89,13 +89,13 @@ class SampledEpochs:
         while len(self._counts) <= epoch:
             batches = self._keep(len(self._counts), self._draw(len(self._counts)))
             self._starts.append(self._starts[-1] + sum(map(len, batches)))
-            self._digests.append(_digest(batches))
+            self._digests.append(digest_batches(batches))
             self._counts.append(len(batches))
         return epoch
 
     def _draw(self, epoch: int) -> list[Any]:
         with isolated_rng(mix_seed(self._run[0], epoch)):
-            _set_epoch(self.source, epoch)
+            set_sampler_epoch(self.source, epoch)
             batches = [self._pack(batch) for batch in self.source]
         batches = [batch for batch in batches if len(batch)]
         if not batches:
@@ -121,15 +121,16 @@ class SampledEpochs:
         return batches
 
 
-def _set_epoch(sampler: Any, epoch: int) -> None:
+def set_sampler_epoch(sampler: Any, epoch: int) -> None:
     """Call `set_epoch` of a sampler; if it has none, of the one that it wraps, as a BatchSampler does."""
     if hasattr(sampler, "set_epoch"):
         sampler.set_epoch(epoch)
     elif hasattr(sampler, "sampler"):
-        _set_epoch(sampler.sampler, epoch)
+        set_sampler_epoch(sampler.sampler, epoch)
 
 
-def _digest(batches: list[Any]) -> int:
+def digest_batches(batches: list[Any]) -> int:
+    """A number of 32 bits that differs if the keys of the batches do."""
     digest = 0
     for keys in batches:
         text = keys.tobytes() if isinstance(keys, np.ndarray) else repr(list(map(_describe_key, keys))).encode()

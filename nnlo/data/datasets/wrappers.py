@@ -37,7 +37,7 @@ _COMPARED_SAMPLES = 16
 _STREAM_KEYS = count()
 
 
-def _set_epoch(dataset: Any, epoch: int) -> None:
+def set_dataset_epoch(dataset: Any, epoch: int) -> None:
     """Call `set_epoch` of a dataset; if it has none, of those that it wraps, as a Subset or a ConcatDataset does."""
     if hasattr(dataset, "set_epoch"):
         dataset.set_epoch(epoch)
@@ -49,7 +49,7 @@ def _set_epoch(dataset: Any, epoch: int) -> None:
         parts = [getattr(dataset, "dataset", None)]
     for part in parts:
         if part is not None and part is not dataset:
-            _set_epoch(part, epoch)
+            set_dataset_epoch(part, epoch)
 
 
 @dataclass
@@ -63,7 +63,7 @@ class _Reader:
         """Tell the dataset the epoch, unless it is None or the dataset has it."""
         if epoch is not None and epoch != self.epoch:
             self.epoch = epoch
-            _set_epoch(self.dataset, epoch)
+            set_dataset_epoch(self.dataset, epoch)
 
 
 @dataclass

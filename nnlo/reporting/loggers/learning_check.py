@@ -35,12 +35,14 @@ class LearningCheck(Callback):
         self._losses: list[float] = []
         self._batches = 0.0
         is_manual = isinstance(job.loss.step.training, TrialStep)
-        has_several_optimizers = job.loop is not None and len(job.loop.objects.optimizers) > 1
+        has_several_optimizers = job.loop is not None and job.loop.has_several_optimizers
         self._is_watching = not (is_resumed or is_manual or has_several_optimizers or job.config.is_trial)
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         self._losses.append(logs["loss"])
-        self._batches = max(self.trend.steps, logs["samples"] / self._job.data.batch_size)
+        self._batches = self.trend.steps
+        if self._job.loop is None or self._job.loop.has_dataset:
+            self._batches = max(self._batches, logs["samples"] / self._job.data.batch_size)
         if epoch >= _GRACE_SHARE * self._job.epochs and self._batches >= _GRACE_BATCHES:
             self._judge()
 

@@ -23,7 +23,6 @@ from tqdm import tqdm
 from nnlo.model.metric_sums import compute_means
 from nnlo.text.formatting import format_duration_short, format_metric_short, format_rate_short
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.loop.handover import OPEN_END
 from nnlo.training.recorder import WeightedLogs, split_metrics
 
 LINE_SECONDS = 5.0
@@ -87,8 +86,7 @@ class ProgressLogger(Callback):
     def _show(self, now: float, samples: int) -> None:
         self._next_display = now + self._interval
         self._speed.add_reading(now, samples)
-        epoch = min(self.epochs, max(1, -(-samples // self.samples_per_epoch)))
-        fraction = min(1.0, samples / self.samples_per_epoch - (epoch - 1))
+        epoch, fraction = self._locate(samples)
         means, staleness = self._recent.pop_means()
         metrics, _ = split_metrics(means, self._aliases)
         rate = self._speed.rate
@@ -97,10 +95,24 @@ class ProgressLogger(Callback):
             return  # an epoch before this one is still being validated, and its line comes first
         eta = self._eta(samples, rate)
         if self._bar is None:
-            self._print([self._epoch_label(epoch), f"{fraction:>4.0%}", *progress_parts(metrics, staleness, rate), eta])
+            percent = "" if math.isnan(fraction) else f"{fraction:>4.0%}"
+            self._print([self._epoch_label(epoch), percent, *progress_parts(metrics, staleness, rate), eta])
         else:
             text = [eta, format_rate_short(rate), *metric_parts(metrics), f"staleness {staleness:.1f}"]
-            self._bar.show(self._epoch_label(epoch), "  ".join(text), samples)
+            self._bar.show(self._epoch_label(epoch), "  ".join(text), self._fill_bar(samples))
+
+    def _locate(self, samples: int) -> tuple[int, float]:
+        """The current epoch, from 1, and the share of it that is done."""
+        epoch = min(self.epochs, max(1, -(-samples // self.samples_per_epoch)))
+        return epoch, min(1.0, samples / self.samples_per_epoch - (epoch - 1))
+
+    def _fill_bar(self, samples: int) -> int:
+        """The position of the bar, whose length is the samples of all epochs."""
+        return samples
+
+    def _count_samples(self, epochs: int) -> int:
+        """The samples that are done when so many epochs have just ended."""
+        return epochs * self.samples_per_epoch
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         now = self._clock()
@@ -109,7 +121,7 @@ class ProgressLogger(Callback):
         rate = logs["samples_per_second"]
         parts = progress_parts(train_metrics, logs["staleness"]["mean"], rate)
         if epoch + 1 < self.epochs:
-            parts.append(self._eta((epoch + 1) * self.samples_per_epoch, rate))
+            parts.append(self._eta(self._count_samples(epoch + 1), rate))
         else:
             parts.append(f"in  {format_duration_short(now - self._start_time):>5}")
         self._first_unreported = epoch + 2
@@ -122,13 +134,9 @@ class ProgressLogger(Callback):
 
     def _eta(self, samples: int, rate: float) -> str:
         """The remaining time at the current speed, or at `rate` while that is unknown."""
-        if self.epochs == OPEN_END:
-            return ""
         return f"ETA {format_duration_short(self._speed.remaining_seconds(samples, rate)):>5}"
 
     def _epoch_label(self, epoch: int) -> str:
-        if self.epochs == OPEN_END:
-            return f"epoch {epoch}"
         return f"epoch {epoch:>{len(str(self.epochs))}}/{self.epochs}"
 
     def _print(self, parts: Sequence[str]) -> None:

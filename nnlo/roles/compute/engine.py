@@ -27,6 +27,7 @@ from nnlo.tensors.flat import Arena, FlatModel
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job
+from nnlo.training.own_loop import Groups
 from nnlo.training.seeds import get_random_state, set_random_state
 
 T = TypeVar("T")
@@ -76,6 +77,7 @@ class GradientEngine:
         saved_buffers: The float buffers from before the last `compute`.
         missing: On a device, notes the parameters without a gradient for this rank's optimizer.
         before_discard: Called before the gradient of a batch without weight is overwritten with zeros.
+        follow_settings: Called with the settings that a user's own loop gives its optimizer.
     """
 
     def __init__(
@@ -104,6 +106,7 @@ class GradientEngine:
         self.saved_buffers = arena.buffers.clone()
         self.missing = context.optimized.missing
         self.before_discard: Callable[[], None] = lambda: None
+        self.follow_settings: Callable[[Groups], None] = lambda groups: None
         self._local_state = context.local_state
         self._locator = context.train_data.locator
         self._updates = 0
@@ -155,9 +158,7 @@ class GradientEngine:
         self._metric_sums.zero_()
         self.flat.clear_mutations()
         self.save_buffers()
-        self._updates += 1
-        if self._updates in _STATE_CHECKS and self._local_state.warns:
-            self._local_state.find_changes()
+        self._check_constants()
         span = self.prefetcher.spans[0]
         result = ComputeResult(span.epoch, span.first)
         limit = max_batches if refill else min(max_batches, span.count)
@@ -192,6 +193,11 @@ class GradientEngine:
             result.count += 1
         self._watchdog.end()
         return result
+
+    def _check_constants(self) -> None:
+        self._updates += 1
+        if self._updates in _STATE_CHECKS and self._local_state.warns:
+            self._local_state.find_changes()
 
     def wait_for_device(self, work: Callable[[], T]) -> tuple[T, float]:
         """Run `work`, which reads from the device and so waits for the kernels that `compute` has only queued.

@@ -27,7 +27,6 @@ from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.step_engines import PausingEngine, RepeatingEngine
 from nnlo.roles.context import RankContext
-from nnlo.roles.loop.engine import LoopEngine
 from nnlo.roles.plan import StepKind
 from nnlo.roles.team import LEADER, Team
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
@@ -244,12 +243,10 @@ class TeamMember(TeamEngine):
 
 def engine_class(context: RankContext) -> type[GradientEngine]:
     """The engine of a worker: it computes on this rank alone or, if the worker has a team, as its leader."""
-    if context.follower:
-        return LoopEngine
     if context.plan.step is StepKind.CLOSURE:
         return RepeatingEngine
     if context.plan.syncs_norms:
         return PausingEngine
     if context.plan.averages_in_step and context.exchange_group and context.exchange_group.size > 2:
         return PausingEngine
-    return TeamLeader if context.team else GradientEngine
+    return TeamLeader if context.team else context.choose(GradientEngine)

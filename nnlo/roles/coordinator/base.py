@@ -16,8 +16,6 @@ from nnlo.roles.coordinator.checkpointer import Checkpointer, preemption_error
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.coordinator.step_log import StepLog
-from nnlo.roles.loop.step_log import LoopStepLog
-from nnlo.roles.loop.validation import LoopValidation
 from nnlo.roles.validation.scheduler import StopRequest, ValidationScheduler
 from nnlo.storage.checkpoint.contents import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.storage.checkpoint.serialize import Tree
@@ -25,7 +23,6 @@ from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.loop.handover import LOOP_SUMS
 from nnlo.training.recorder import EpochRecorder
 from nnlo.training.seeds import get_random_state, set_random_state
 
@@ -88,9 +85,9 @@ class Coordinator(ABC):
 
         self._stopwatch = Stopwatch(transport)
         seconds = self._stopwatch.seconds
-        self.recorder = EpochRecorder(LOOP_SUMS if job.loop else job.sum_names, seconds, job.loss.step.tracker)
-        self._step_recorder = StepRecorder(self.recorder, callbacks, self._epoch_samples)
-        self._failure_detector = FailureDetector(
+        self.recorder = context.choose(EpochRecorder)(job.sum_names, seconds, job.loss.step.tracker)
+        self._step_recorder = context.choose(StepRecorder)(self.recorder, callbacks, self._epoch_samples)
+        self._failure_detector = context.choose(FailureDetector)(
             transport, job.config.fault_tolerance, self.plan.sync_every, history, seconds
         )
         self._update_filter = UpdateFilter(self.recorder, job.config.training.max_bad_updates, job.algorithm.rate_flag)
@@ -100,17 +97,14 @@ class Coordinator(ABC):
             self._step_recorder.around_hooks = self.controller.attributes.watch
         if every := job.config.observation.log_every:
             arguments = (every, this, self._epoch_samples, history, callbacks)
-            if job.loop:
-                workers = [transport.peers[rank] for rank in job.topology.leads]
-                self._step_recorder.step_log = LoopStepLog(transport, workers, *arguments)
-            else:
-                self._step_recorder.step_log = StepLog(*arguments)
-        validation_class = LoopValidation if job.loop else ValidationScheduler
-        self.validation = validation_class(
+            self._step_recorder.step_log = context.choose(StepLog)(*arguments)
+        self.validation = context.choose(ValidationScheduler)(
             transport, job, context, self.recorder, callbacks, stop_request, history, self.controller
         )
         self._sync_points = self.validation.sync_points
-        self.checkpointer = Checkpointer(transport, job, context, self.validation, stop_request, history, seconds)
+        self.checkpointer = context.choose(Checkpointer)(
+            transport, job, context, self.validation, stop_request, history, seconds
+        )
         self.validation.model.copy_to(self.arena)
 
     @property
@@ -153,6 +147,10 @@ class Coordinator(ABC):
     @abstractmethod
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         """Restore what a subclass adds to `state_dict`; returns False if the current epoch has to start over."""
+
+    @property
+    def _stops_at_once(self) -> bool:
+        return self._stop_request.stop_at_once and self.checkpointer.allows_stop
 
     def seconds(self) -> float:
         """The training time; it continues that of a restored checkpoint."""

@@ -109,6 +109,19 @@ class Checkpointer:
         return over or signalled or self._is_due_by_epoch or by_time
 
     @property
+    def can_save(self) -> bool:
+        """Whether a run could resume from the states that the workers send now; otherwise these are discarded."""
+        return True
+
+    def on_discarded(self) -> None:
+        """The workers have sent their states in vain."""
+
+    @property
+    def allows_stop(self) -> bool:
+        """Whether a request to stop at once may take effect after any step."""
+        return True
+
+    @property
     def _is_due_by_epoch(self) -> bool:
         interval = self._interval_epochs
         return self.validation.sync_points.epochs_closed // interval > self._saved_epochs // interval

@@ -23,7 +23,6 @@ from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.logs import LOG
 from nnlo.model.inspect.fingerprint import ModelFingerprint
 from nnlo.model.user_code import user_code
-from nnlo.optim.loop import Groups
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
 from nnlo.roles.attributes import AttributeWatcher
@@ -35,6 +34,7 @@ from nnlo.torch_compat import list_step_hooks, mark_stepped
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
+from nnlo.training.own_loop import Groups
 
 
 class _AbsentState(defaultdict[Tensor, Any]):
@@ -348,7 +348,8 @@ class TrainingController:
     def _read_frozen(self) -> tuple[tuple[int, int], ...]:
         slots = self._context.layout.parameters
         trainable = {name for name, parameter in self._parameters.items() if parameter.requires_grad}
-        if unknown := trainable.difference(slot.name for slot in slots):
+        unknown = trainable.difference(slot.name for slot in slots)
+        if unknown and not self._job.loop:  # a loop may unfreeze them itself
             raise TrainingError(
                 f"a callback has unfrozen '{min(unknown)}', which was frozen when the model was built: build it "
                 "trainable, and freeze it in on_train_begin"

@@ -42,7 +42,6 @@ from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.sync_norm import SyncNorms
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
-from nnlo.training.loop.handover import Stepping
 
 #: The default size of a bucket on a device, where each has a larger fixed cost; it is that of torch's DDP.
 DEVICE_BUCKET_BYTES = 25 << 20
@@ -85,7 +84,7 @@ class CollectiveWorker(PeerWorker):
     def _make_reducer(self) -> Reducer:
         workers = self._workers
         model = self.model
-        layout = self._context.layout
+        layout = self._context.optimized.layout
         codec = self._job.collective.wire(layout)
         stream = self._init_context().stream
         compressor = None
@@ -107,7 +106,7 @@ class CollectiveWorker(PeerWorker):
         return FusedStatsMean(workers, layout, averaging)
 
     def _make_device_reducer(self, link: DeviceLink, compressor: Compressor | None) -> Reducer:
-        layout = self._context.layout
+        layout = self._context.optimized.layout
         self._buffer_sum = buffers = BufferSum(link, self.model.arena.buffers)
         if self._uses_buckets():
             nbytes = self._plan.bucket_bytes if self._plan.forces_buckets else DEVICE_BUCKET_BYTES
@@ -253,8 +252,8 @@ class CollectiveWorker(PeerWorker):
             self._reducer.on_dropped()
             self._roll_back()
         else:
-            if (loop := self._job.loop) and loop.stepping is Stepping.SENT:  # the loops may differ in their steps
-                self._follow_loop(loop.settings.decode(next(worker.sums for worker in stats if worker.samples)))
+            if (loop := self._job.loop) and loop.sends_settings:  # the loops may differ in their steps
+                self._follow_loop(loop.decode_settings(next(worker.sums for worker in stats if worker.samples)))
             self._context.layout.apply_mutations(self.model.x, self.model.arena.buffers)
             self._job.collective.apply(self.model.x, merged, self.model.state)
             self.progress.version += 1

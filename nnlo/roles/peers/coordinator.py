@@ -138,7 +138,7 @@ class PeerCoordinator(Coordinator):
             await self._on_full_report(header, any(worker.report_reason == SIGNALLED for worker in stats))
         else:
             self._held_round = (stats, header.flags)
-            if self._stop_request.stop_at_once or self.checkpointer.is_due(False, self._signals.caught is not None):
+            if self._stops_at_once or self.checkpointer.is_due(False, self._signals.caught is not None):
                 self._requester.request()
         self._expects_reports = not self._done
         if self._expects_reports:
@@ -216,7 +216,7 @@ class PeerCoordinator(Coordinator):
         training_over = stop_requested or self._finished
         signalled = worker_signalled or self._signals.caught is not None
         save = self.failure is None and self.checkpointer.is_due(training_over, signalled)
-        preempting = save and signalled and not training_over
+        preempting = save and signalled and not training_over and self.checkpointer.can_save
         self._done = training_over or preempting
         kind = Kind.STOP if stop_requested or preempting else Kind.CONTINUE
         flags = self._control_sender.send(self._reports.peer, self.controller.control)
@@ -234,7 +234,7 @@ class PeerCoordinator(Coordinator):
         if self.failure:
             return True
         due = self._sync_points.is_due(self.samples_done, self.batches_done, finished)
-        return (due and await self.validation.run_sync_point(self)) or self._stop_request.stop_at_once
+        return (due and await self.validation.run_sync_point(self)) or self._stops_at_once
 
     # Checkpoints.
 
@@ -242,9 +242,10 @@ class PeerCoordinator(Coordinator):
         """Receive the workers' states and save them with the full report, unless a worker is lost."""
         channels = self._membership.channels
         sending = [peer for peer in self._workers if not await self._receive_status(peer)]
-        if sending != self._workers:
+        if sending != self._workers or not self.checkpointer.can_save:
             for peer in sending:
                 await channels[peer].discard()
+            self.checkpointer.on_discarded()
             return
         await self.checkpointer.begin(self.samples_done, self._steps, self._done and not preempting, preempting)
         numbered = [(number, channels[peer]) for number, peer in enumerate(self._workers, 1)]

@@ -141,15 +141,18 @@ class GossipWorker(PeerWorker):
     # One round.
 
     async def _compute(self) -> ComputeResult:
+        self._reducer.begin_round(self._nodes, self.progress.version, self._mixing)
+        result = await self._compute_batches()
+        await self._mail.wait(self._reducer.unsent)
+        return result
+
+    async def _compute_batches(self) -> ComputeResult:
         """Compute a full number of batches in every round, if need be across the end of the node's own epoch."""
         self._has_bad_gradient = False
         self._gradient_flags: list[Tensor] = []
         batches = self._job.algorithm.batches(self.progress.epoch)
         refill = partial(self._assign_batches, self.progress.epoch)
-        self._reducer.begin_round(self._nodes, self.progress.version, self._mixing)
-        result = await self._engine.compute(batches, self._before_batch, self._after_batch, refill)
-        await self._mail.wait(self._reducer.unsent)
-        return result
+        return await self._engine.compute(batches, self._before_batch, self._after_batch, refill)
 
     def _after_batch(self, samples: int) -> None:
         """Use a batch's gradient unless it is not finite. On a device, such a gradient is replaced by zeros."""

@@ -168,7 +168,7 @@ class GossipCoordinator(PeerCoordinator):
 
     def _needs_decision(self) -> bool:
         """Whether all nodes have to come to the same round soon: to stop, for a checkpoint, or for a new graph."""
-        stops = self._is_stopping or self._stop_request.stop_at_once or self.failure is not None
+        stops = self._is_stopping or self._stops_at_once or self.failure is not None
         return stops or self._has_lost_nodes or self.checkpointer.is_due(False, self._is_signalled)
 
     @property
@@ -243,7 +243,7 @@ class GossipCoordinator(PeerCoordinator):
         """Tell the nodes, which all wait after the same round, how to go on."""
         training_over = self._is_stopping or self._finished
         save = self.failure is None and self.checkpointer.is_due(training_over, self._is_signalled)
-        preempting = save and self._is_signalled and not training_over
+        preempting = save and self._is_signalled and not training_over and self.checkpointer.can_save
         self._done = training_over or preempting
         regroups = self._has_lost_nodes and not self._done
         if regroups:

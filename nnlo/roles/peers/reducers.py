@@ -25,8 +25,8 @@ class Exchange:
     """A worker's traffic with its peers. A round calls `submit` or `submit_empty`, then `start_stats_exchange`."""
 
     #: What a rank sends and receives in a round.
-    bytes_up: int
-    bytes_down: int
+    bytes_up = 0
+    bytes_down = 0
     #: What `submit` or `submit_empty` has started, so that it overlaps with the exchange of statistics.
     started: Sequence[Waitable] = ()
     #: Whether this rank has put inf or nan into a sum that is under way, so that the round is lost for all.

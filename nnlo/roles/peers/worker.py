@@ -22,7 +22,6 @@ from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.messages import Flag, Kind
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost
-from nnlo.optim.loop import Groups
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.engine import ComputeResult
@@ -38,6 +37,7 @@ from nnlo.roles.sync_points import schedule_sync_points
 from nnlo.storage.checkpoint.serialize import load_algorithm_state
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job
+from nnlo.training.own_loop import Groups
 
 
 async def run_peer(worker_class: type[PeerWorker], transport: Transport, job: Job, context: RankContext) -> None:
@@ -79,7 +79,7 @@ class PeerWorker(ABC):
         self._attributes = AttributeFollower(job, context)
         self._control_receiver = ControlReceiver(transport, context.layout)
         if job.loop:
-            job.loop.follow_settings = self._follow_loop
+            self._engine.follow_settings = self._follow_loop
 
     def _init_context(self) -> InitContext:
         """This worker's place among the current workers."""

@@ -40,7 +40,7 @@ class CheckpointBarrier:
         await checkpointer.collect([(self.numbers[peer], self._channels[peer]) for peer in workers])
 
     async def discard_states(self, workers: Iterable[int]) -> None:
-        """Receive the states although the job has failed, so that no worker is stuck sending its own."""
+        """Receive the states although they are not saved, so that no worker is stuck sending its own."""
         for peer in workers:
             await self._channels[peer].discard()
 

@@ -28,7 +28,6 @@ from nnlo.storage.checkpoint.serialize import Tree, split_replicated
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
 from nnlo.training.job import Job
-from nnlo.training.loop.handover import Stepping
 
 
 def select_updates(
@@ -80,7 +79,7 @@ class Master(Coordinator):
         workers = list(self._links)
         super().__init__(transport, job, context, observers)
 
-        self._scheduler = BatchScheduler(
+        self._scheduler = context.choose(BatchScheduler)(
             context.train_data.epoch_batches,
             workers,
             job.epochs if job.rounds is None else NEVER,  # rejected updates do not count towards --rounds
@@ -105,7 +104,6 @@ class Master(Coordinator):
         self._deferred: dict[int, Header] = {}
         self._unregistered = set(workers)  # those that have not said hello yet
         self._needs_weights: set[int] = set()  # those that were idle when the restored checkpoint was saved
-        self._loop_settings = job.loop.settings if job.loop and job.loop.stepping is Stepping.SENT else None
         self._signalled = False
         self._stopping = False
         self._restore()
@@ -166,8 +164,8 @@ class Master(Coordinator):
         return self.job.schedule_clock(self.samples_done, self._rounds, self._epoch_samples)
 
     def _begin_step(self, lr_samples: int, updates: Sequence[ReceivedUpdate] = ()) -> None:
-        if updates and self._loop_settings:
-            self.controller.follow_loop(self._loop_settings.decode(updates[0].sums))
+        if updates and (loop := self.job.loop) and loop.sends_settings:
+            self.controller.follow_loop(loop.decode_settings(updates[0].sums))
         if self._pacer and self._pacer.is_active:
             epoch = self.job.schedule_epoch(lr_samples, self._epoch_samples)
             self._rate_ratio = self._pacer.rate_ratio(epoch, sum(update.header.count for update in updates))
@@ -227,11 +225,11 @@ class Master(Coordinator):
         if self._replies.requests_state:
             await self._complete_checkpoint()
         if self.job.loop and not (self._pending or self._stopping):
-            await self._pass_postponed_epoch_end()
+            await self._pass_postponed_sync_point()
         self._flush_replies()
 
-    async def _pass_postponed_epoch_end(self) -> None:
-        """End a loop's epoch, if that has had to wait for a checkpoint or for the workers of a resumed run."""
+    async def _pass_postponed_sync_point(self) -> None:
+        """Pass a loop's sync point, if that has had to wait for a checkpoint or for the workers of a resumed run."""
         if self.finished or self._sync_points.is_due(self.samples_done, self.batches_done, False):
             await self._run_sync_point()
             self._begin_checkpoint_if_due()
@@ -387,7 +385,7 @@ class Master(Coordinator):
         if not (at_sync_point or is_stepwise):
             self._reply_to_step(replies)
         self._store.finish_step()
-        if at_sync_point and self.finished:
+        if at_sync_point and self._sync_points.may_be_last(self.finished):
             self._store.flush()
         if applied:
             self._step_recorder.record(applied, self._store.version - 1, self.samples_done)
@@ -410,7 +408,7 @@ class Master(Coordinator):
 
     def _reply_to_step(self, replies: Mapping[int, Reply | None]) -> None:
         self._begin_checkpoint_if_due()
-        self._stopping |= self._stop_request.stop_at_once and not self._replies.requests_state
+        self._stopping |= self._stops_at_once and not self._replies.requests_state
         self._queue_replies(replies)
 
     def _trace_step(self, applied: Sequence[ReceivedUpdate], began: float) -> None:
@@ -498,7 +496,7 @@ class Master(Coordinator):
         return self._signalled or self._signals.caught is not None
 
     def _is_training_over(self) -> bool:
-        return self._stopping or self.finished or self._stop_request.stop_at_once
+        return self._stopping or self.finished or self._stops_at_once
 
     def _begin_checkpoint_if_due(self) -> None:
         """If a checkpoint is due, have the replies ask all workers for their states."""
@@ -513,8 +511,9 @@ class Master(Coordinator):
         """Once all workers have paused, save the checkpoint and let them go on."""
         if not self._links or self._pending or self._checkpoint_barrier.paused != self._links.keys():
             return
-        if self.failure:
+        if self.failure or not self.checkpointer.can_save:
             await self._checkpoint_barrier.discard_states(self._links)
+            self.checkpointer.on_discarded()
         else:
             over = self._is_training_over()
             preempting = self._signalled and not over
@@ -524,7 +523,7 @@ class Master(Coordinator):
             self.checkpointer.commit(self.state_dict(), preempting)
             if preempting:
                 await self._preempt()
-            self._stopping |= preempting or self._stop_request.stop_at_once
+            self._stopping |= preempting or self._stops_at_once
         self._replies.requests_state = False
         for peer in self._checkpoint_barrier.paused:
             self._replies.on_state_received(peer)

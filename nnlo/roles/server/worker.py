@@ -16,7 +16,6 @@ from nnlo.compress import Compressor
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.logs import LOG
-from nnlo.optim.loop import Groups
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.gradient_download import GradientDownload
@@ -33,6 +32,7 @@ from nnlo.tensors.missing import mark_missing
 from nnlo.tensors.ops import divide_by_samples, flag_finite, samples_per_unit
 from nnlo.tensors.staging import Staging
 from nnlo.training.job import Job
+from nnlo.training.own_loop import Groups
 
 
 class PendingRequest(NamedTuple):
@@ -134,7 +134,7 @@ class Worker:
         self._gradient_sum: Tensor | None = None  # of an update's batches so far, if the algorithm keeps none
         self._summed_weight = 0.0
         if job.loop and plan.reply is not ReplyContent.MERGED_UPDATE:  # else it repeats the master's steps exactly
-            job.loop.follow_settings = self._follow_loop
+            self._engine.follow_settings = self._follow_loop
 
     def _connect(self, context: RankContext, master: int) -> tuple[WireFormat, Channel]:
         """Open the channel to this worker's master, servers or aggregator; returns the format of its messages, too."""

@@ -22,6 +22,8 @@ from nnlo.training.job import Job
 
 MASTER_FILE = "master.safetensors"
 RECORD_FILE = "record.safetensors"
+#: In the fingerprint of a job, a part that fits that of any checkpoint.
+ANY = "any"
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
 _FINGERPRINT_LABELS = {
@@ -174,6 +176,8 @@ class RestoredCheckpoint:
     def finished_reason(self, job: Job, rules: Collection[str]) -> str | None:
         """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
         epochs = job.epochs
+        if job.loop and job.loop.is_finished(self.master["marks"].get("step", 0)):
+            return "all steps are done: give run.steps() more to go on"
         if job.rounds is not None:
             rounds = self.checkpoint.manifest["rounds"]
             if job.counts_batches and "applied_batches" in self.master:
@@ -216,10 +220,10 @@ def catch_malformed_checkpoint(folder: Path) -> Iterator[None]:
 
 def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
     for name, template in _FINGERPRINT_LABELS.items():
-        if name in saved and saved[name] != current.get(name, False):
+        if name in saved and current.get(name, False) not in (saved[name], ANY):
             old, new = (template.format(value) for value in (saved[name], current.get(name, False)))
             difference = f"its run had {old}, and this one has {new}" if old != new else f"its run trained {old}"
             raise OptionsError(f"--restore {base}: {difference}: give the same, or train without --restore")
     check_provenance(f"--restore {base}", saved.get("provenance", {}), current.get("provenance", {}))
-    if saved.get("files", current["files"]) != current["files"]:
+    if current["files"] not in (saved.get("files", current["files"]), ANY):
         LOG.warning("--restore %s: other training files or another order: samples of this epoch may count twice", base)

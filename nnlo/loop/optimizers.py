@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from numbers import Real
@@ -14,10 +15,12 @@ from torch.optim import Optimizer
 
 from nnlo.optim.clip import NO_CLIP
 from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.tensors.named import find_parameter
 from nnlo.tensors.structure import map_tensors
+from nnlo.training.own_loop import Groups
 
-#: The settings of each parameter group that are numbers or tuples of numbers.
-Groups = tuple[dict[str, Any], ...]
+#: The methods that a prepared optimizer may have got from nnlo.
+_REPLACED_METHODS = ("step", "state_dict", "load_state_dict")
 
 
 class LoopOptimizer(FlatOptimizer):
@@ -78,6 +81,34 @@ class LoopOptimizer(FlatOptimizer):
     adopt_state = load_state_dict
 
 
+class OptimizerLink:
+    """The script's optimizers, as the roles follow them. Without any, a plain SGD that has no rate stands in.
+
+    Attributes:
+        stand_in: Takes their place in an algorithm.
+        settings: Reads those of the first.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self.first = optimizers[0] if optimizers else torch.optim.SGD([torch.zeros(1)], lr=math.nan)
+        self.stand_in = LoopOptimizer(optimizers or [self.first])
+        self.settings = GroupSettings(self.first)
+        self._last_rate: Any = read_rate(self.first)
+
+    def note_step(self, optimizer: Optimizer) -> None:
+        """An optimizer of the same parameters takes over from the first one, as in a second phase."""
+        first = self.first.param_groups[0]["params"][:1]
+        if any(one is own for group in optimizer.param_groups for one in group["params"] for own in first):
+            self.first = optimizer
+        if optimizer is self.first:
+            self._last_rate = optimizer.param_groups[0].get("lr")
+
+    @property
+    def last_rate(self) -> float:
+        """The learning rate of the first optimizer's last step."""
+        return math.nan if self._last_rate is None else float(self._last_rate)
+
+
 def read_rate(optimizer: Optimizer) -> float:
     """The learning rate of the first group; NaN if it has none."""
     rate = optimizer.param_groups[0].get("lr")
@@ -98,7 +129,7 @@ def make_cloner(optimizer: Optimizer, module: nn.Module) -> Callable[[nn.Module]
 
     def clone(other: nn.Module) -> Optimizer:
         twin = object.__new__(type(optimizer))
-        vars(twin).update({name: value for name, value in vars(optimizer).items() if name != "step"})
+        vars(twin).update({name: value for name, value in vars(optimizer).items() if name not in _REPLACED_METHODS})
         twin.param_groups = [
             {**map_tensors({**group, "params": None}, torch.clone), "params": find(other, group["params"])}
             for group in groups
@@ -108,7 +139,7 @@ def make_cloner(optimizer: Optimizer, module: nn.Module) -> Callable[[nn.Module]
         return twin
 
     def find(other: nn.Module, parameters: Sequence[Any]) -> list[nn.Parameter]:
-        return [other.get_parameter(names[parameter]) for parameter in parameters]
+        return [find_parameter(other, names[parameter]) for parameter in parameters]
 
     clone.__name__ = f"{type(optimizer).__name__} of the loop"
     return clone
@@ -136,7 +167,7 @@ class GroupSettings:
     def read(self) -> list[float]:
         """The row of the present settings."""
         row: list[float] = []
-        for group, keys in zip(self._optimizer.param_groups, self._keys, strict=True):
+        for group, keys in zip(self._optimizer.param_groups, self._keys, strict=False):
             for key, length in keys:
                 if length is None:
                     row.append(float(group[key]))
@@ -158,7 +189,7 @@ class GroupSettings:
 
     def rate_ratio(self, groups: Groups) -> float:
         """The largest learning rate in `groups`, divided by the largest initial one."""
-        if not self._initial_rate:
+        if not self._initial_rate > 0:
             return 1.0
         return float(max(group["lr"] for group in groups)) / self._initial_rate
 

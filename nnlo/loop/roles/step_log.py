@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from operator import add
 from typing import Any
@@ -21,33 +21,32 @@ from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.logs import warn_once
-from nnlo.optim.loop import read_rate
+from nnlo.loop.logs import LOOP_SUMS, Means, merge_logs
 from nnlo.roles.coordinator.step_log import StepLog
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import HEADER_BYTES
-from nnlo.training.loop.handover import LOOP_SUMS, MAX_STEP_NAMES, Loop, merge_logs
 
+#: The sums have room for so many names that the loop logs.
+MAX_STEP_NAMES = 16
+STEP_LOG_SUMS = 1 + 2 * MAX_STEP_NAMES
 _RATE = len(LOOP_SUMS)
-_PLACES = slice(_RATE + 1, _RATE + 1 + 2 * MAX_STEP_NAMES)
+_PLACES = slice(_RATE + 1, _RATE + STEP_LOG_SUMS)
 _NAMES_BYTES = 8192
 
 
 class StepLogWriter:
     """A worker's end; `sums` are those of its updates."""
 
-    def __init__(self, transport: Transport, loop: Loop, sums: Tensor) -> None:
+    def __init__(self, transport: Transport, sums: Tensor) -> None:
         self._transport = transport
-        self._loop = loop
         self._sums: Any = sums.numpy() if sums.is_cpu else sums
         self._channel = transport.channel(transport.peers[tags.MASTER], tags.LOGGED_NAMES, _NAMES_BYTES)
         self._places: dict[str, int] = {}
         self._seen: set[str] = set()
-        loop.rate = read_rate(loop.objects.optimizers[0])
 
-    def write(self) -> None:
-        """Add what the loop has logged since the last call to the current update."""
-        self._sums[_RATE] = self._loop.rate
-        logs = self._loop.recent_logs
+    def write(self, rate: float, logs: Means) -> None:
+        """Move `logs`, what the loop has logged since the last call, to the current update."""
+        self._sums[_RATE] = rate
         if not logs.keys() <= self._seen:
             self._add_names([name for name in logs if name not in self._seen])
         for name, (total, weight) in logs.items():
@@ -75,9 +74,11 @@ def _encode(names: list[str]) -> bytearray:
 
 
 class LoopStepLog(StepLog):
-    """Rank 0's end. `workers` are their peer ids in `transport`; the other arguments are those of `StepLog`."""
+    """Rank 0's end. `workers` are their peer ids in `transport`, and `locate` turns samples into epochs."""
 
-    def __init__(self, transport: Transport, workers: Sequence[int], *arguments: Any) -> None:
+    def __init__(
+        self, transport: Transport, workers: Sequence[int], locate: Callable[[int], float], *arguments: Any
+    ) -> None:
         super().__init__(*arguments)
         self._channels = {peer: transport.channel(peer, tags.LOGGED_NAMES, _NAMES_BYTES) for peer in workers}
         for channel in self._channels.values():
@@ -87,6 +88,7 @@ class LoopStepLog(StepLog):
         self._totals: dict[int, Sequence[float]] = {}
         self._restored_logs: list[dict[str, list[float]]] = []
         self._rate = 0.0
+        self._locate = locate
 
     def record_update(self, worker: int, samples: int, sums: Sequence[float]) -> None:
         super().record_update(worker, samples, sums)
@@ -96,6 +98,7 @@ class LoopStepLog(StepLog):
 
     def _take_values(self) -> dict[str, float]:
         values = super()._take_values() | {"lr": self._rate} | merge_logs(self._list_logs())
+        values["epoch"] = self._locate(self._progress.samples_done)
         self._totals = {}
         self._restored_logs = []
         return values

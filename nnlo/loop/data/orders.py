@@ -1,0 +1,204 @@
+"""The batches of each pass over a map-style DataLoader, which every worker works out alike and by itself."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence, Sized
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
+
+from nnlo.data.arrays.rows import Rows
+from nnlo.data.datasets.samplers import without_shards
+from nnlo.data.datasets.wrappers import DatasetData, rows_of
+from nnlo.data.index import SampleIndex
+from nnlo.data.loader import iterate_isolated, mix_seed
+from nnlo.data.partition import DataSplit
+from nnlo.errors import DataError
+from nnlo.training.seeds import SeedPurpose, derive_seed
+
+#: A sampler is listed up to so many keys, or so many for each sample of its dataset.
+_LISTED_KEYS = 1 << 18
+_LISTED_KEYS_PER_SAMPLE = 4
+_TORCHS_SAMPLERS = (RandomSampler, WeightedRandomSampler, DistributedSampler)
+
+
+@dataclass(frozen=True)
+class PassOrder:
+    """The keys of each batch of a pass. The dataset's random draws for a batch follow from `seed` and `number`.
+
+    Of a sampler that is too long to be listed, `batches` are only the first, and `later` yields further lists.
+    """
+
+    batches: Sequence[Any]
+    seed: int
+    number: int
+    later: Iterator[list[Any]] | None = None
+
+    def batch_seed(self, index: int) -> int:
+        return mix_seed(self.seed, self.number, index + 1)
+
+
+def count_keys(keys: Any) -> int:
+    """The samples of a batch. With `batch_size=None`, a single key stands for a whole batch, and counts as one."""
+    return len(keys) if isinstance(keys, list | np.ndarray) else 1
+
+
+def find_batch_sampler(loader: DataLoader[Any]) -> Any:
+    """The sampler that yields the keys of each batch, for all workers together."""
+    return without_shards(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
+
+
+def find_rows(loader: DataLoader[Any]) -> Rows | None:
+    """The samples of a loader that takes each of them once, in order or shuffled; None for any other sampler."""
+    if type(loader.batch_sampler) is not BatchSampler:
+        return None
+    sampler: Any = loader.batch_sampler.sampler
+    if type(sampler) in (SubsetRandomSampler, list, range):
+        return np.asarray(getattr(sampler, "indices", sampler))
+    if type(sampler) not in (SequentialSampler, RandomSampler) or getattr(sampler, "replacement", False):
+        return None
+    samples = len(sampler)
+    is_whole = isinstance(loader.dataset, Sized) and samples == len(sampler.data_source) == len(loader.dataset)
+    return np.arange(samples) if is_whole else None
+
+
+class LoaderOrders:
+    """Draws the order of a pass from the run's seed and the number of the pass.
+
+    nnlo shuffles by itself, as `fit` does. Any other sampler is the user's object, and is asked anew for each pass.
+    """
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self._loader = loader
+        self._drawn = 0  # the passes that the sampler has gone through
+        self._generator_states: dict[int, torch.Tensor] = {}
+        self._split: tuple[object, list[Rows]] = (None, [])
+
+    def draw(self, seed: int, number: int) -> PassOrder:
+        """The batches of all workers."""
+        seed = derive_seed(seed, SeedPurpose.SHUFFLE)
+        rows = find_rows(self._loader)
+        if rows is not None:
+            return self._batch_rows(rows, seed, number)
+        while self._drawn < number:  # after a resume, a sampler with a state of its own has to catch up
+            self._ask_sampler(seed, self._drawn)
+        return self._ask_sampler(seed, number)
+
+    def preview(self, seed: int) -> Sequence[Any] | None:
+        """The batches of the first pass; None for a sampler of the user's own, which may count its passes."""
+        batching: Any = self._loader.batch_sampler
+        is_torchs = type(batching) is BatchSampler and type(batching.sampler) in _TORCHS_SAMPLERS
+        order = self.draw(seed, 0) if is_torchs else None
+        return order.batches if order and not order.later else None
+
+    def draw_parts(self, whole: PassOrder, seed: int, split: DataSplit, workers: int) -> list[PassOrder]:
+        """The batches of each worker, if each has samples of its own. Raises DataError if a worker has no batch."""
+        rows = find_rows(self._loader)
+        number = whole.number
+        if rows is None:
+            parts = [
+                PassOrder(whole.batches[worker::workers], mix_seed(whole.seed, worker), number)
+                for worker in range(workers)
+            ]
+        else:
+            parts = [
+                self._batch_rows(rows[part], derive_seed(seed, SeedPurpose.SHUFFLE, worker), number)
+                for worker, part in enumerate(self._split_rows(rows, seed, split, workers))
+            ]
+        if not all(part.batches for part in parts):
+            raise DataError(f"the loader has no batch for one of {workers} workers: lower batch_size, or start fewer")
+        return parts
+
+    def _split_rows(self, rows: Rows, seed: int, split: DataSplit, workers: int) -> list[Rows]:
+        key = (len(rows), seed, workers)
+        if self._split[0] != key:  # a split by classes reads all labels
+            data = DatasetData(Subset(self._loader.dataset, rows.tolist()), self._loader.batch_size or 1, self._loader)
+            index = SampleIndex.of(["the dataset"], [len(rows)])
+            parts = split.parts(data, index, workers, derive_seed(seed, SeedPurpose.PARTS))
+            data.close_files()
+            self._split = (key, [rows_of(part.spans(0)) for part in parts])
+        return self._split[1]
+
+    def _batch_rows(self, rows: Rows, seed: int, number: int) -> PassOrder:
+        batching: Any = self._loader.batch_sampler
+        if type(batching.sampler) in (RandomSampler, SubsetRandomSampler):
+            rows = np.random.default_rng([seed, number]).permutation(rows)
+        size = batching.batch_size
+        stop = len(rows) - len(rows) % size if batching.drop_last else len(rows)
+        return PassOrder([rows[start : start + size] for start in range(0, stop, size)], seed, number)
+
+    def _ask_sampler(self, seed: int, number: int) -> PassOrder:
+        sampler = find_batch_sampler(self._loader)
+        generator = getattr(getattr(sampler, "sampler", sampler), "generator", None)
+        if isinstance(generator, torch.Generator):  # a pass that was only read leaves it as it was
+            state = self._generator_states.get(number, generator.get_state())
+            generator.set_state(state)
+            self._generator_states = {number: state}
+        self._drawn = max(self._drawn, number + 1)
+        lists = iterate_isolated(self._list_batches(sampler), mix_seed(seed, number))
+        batches, is_all = next(lists)
+        return PassOrder(batches, seed, number, None if is_all else (batches for batches, _ in lists if batches))
+
+    def _list_batches(self, sampler: Any) -> Iterator[tuple[list[Any], bool]]:
+        """The sampler's batches in lists of a limited size, each with whether it is the last."""
+        dataset = self._loader.dataset
+        limit = max(_LISTED_KEYS, _LISTED_KEYS_PER_SAMPLE * len(dataset) if isinstance(dataset, Sized) else 0)
+        batches: list[Any] = []
+        listed = 0
+        for keys in sampler if self._loader.batch_sampler is None else filter(None, map(list, sampler)):
+            if listed >= limit:
+                yield batches, False
+                batches = []
+                listed = 0
+            batches.append(keys)
+            listed += count_keys(keys)
+        yield batches, True
+
+
+def count_graph_batches(parts: Sequence[PassOrder], samples: float, passes: int, sync_every: int) -> int:
+    """The batches that each node of a graph takes in so many passes.
+
+    A node cannot sit a round out, so it goes through its part again and again. A pass ends with the round in which all
+    nodes together have reached another `samples` samples.
+    """
+    totals = [[0, *accumulate(map(count_keys, part.batches))] for part in parts]
+
+    def count_samples(rounds: int) -> int:
+        places = [divmod(rounds * sync_every, len(part.batches)) for part in parts]
+        return sum(whole * sums[-1] + sums[rest] for (whole, rest), sums in zip(places, totals, strict=True))
+
+    wanted = passes * int(min(samples, sum(sums[-1] for sums in totals)))
+    return sync_every * max(passes, bisect_left(range(wanted + 1), wanted, key=count_samples))
+
+
+def cut_batches(sizes: Sequence[int], workers: int, least: float) -> list[tuple[int, slice]]:
+    """Cut batches of these sizes into one part for each worker, as far as parts keep `least` samples.
+
+    Returns:
+        The number of the batch and the rows within it, for each part in the order of the samples.
+    """
+    counts = [1] * len(sizes)
+    while sizes and sum(counts) < workers:
+        largest = max(range(len(sizes)), key=lambda index: sizes[index] // (counts[index] + 1))
+        if sizes[largest] // (counts[largest] + 1) < least:
+            break
+        counts[largest] += 1
+    return [
+        (index, slice(-(-size * part // count), -(-size * (part + 1) // count)))
+        for index, (size, count) in enumerate(zip(sizes, counts, strict=True))
+        for part in range(count)
+    ]

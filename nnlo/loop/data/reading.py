@@ -1,0 +1,241 @@
+"""Reads chosen batches with the user's own DataLoader: its class, dataset, processes and `collate_fn`."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import os
+import signal
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, get_worker_info
+
+from nnlo.compatibility import OWN_ITERATOR, refuse
+from nnlo.data.datasets.collate import choose_collate, is_marking
+from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
+from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
+from nnlo.loop.data.orders import PassOrder
+from nnlo.runtime.rng import isolated_rng
+from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.tensors.structure import list_arrays
+from nnlo.torch_compat import forget_iterator
+from nnlo.training.seeds import seed_everything
+
+_END = object()
+
+
+class Ticket(NamedTuple):
+    """A batch that is dealt to this worker.
+
+    Attributes:
+        number: Its place among the batches of the pass.
+        samples: Its samples; 0 for a filler batch, which only keeps the worker in step with the others.
+        share: Its samples, relative to the mean of all workers in that step.
+        rows: The part of the batch that this worker gets; None for all of it.
+        order: Has its keys; None in a stream.
+    """
+
+    number: int
+    samples: int
+    share: float = 1.0
+    rows: slice | None = None
+    order: PassOrder | None = None
+
+    @property
+    def keys(self) -> Any:
+        assert self.order is not None
+        keys = self.order.batches[self.number]
+        return keys if self.rows is None else keys[self.rows]
+
+    @property
+    def seed(self) -> int:
+        assert self.order is not None
+        return self.order.batch_seed(self.number) + (self.rows.start if self.rows else 0)
+
+    def has_same_samples(self, other: Ticket) -> bool:
+        return self.order is other.order and (self.number, self.rows) == (other.number, other.rows)
+
+
+class _Request(NamedTuple):
+    """The keys of a batch on their way to a loader process, where unpickling them prepares the process for them."""
+
+    keys: Any
+    seed: int
+    info: WorkerInfo
+    new_epoch: int | None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _receive_request, tuple(self)
+
+
+_process_contexts = ExitStack()
+
+
+def _receive_request(keys: Any, seed: int, info: WorkerInfo, new_epoch: int | None) -> Any:
+    seed_everything(seed)
+    _process_contexts.close()
+    _process_contexts.enter_context(WorkerContext(WorkerInfo, *info))
+    if new_epoch is not None and (process := get_worker_info()):
+        set_dataset_epoch(process.dataset, new_epoch)
+    return keys
+
+
+def _start_process(users_function: Callable[[int], None] | None, number: int) -> None:
+    """A launcher signals all processes of a job, and the worker needs batches until it has saved its checkpoint."""
+    gc.freeze()  # a collection would run the finalizers of the worker's garbage, such as other loaders
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    if hasattr(signal, "sigwaitinfo"):
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        threading.Thread(target=_exit_when_told, args=(os.getppid(),), daemon=True).start()
+    if users_function is not None:
+        users_function(number)
+
+
+def _exit_when_told(parent: int) -> None:
+    while signal.sigwaitinfo([signal.SIGTERM]).si_pid != parent:
+        pass
+    os._exit(0)
+
+
+def _collate_as(dtype: torch.dtype, collate_fn: Callable[[Any], Any], samples: Any) -> Any:
+    """Collate as torch does by default, but give the floats of numpy the model's type, as `fit` does."""
+    collated = collate_fn(samples)
+    if not any(isinstance(array, NumpyFloats) for array in list_arrays(collated)):
+        return collated
+    batch = cast_numpy_floats(adopt_batch(collated, 1), dtype)
+    return batch.x if batch.y is None else [batch.x, batch.y]
+
+
+def copy_loader(loader: DataLoader[Any], dtype: torch.dtype | None, **changes: Any) -> DataLoader[Any]:
+    """A shallow copy of the loader, with other attributes. `dtype` is that for floats of numpy; None keeps theirs."""
+    twin = copy.copy(loader)
+    forget_iterator(twin)
+    vars(twin).update(changes, in_order=True, worker_init_fn=partial(_start_process, loader.worker_init_fn))
+    if dtype is not None and is_marking(collate_fn := choose_collate(loader.collate_fn)):
+        twin.collate_fn = partial(_collate_as, dtype, collate_fn)
+    return twin
+
+
+def is_plain(loader: DataLoader[Any]) -> bool:
+    """Whether the loader yields its batches as torch's own class does."""
+    return type(loader).__iter__ is DataLoader.__iter__
+
+
+class Feed:
+    """The sampler of a copy of the user's loader: it yields the keys that a `BatchReader` asks for."""
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self.keys: Iterator[Any] | None = None
+        self.length = 0
+        self.starts = 0
+        self.generator = torch.Generator()  # or each pass would draw from the random numbers of the training
+        self._name = type(loader).__name__
+
+    def __len__(self) -> int:
+        return self.length
+
+    def __iter__(self) -> Iterator[Any]:
+        keys = self.keys
+        self.keys = None
+        if keys is None:
+            refuse(OWN_ITERATOR, loader=self._name)
+        yield from keys
+
+
+@dataclass(eq=False)
+class BatchReader:
+    """Reads the batches of one pass. Loader processes read ahead, and start anew if the tickets change meanwhile.
+
+    Args:
+        loader: The copy of the user's loader whose sampler is `feed`.
+        feed: Passes the keys to it; with persistent processes, all passes share both.
+        original: The user's loader.
+        info: What `get_worker_info` tells the dataset for the first batch.
+        isolates: Whether the dataset draws random numbers of its own for each batch, also in this process.
+    """
+
+    loader: DataLoader[Any]
+    feed: Feed
+    original: DataLoader[Any]
+    info: WorkerInfo
+    isolates: bool
+
+    def __post_init__(self) -> None:
+        self._batches: Iterator[Any] = iter(())
+        self._requested: deque[Ticket | None] = deque([None])
+        self._start = 0
+        self._arrays: DatasetData | None = None
+        if is_plain(self.original) and self.original.batch_sampler is not None:
+            data = DatasetData(self.original.dataset, 1, self.original)
+            self._arrays = data if data.indexes_arrays else None
+
+    @property
+    def depth(self) -> int:
+        """The batches that are requested before they are needed."""
+        return 0 if self._arrays else self.loader.num_workers * (self.loader.prefetch_factor or 0)
+
+    def read(self, tickets: list[Ticket], position: int) -> Any:
+        """The batch of the ticket at `position`; the following tickets are likely to be read next."""
+        ticket = tickets[position]
+        if self._arrays is not None:
+            return self._arrays.read_batch(ticket.keys)
+        coming = self._requested[0] if self._requested else ticket
+        if coming is None or not coming.has_same_samples(ticket) or self._start != self.feed.starts:
+            self._restart(tickets, position)
+        with ExitStack() as contexts:
+            contexts.enter_context(WorkerContext(_locate_batch, *self.info, position))
+            if self.isolates and not self.loader.num_workers:
+                contexts.enter_context(isolated_rng(ticket.seed))
+            batch = next(self._batches, _END)
+        if batch is _END or not self._requested or self._requested.popleft() is None:
+            refuse(OWN_ITERATOR, loader=type(self.loader).__name__)
+        return batch
+
+    def finish(self) -> None:
+        """Let the loader's iterator come to its end, after the last batch."""
+        is_at_end = self._start == self.feed.starts and not any(self._requested)
+        if is_at_end and next(self._batches, _END) is not _END:
+            refuse(OWN_ITERATOR, loader=type(self.loader).__name__)
+
+    def close(self) -> None:
+        """Drop the loader's iterator, which ends processes that are not persistent."""
+        self._batches = iter(())
+        self._requested = deque([None])
+
+    def _restart(self, tickets: list[Ticket], position: int) -> None:
+        self.close()
+        feed = self.feed
+        self._requested = deque()
+        feed.starts += 1
+        self._start = feed.starts
+        feed.length = len(tickets) - position
+        feed.generator.manual_seed(tickets[position].seed)
+        feed.keys = self._request_keys(tickets, position, self._requested)
+        self._batches = iter(self.loader)
+
+    def _request_keys(self, tickets: list[Ticket], start: int, requested: deque[Ticket | None]) -> Iterator[Any]:
+        processes = self.loader.num_workers
+        position = start
+        while position < len(tickets):
+            ticket = tickets[position]
+            requested.append(ticket)
+            keys = ticket.keys.tolist() if isinstance(ticket.keys, np.ndarray) else ticket.keys
+            if processes:
+                has_old_epoch = self.isolates and self._start > 1 and position < start + processes
+                new_epoch = self.info.epoch if has_old_epoch and self.loader.persistent_workers else None
+                keys = _Request(keys, ticket.seed, _locate_batch(*self.info, position), new_epoch)
+            yield keys
+            position += 1
+        requested.append(None)
+
+
+def _locate_batch(worker: int, workers: int, epoch: int, first_step: int, position: int) -> WorkerInfo:
+    return WorkerInfo(worker, workers, epoch, first_step + position)

@@ -1,0 +1,120 @@
+"""A worker's role and the user's script take turns on one thread: the role pauses, and the script's calls resume it.
+
+    SETUP -> TRAINING -> TRAINING -> ... -> SYNC_POINT -> TRAINING -> ... -> SYNC_POINT -> DONE
+
+The roles know nothing of data or epochs. In TRAINING, the script gives its role a `Turn`, or tells it to idle. Once all
+workers idle, they are at a sync point, and the scripts' `Report`s tell rank 0 what that means. While the role is
+paused, the script can have it await things, such as the mean of the gradients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any, TypeAlias
+
+from torch import Tensor
+
+from nnlo.algos import Algorithm, Pattern
+from nnlo.algos.allreduce import Allreduce
+from nnlo.comm.base import Pause
+
+#: Something that the script has the paused role await.
+Request: TypeAlias = Callable[[], Awaitable[Any]]
+#: The epochs of a loop that does not say how many it has.
+OPEN_END = 10**9
+
+
+class Stage(Enum):
+    """Where the role has paused."""
+
+    SETUP = auto()  # before training: the script prepares its objects
+    TRAINING = auto()  # it waits for the next turn
+    SYNC_POINT = auto()  # all updates have arrived, and rank 0 waits for the scripts
+    DONE = auto()
+
+
+class Stepping(Enum):
+    """What the script's `optimizer.step()` does."""
+
+    AVERAGED = auto()  # it steps, with gradients that `backward` has averaged
+    OWN = auto()  # it steps, and the weights are exchanged afterwards
+    GUIDED = auto()  # the algorithm gets the gradient, and has the optimizer step as it needs
+    SENT = auto()  # the gradient is sent, and a copy of the optimizer steps where the updates are merged
+
+    @classmethod
+    def of(cls, algorithm: Algorithm) -> Stepping:
+        if isinstance(algorithm, Allreduce):
+            return cls.AVERAGED
+        if algorithm.worker_optimizer is not None:
+            return cls.OWN
+        return cls.GUIDED if algorithm.pattern is Pattern.GOSSIP else cls.SENT
+
+    @property
+    def is_by_role(self) -> bool:
+        """Whether the role takes the step, which therefore ends the turn."""
+        return self in (Stepping.GUIDED, Stepping.SENT)
+
+
+@dataclass(slots=True)
+class Turn:
+    """What the script has done with one batch.
+
+    Attributes:
+        samples: The samples of the batch; 0 for a filler batch.
+        weight: What its gradient counts with in means.
+        loss: The sum of the losses that were differentiated; None if the script has skipped the batch.
+        steps: The optimizer of each step.
+    """
+
+    samples: int
+    weight: float = 0.0
+    loss: Tensor | None = None
+    steps: list[Any] = field(default_factory=list)
+
+
+@dataclass
+class Report:
+    """How the scripts leave a sync point.
+
+    Attributes:
+        is_resumable: Whether they could all go on from a checkpoint that is saved now.
+        logs: What this worker has logged in the epoch that ends here; None if none ends.
+        stops: Whether training ends.
+        is_complete: Whether it has all epochs or steps that were asked for.
+    """
+
+    is_resumable: bool = False
+    logs: dict[str, list[float]] | None = None
+    stops: bool = False
+    is_complete: bool = False
+
+
+@dataclass(eq=False)
+class Handover:
+    """What the script and its worker's role pass to each other.
+
+    Attributes:
+        stepping: What the script's steps do.
+        stage: Where the role has paused.
+        turn: The turn under way, which the role takes when it is resumed. Without one, it idles until a sync point.
+        report: What the role takes when it is resumed at a sync point.
+        wants_checkpoint: Whether rank 0 asks for a sync point from which the scripts could resume.
+        is_over: Whether the option `rounds` has ended the training, so that only the end of the epoch is left.
+        answer: The result of the last request.
+    """
+
+    stepping: Stepping
+    stage: Stage = Stage.SETUP
+    turn: Turn | None = None
+    report: Report = field(default_factory=Report)
+    wants_checkpoint: bool = False
+    is_over: bool = False
+    answer: Any = None
+
+    async def pause(self, stage: Stage) -> None:
+        """Pause the role until the script resumes it, and await its requests meanwhile."""
+        self.stage = stage
+        while (request := await Pause()) is not None:
+            self.answer = await request()

@@ -1,0 +1,80 @@
+"""Describes a user's own loop as a job for the manager."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from nnlo.comm.base import World
+from nnlo.compatibility import NO_MODEL, NO_OPTIMIZER, refuse
+from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.sources import as_data
+from nnlo.loop.data.reading import is_plain
+from nnlo.loop.data.source import LoaderSource
+from nnlo.loop.handover import Handover, Stepping
+from nnlo.loop.optimizers import OptimizerLink
+from nnlo.loop.options import describe_optimizer
+from nnlo.loop.roles.setup import Length, LoopRoles
+from nnlo.loop.state import LoopState
+from nnlo.manager import MPIManager
+from nnlo.model import user_code
+from nnlo.model.spec import ModelSpec
+from nnlo.resolve.training import ResolvedConfig, build_manager, training_options
+from nnlo.storage.checkpoint.serialize import SerializedTree
+from nnlo.training.seeds import JobSeeds
+
+
+def build_loop_manager(
+    world: World,
+    options: dict[str, Any],
+    keywords: dict[str, Any],
+    handover: Handover,
+    state: LoopState,
+    first: LoaderSource | None,
+    length: Length,
+    seed: int,
+) -> MPIManager:
+    """The manager of a loop whose first loader is `first`. Raises OptionsError if the mode cannot train its objects."""
+    objects = state.objects
+    trained = objects.list_trained()
+    if not objects.list_optimized():
+        refuse(NO_MODEL)
+    if not objects.optimizers and handover.stepping is not Stepping.AVERAGED:
+        refuse(NO_OPTIMIZER, mode=options["mode"])
+    objects.begin_training()
+    if options.get("checkpoint"):
+        with user_code("--checkpoint: state_dict() of a prepared object"):
+            SerializedTree(objects.state_dict())
+    data = _describe_data(first, seed) if first else None
+    optimizers = OptimizerLink(objects.optimizers)
+    roles = LoopRoles(handover, state, optimizers, length, data is not None, "log_every" in options)
+    options = options | describe_optimizer(options["mode"], optimizers.first, objects.module)
+    options |= {"epochs": length.epochs, "scale": "off"}
+    name = type(trained[0] if trained else objects.module).__name__
+    source = ModelSpec(name, "nnlo.init()", lambda: objects.module, get_datasets=lambda: (DataLoader(range(1)), None))  # type: ignore[arg-type]
+    option_set = training_options()
+    resolved = ResolvedConfig.of(option_set, options, source)
+    manager = build_manager(option_set, options, world, resolved, output=options.get("output"), **keywords)
+    seeds = JobSeeds(seed, seed, is_from_script="seed" not in options)
+    manager.job = replace(manager.job, loop=roles, metrics=(), seeds=seeds)
+    if data is not None:
+        manager.job = replace(manager.job, data=data, val_data=data)
+    return manager
+
+
+def _describe_data(first: LoaderSource, seed: int) -> DatasetData | None:
+    """The samples of the first pass, by which ranks and checkpoints are compared; None if only reading tells them."""
+    loader = first.loader
+    if first.is_stream or loader.batch_sampler is None or not is_plain(loader):
+        return None
+    data = as_data(loader)
+    assert isinstance(data, DatasetData)
+    if data.sampler is not None:
+        batches = first.orders.preview(seed)
+        if batches is None:
+            return None
+        data.sampler.source = batches
+        data.batch_size = max(map(len, batches), default=1)
+    return data

@@ -1,0 +1,203 @@
+"""The objects that a user's own loop has prepared, and their state for checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from nnlo.compatibility import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
+from nnlo.logs import LOG
+from nnlo.storage.checkpoint.serialize import Tree, load_object_state
+from nnlo.storage.provenance import find_changed_params, format_params, spell_value
+from nnlo.tensors.named import as_real, find_parameter, list_places
+
+#: The moment of what is prepared outside `Run.epochs` and `Run.steps`, which a resumed script repeats.
+OUTSIDE_LOOP = "no epoch"
+
+
+class LoopObjects:
+    """The models, the optimizers, and all else that has a `state_dict`, in the order in which they were prepared.
+
+    Attributes:
+        module: From the start of the training, one module with all that is trained then.
+        is_internal: Whether it is nnlo that saves or loads a state.
+    """
+
+    module: nn.Module
+
+    def __init__(self) -> None:
+        self.modules: list[nn.Module] = []
+        self.optimizers: list[Optimizer] = []
+        self.others: list[Any] = []
+        self.is_internal = False
+        self._initial_settings: dict[str, str] = {}
+        self._at_start: dict[str, list[Any]] = {}
+        self._late: dict[str, dict[str, list[Any]]] = {}  # prepared during the training, by class and moment
+        self._saved_late: dict[str, Tree] = {}
+
+    def __contains__(self, one: object) -> bool:
+        return any(one is other for other in (*self.modules, *self.optimizers, *self.others))
+
+    def add(self, one: Any, moment: str) -> None:
+        """Add an object, which the script prepares at this moment of its loop."""
+        if isinstance(one, nn.Module):
+            self.modules.append(one)
+        elif isinstance(one, Optimizer):
+            self._note_settings(one)
+            self.optimizers.append(one)
+        else:
+            self.others.append(one)
+        if self._at_start:
+            self._late.setdefault(type(one).__name__, {}).setdefault(moment, []).append(one)
+
+    def _note_settings(self, optimizer: Optimizer) -> None:
+        first = sum(len(known.param_groups) for known in self.optimizers)
+        for number, group in enumerate(optimizer.param_groups, first):
+            prefix = f"group{number}." if number else ""
+            for name, value in group.items():
+                if isinstance(value, int | float | tuple) and not isinstance(value, bool):
+                    self._initial_settings[prefix + name] = spell_value(value)
+
+    def warn_of_other_settings(self, state: Tree) -> None:
+        """Warn if the script has made its optimizers with other numbers than in the run of `state`."""
+        saved = state.get("initial_settings", {})
+        if names := find_changed_params(saved, self._initial_settings):
+            LOG.warning(
+                "--restore: %s has no effect, since the optimizer goes on as in the checkpoint, whose run began with "
+                "%s: write to param_groups within the loop, or train without --restore",
+                format_params(self._initial_settings, names),
+                format_params(saved, names),
+            )
+
+    def list_optimized(self) -> list[nn.Parameter]:
+        """The parameters of all optimizers; without an optimizer, those of all models."""
+        if not self.optimizers:
+            return list(nn.ModuleList(self.modules).parameters())
+        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
+        return [parameter for group in groups for parameter in group["params"]]
+
+    def list_trained(self) -> list[nn.Module]:
+        """The models that are trained, unlike a teacher or a moving average."""
+        optimized = set(self.list_optimized())
+        return [module for module in self.modules if not optimized.isdisjoint(module.parameters())]
+
+    def begin_training(self) -> None:
+        """Set `module`: the model itself, if nothing else is trained."""
+        trained = self.list_trained()
+        untrained = [module for module in self.modules if module not in trained]
+        self._at_start = {"modules": untrained, "optimizers": list(self.optimizers), "others": list(self.others)}
+        known = set(nn.ModuleList(trained).parameters())
+        loose = [parameter for parameter in dict.fromkeys(self.list_optimized()) if parameter not in known]
+        if not all(isinstance(parameter, nn.Parameter) for parameter in loose):
+            refuse(PLAIN_TENSOR)
+        if loose:
+            trained.append(nn.ParameterList(loose))
+        self.module = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
+
+    def sum_weights(self) -> list[list[float]]:
+        """The sum and the norm of each parameter that an optimizer trains."""
+        parameters = [parameter for parameter in self.list_optimized() if parameter.requires_grad]
+        weights = (as_real(parameter.detach()).float() for parameter in parameters)
+        sums = [torch.stack([part.sum(), part.norm(1)]) for part in weights]
+        return torch.stack(sums).nan_to_num().tolist() if sums else []
+
+    def save_tensors(self, with_parameters: bool) -> Callable[[], None]:
+        """Copy the buffers of the trained models; the result puts the values back, unnoticed by autograd."""
+        saved: dict[tuple[nn.Module, str], Tensor] = {}
+        for place, tensor in list_places(nn.ModuleList(self.list_trained())):
+            is_wanted = with_parameters or not isinstance(tensor, nn.Parameter)
+            if is_wanted and tensor.layout is torch.strided and 0 not in tensor.stride():
+                saved[place] = tensor.detach().clone()
+
+        def restore() -> None:
+            for place, values in saved.items():
+                if (tensor := getattr(*place)) is not None and tensor.shape == values.shape:
+                    tensor.data.copy_(values)
+
+        return restore
+
+    def state_dict(self, with_large: bool = True) -> Tree:
+        """The state of the objects, without the weights of `module`, which the roles save. Its keys are stored.
+
+        Args:
+            with_large: Whether to include the optimizers and the other models.
+        """
+        self.is_internal = True
+        state: Tree = {"initial_settings": self._initial_settings}
+        for kind in self._at_start if with_large else ["others"]:
+            state[kind] = [[type(one).__name__, one.state_dict()] for one in self._at_start[kind]]
+        if with_large:
+            state["late"] = {name: _describe_late(moments) for name, moments in self._late.items()}
+            state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
+            names = {parameter: name for name, parameter in self.module.named_parameters()}
+            state["groups"] = [
+                [[names.get(parameter) for parameter in group["params"]] for group in optimizer.param_groups]
+                for optimizer in self._at_start["optimizers"]
+            ]
+        self.is_internal = False
+        return state
+
+    def load_state_dict(self, state: Tree) -> None:
+        """Raises OptionsError if the state is that of other objects."""
+        self._initial_settings = state.get("initial_settings", {})
+        for optimizer, groups in zip(self._at_start["optimizers"], state.get("groups", ()), strict=False):
+            self._add_groups(optimizer, groups[len(optimizer.param_groups) :])
+        for kind, objects in self._at_start.items():
+            saved_names = ", ".join(name for name, _ in state[kind]) or "nothing"
+            names = ", ".join(type(one).__name__ for one in objects) or "nothing"
+            if names != saved_names:
+                refuse(OTHER_OBJECTS, saved=saved_names, prepared=names)
+            for one, (_, saved) in zip(objects, state[kind], strict=True):
+                self._load(one, saved)
+        self._saved_late = dict(state.get("late", {}))
+
+    def load_trainable(self, state: Tree) -> None:
+        """Freeze and unfreeze the parameters as the script had done."""
+        for parameter, is_trainable in zip(self.module.parameters(), state.get("trainable", ()), strict=False):
+            parameter.requires_grad = is_trainable
+
+    def _add_groups(self, optimizer: Optimizer, groups: list[list[str]]) -> None:
+        """Add the parameter groups that the script had added before the checkpoint."""
+        for names in groups:
+            if not all(names):
+                refuse(OTHER_GROUPS)
+            optimizer.add_param_group({"params": [find_parameter(self.module, name) for name in names]})
+
+    def load_late_objects(self) -> list[str]:
+        """Restore what the script had prepared during the training, and has prepared again; returns warnings."""
+        warnings = []
+        while self._saved_late:
+            name, (saved, is_renewed) = self._saved_late.popitem()
+            moments = self._late.get(name, {})
+            last = next(reversed(saved))
+            if not moments:
+                warnings.append(f"the {name} that the loop had prepared in {last} is missing: prepare it again")
+            elif last not in moments and not is_renewed:
+                warnings.append(f"a new {name} gets the state of the one that the loop had prepared in {last}")
+                moments[last] = moments.pop(next(reversed(moments)))
+            for moment, states in saved.items():
+                for one, state in zip(moments.get(moment, ()), states, strict=False):
+                    self._load(one, state)
+        return warnings
+
+    def _load(self, one: Any, saved: Tree) -> None:
+        self.is_internal = True
+        if isinstance(one, nn.Module | Optimizer):
+            one.load_state_dict(saved)
+        else:
+            load_object_state(one, saved)
+        self.is_internal = False
+
+
+def _describe_late(moments: dict[str, list[Any]]) -> Tree:
+    """The states of objects of one class by their moments, and whether the loop prepares new ones again and again.
+
+    Of those that it has prepared within its epochs or steps, only the last are saved.
+    """
+    within = [moment for moment in moments if moment != OUTSIDE_LOOP]
+    kept = {moment: objects for moment, objects in moments.items() if moment not in within[:-1]}
+    return [{moment: [one.state_dict() for one in objects] for moment, objects in kept.items()}, len(within) > 1]

@@ -1,0 +1,260 @@
+"""Averages `.grad` over the workers of `allreduce`. The weights and the gradients stay torch's ordinary tensors."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import reduce
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.comm.base import Waitable
+from nnlo.errors import PeerLost
+from nnlo.loop.roles.collectives import RECORD, WEIGHT, Call, TurnCollectives
+from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
+from nnlo.roles.peers.device_link import DeviceLink
+from nnlo.roles.peers.reducers import Exchange, Reducer
+from nnlo.tensors.flat import Layout, make_slots
+from nnlo.tensors.gradients import GradientVector
+from nnlo.tensors.named import as_real
+from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
+
+#: In shared memory, gradients are averaged in buckets of this size, which all take their turn in the same memory.
+_SHARED_BUCKET_BYTES = 2 << 20
+
+
+class GradientMean(Exchange):
+    """Copies the gradients to buckets, averages these, and copies them back. An inf or nan on one worker reaches all.
+
+    The end of a round has nothing left to combine or to reject: the script has stepped by then.
+
+    Args:
+        collectives: The workers.
+        link: The way of the sums, unless they are on the CPU and go by the transport.
+        codec: Averages with the job's codec, if it has one.
+        bucket_bytes: The size of the buckets that leave during the backward pass; 0 if none do.
+
+    Attributes:
+        parameters: Those whose gradients are averaged.
+        is_needed: Whether averaging changes anything.
+    """
+
+    def __init__(
+        self, collectives: TurnCollectives, link: DeviceLink | None, codec: Reducer | None, bucket_bytes: int
+    ) -> None:
+        self._collectives = collectives
+        self._transport = transport = collectives.transport
+        self._link = link
+        self._codec = codec
+        self._bucket_bytes = bucket_bytes
+        self._averaging = None if link or codec or bucket_bytes else transport.averaging
+        self._buckets: list[GradientVector] = []
+        self._tracker: GradientTracker | None = None
+        self._weights: list[Any] = []  # of all workers, in the mean under way
+        self._started = 0
+        self._sums: list[Waitable] = []
+        self._is_tracking = False
+        self._is_outdated = False
+        self.parameters: dict[nn.Parameter, None] = {}
+        self.is_needed = transport.size > 1 or codec is not None
+        self.bytes_up = self.bytes_down = 0
+
+    def add_parameters(self, added: Sequence[nn.Parameter]) -> None:
+        """Average the gradients of these parameters too; all workers have to add the same."""
+        self.parameters |= dict.fromkeys(added)
+        if not self.is_needed:
+            return
+        self.close()
+        parameters = list(self.parameters)
+        dtype = reduce(torch.promote_types, (parameter.dtype.to_real() for parameter in parameters))
+        slots = make_slots(("", as_real(parameter).shape) for parameter in parameters)
+        layout = Layout(dtype, slots, (), (), "")
+        self._nbytes = layout.numel * dtype.itemsize
+        is_short = self._averaging is not None and not self._averaging.uses_slices(self._nbytes)
+        takes_turns = self._averaging is not None and not is_short
+        runs = split_into_runs(layout, _SHARED_BUCKET_BYTES if takes_turns else self._bucket_bytes or self._nbytes + 1)
+        size = max(sum(slots[index].size for index in run) for run in runs) if takes_turns else layout.numel
+        if parameters[0].is_cpu:
+            memory = self._transport.alloc(size * dtype.itemsize).view(dtype)
+        else:
+            memory = parameters[0].new_zeros(size, dtype=dtype)
+        self._buckets = []
+        for run in runs:
+            start = 0 if takes_turns else slots[run[0]].offset
+            self._buckets.append(GradientVector({parameters[index]: slots[index] for index in run}, memory[start:]))
+        self._collectives.short_gradient = self._buckets[0] if is_short else None
+        if self._bucket_bytes and len(runs) > 1:
+            self._track(parameters, layout)
+
+    def _track(self, parameters: list[nn.Parameter], layout: Layout) -> None:
+        frozen = nn.ParameterList(parameter for parameter in parameters if not parameter.requires_grad)
+        frozen.requires_grad_(True)  # torch gives no hook to a frozen parameter
+        self._tracker = GradientTracker(parameters, layout, self._bucket_bytes, self._on_gradient)
+        frozen.requires_grad_(False)
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether buckets can leave during the backward pass."""
+        return self._tracker is not None
+
+    # The requests of the script.
+
+    async def weigh(self, weight: float) -> float:
+        """The factor for this worker's gradient that makes the plain mean over all workers a mean by `weight`."""
+        rows = await self._collectives.call(Call.WEIGH, record=[weight])
+        if rows is None:
+            return 1.0
+        total = sum(row[RECORD] for row in rows)
+        return weight * len(rows) / total if total else 0.0
+
+    async def begin(self, weight: float, loss: Tensor | None = None) -> None:
+        """Begin the mean by each worker's `weight`: before the backward pass of `loss`, or without one after it."""
+        rows = await self._collectives.call(Call.AVERAGE, weight) or []
+        self._weights = [row[WEIGHT] for row in rows]
+        self._started = 0
+        if self._tracker and loss is not None and rows and weight:
+            self._tracker.begin()
+            self._tracker.skip_unused(loss)
+            self._is_tracking = True
+
+    async def finish(self) -> None:
+        """Complete the mean, and write it to `.grad`."""
+        if self._tracker and self._is_tracking:
+            self._tracker.end()
+            self._is_tracking = False
+        if any(self._weights):
+            await self._collectives.attempt(self._reduce)
+
+    async def average(self, weight: float) -> None:
+        """Replace `.grad` by its mean over the workers, by their `weight`."""
+        await self.begin(weight)
+        await self.finish()
+
+    async def sum(self, vector: Tensor) -> None:
+        """Replace `vector`, which is contiguous, by its sum over the workers."""
+
+        async def add_up() -> None:
+            self._start_sum(vector)
+            await self._finish_sums()
+
+        await self._collectives.call(Call.SUM)
+        await self._collectives.attempt(add_up)
+
+    # The ways to the mean.
+
+    async def _reduce(self) -> None:
+        if self._codec:
+            self.bytes_up = self.bytes_down = self.bytes_up + self._codec.bytes_up
+            await self._reduce_encoded(self._codec, self._buckets[0])
+            return
+        self.bytes_up = self.bytes_down = self.bytes_up + round(2 * (1 - 1 / self._transport.size) * self._nbytes)
+        if self._collectives.short_gradient:
+            self._unpack(self._collectives.short_gradient)
+        elif self._averaging:
+            for bucket in self._buckets:
+                bucket.pack()
+                await self._collectives.wait([self._averaging.average(bucket.vector, self._weights)])
+                self._unpack(bucket)
+        else:
+            while not await self._sum_buckets():
+                self._started = 0
+            for bucket in self._buckets:
+                divide_by_samples(bucket.vector, sum(self._weights))
+                self._unpack(bucket)
+
+    def _unpack(self, bucket: GradientVector) -> None:
+        has_counted = self._weights[self._transport.rank] > 0
+        lacking = [index for index, one in enumerate(bucket.parameters) if one.grad is None or not has_counted]
+        bucket.unpack(bucket.find_marked(lacking))
+
+    def _on_gradient(self, index: int) -> None:
+        tracker = self._tracker
+        assert tracker is not None
+        self._is_outdated |= tracker.part_of[index] < self._started
+        if self._collectives.lost:
+            return
+        try:
+            while self._started < len(self._buckets) and tracker.is_complete(self._started):
+                self._start_bucket()
+            if self._started and not self._link:
+                self._transport.progress()
+        except PeerLost as lost:
+            self._collectives.lost = lost
+
+    def _start_bucket(self) -> None:
+        bucket = self._buckets[self._started]
+        self._started += 1
+        bucket.pack()
+        self._start_sum(multiply_by_samples(bucket.vector, self._weights[self._transport.rank]))
+
+    async def _sum_buckets(self) -> bool:
+        """Returns False if a worker's backward pass has added to a bucket that had left, so that all leave again."""
+        while self._started < len(self._buckets):
+            self._start_bucket()
+        outdated = torch.tensor([float(self._is_outdated)])
+        self._is_outdated = False
+        if self._tracker:
+            self._sums.append(self._transport.all_reduce(outdated))
+        await self._finish_sums()
+        return not outdated
+
+    def _start_sum(self, vector: Tensor) -> None:
+        if self._link:
+            self._link.all_reduce(vector)
+        else:
+            self._sums.append(self._transport.all_reduce(vector))
+
+    async def _finish_sums(self) -> None:
+        sums = self._sums
+        self._sums = []
+        if self._link:
+            sums += self._link.start()  # this waits for the worker's own device, which the watchdog has to time
+        await self._collectives.wait(sums)
+        if self._link:
+            self._link.finish()
+
+    async def _reduce_encoded(self, codec: Reducer, gradients: GradientVector) -> None:
+        """Average with a codec. That keeps neither missing gradients nor inf and nan, so workers gather flags too."""
+        transport = self._transport
+        vector = gradients.vector
+        missing = gradients.pack()
+        own = torch.zeros(1 + len(gradients.parameters), dtype=torch.uint8)
+        if weight := self._weights[transport.rank]:
+            own[:-1] = 1
+            own[missing] = 0
+            own[-1] = not codec.submit(vector, vector[:0], weight)
+        else:
+            codec.submit_empty(vector)
+        table = own.repeat(transport.size, 1)
+        await self._collectives.wait([*codec.started, transport.all_gather(own, table)])
+        if self._link:
+            self._link.finish()
+        *are_present, is_spoilt = table.any(0).tolist()
+        if is_spoilt:
+            vector.fill_(math.nan)
+        else:
+            vector.copy_(await codec.reduce(vector, self._weights, 0))
+        gradients.unpack({index for index, is_present in enumerate(are_present) if not is_present})
+
+    # At the end of a round.
+
+    def may_apply(self, merged: Tensor) -> bool:
+        return True
+
+    def set_lr_factor(self, factor: float) -> None:
+        if self._codec:
+            self._codec.set_lr_factor(factor)
+
+    def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        return self._codec.state_dict() if self._codec else ({}, {})
+
+    def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:
+        if self._codec:
+            self._codec.load_state_dict(own, replicated)
+
+    def close(self) -> None:
+        if self._tracker:
+            self._tracker.close()
+        self._tracker = None

@@ -1,0 +1,143 @@
+"""How the workers of `allreduce` meet between two sync points.
+
+Every call begins with one allgather of the same form, in which each worker says what it is about to do. So none waits
+for what never comes. If a worker is lost or leaves its loop, the others' turn is void.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from enum import IntEnum
+from typing import TypeVar
+
+import torch
+
+from nnlo.comm.base import CollectiveTransport, Waitable
+from nnlo.errors import PeerLost, TrainingError
+from nnlo.loop.roles.engine import LoopEngine
+from nnlo.tensors.gradients import GradientVector
+
+T = TypeVar("T")
+Rows = list[list[float]]
+
+#: The columns of a row: the worker's weight, its call, the loader whose batch it has, and what else the call needs.
+WEIGHT, CALL, LOADER, RECORD = range(4)
+
+
+class Call(IntEnum):
+    """What a worker is about to do."""
+
+    FOLLOW = 0  # find out whether the others make a call with a batch, which it lacks
+    WEIGH = 1  # tell the weight of a backward pass in advance
+    AVERAGE = 2
+    EXCHANGE = 3
+    SUM = 4
+    NEXT_STEP = 5
+    END = 6  # end its turn
+    IDLE = 7  # wait for a sync point
+
+
+_DESCRIPTIONS = {
+    Call.WEIGH: "calls run.backward() within no_sync() or after gather()",
+    Call.AVERAGE: "calls run.backward()",
+    Call.EXCHANGE: "calls run.mean(), run.gather(), run.barrier(), run.broadcast() or a SyncBatchNorm",
+    Call.SUM: "differentiates the result of run.gather()",
+    Call.NEXT_STEP: "goes on to the next step",
+    Call.END: "is done with its batch",
+}
+
+
+class TurnCollectives:
+    """The allgather that begins each call.
+
+    Args:
+        transport: The group of workers.
+        engine: This worker's engine.
+        record_size: The most numbers that `meet` is given.
+
+    Attributes:
+        loader: Stands for the loader whose batch the script has; 0 without one.
+        short_gradient: A gradient that is short enough to be averaged within `meet`.
+        table: The rows of the last call.
+        lost: The error, if a worker has been lost in this turn.
+        is_cut_short: Whether a worker has left its loop, so that nobody trains before the next sync point.
+    """
+
+    def __init__(self, transport: CollectiveTransport, engine: LoopEngine, record_size: int) -> None:
+        self.transport = transport
+        self._engine = engine
+        self._padding = [0.0] * record_size
+        self._row = torch.zeros(RECORD + record_size, dtype=torch.float64)
+        self.table = torch.zeros(transport.size, len(self._row), dtype=torch.float64)
+        self.loader = 0
+        self.short_gradient: GradientVector | None = None
+        self.lost: PeerLost | None = None
+        self.is_cut_short = False
+
+    @property
+    def is_void(self) -> bool:
+        return self.is_cut_short or self.lost is not None
+
+    async def wait(self, sources: Iterable[Waitable]) -> None:
+        """Wait for other workers, which the watchdog does not time."""
+        with self._engine.waiting():
+            while sources := [source for source in sources if not source.ready]:
+                await self.transport.wait(sources)
+
+    async def meet(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> Rows:
+        """Gather each worker's row. Raises TrainingError if their calls differ, unless a worker idles or follows."""
+        loader = self.loader if Call.FOLLOW < call < Call.NEXT_STEP else 0
+        row = [weight, call, loader, *record, *self._padding[len(record) :]]
+        while True:
+            rows = await self._gather(row)
+            calls = [row[CALL] for row in rows]
+            if call is Call.FOLLOW or min(calls) == max(calls):
+                return rows
+            if Call.FOLLOW not in calls:
+                break
+        if Call.IDLE in calls:
+            self.is_cut_short = True
+            return rows
+        other = next(rank for rank, call in enumerate(calls) if call != calls[0])
+        first, second = (_DESCRIPTIONS[Call(int(calls[rank]))] for rank in (0, other))
+        raise TrainingError(
+            f"worker 0 {first} where worker {other} {second}: in --mode allreduce, make the same calls on all "
+            "workers; to leave a batch out, give run.backward() samples=0"
+        )
+
+    async def _gather(self, row: list[float]) -> Rows:
+        transport = self.transport
+        if transport.size == 1:
+            self.table.numpy()[0] = row
+        elif self.short_gradient and transport.averaging:
+            if row[CALL] == Call.AVERAGE:
+                self.short_gradient.pack()
+            vector = self.short_gradient.vector
+            await self.wait([transport.averaging.gather_and_average(row, self.table, vector, row[WEIGHT])])
+        else:
+            self._row.numpy()[:] = row
+            await self.wait([transport.all_gather(self._row, self.table)])
+        rows: Rows = self.table.tolist()
+        return rows
+
+    async def attempt(self, work: Callable[[], Awaitable[T]]) -> T | None:
+        """The result of `work`, which involves the other workers; None if the turn is void, or becomes so."""
+        if self.is_void:
+            return None
+        try:
+            result = await work()
+        except PeerLost as lost:
+            self.lost = lost
+        return None if self.is_void else result
+
+    # The requests of the script.
+
+    async def call(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> Rows | None:
+        """The rows of `meet`; None if the turn is void."""
+        return await self.attempt(lambda: self.meet(call, weight, record))
+
+    async def exchange(self, data: bytes) -> list[bytes] | None:
+        """The `data` of all workers; None if the turn is void."""
+        await self.call(Call.EXCHANGE)
+        with self._engine.waiting():
+            return await self.attempt(lambda: self.transport.all_gather_bytes(data))

@@ -1,0 +1,228 @@
+"""Peers under a user's own loop. They have no batches to count: a round in which all of them idle is a sync point."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Any
+
+from torch import Tensor
+
+from nnlo.data.scheduler import BatchSpan
+from nnlo.logs import LOG
+from nnlo.loop.data.deals import Place
+from nnlo.loop.roles.averaging import GradientMean
+from nnlo.loop.roles.collectives import CALL, RECORD, Call, TurnCollectives
+from nnlo.loop.roles.engine import LoopEngine
+from nnlo.loop.roles.sync_points import IdleSyncPoints
+from nnlo.loop.state import LoopState
+from nnlo.manager.sharing import broadcast_tensors
+from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.peers.collective import DEVICE_BUCKET_BYTES, CollectiveWorker
+from nnlo.roles.peers.gossip import GossipWorker
+from nnlo.roles.peers.node_mail import Load
+from nnlo.roles.peers.recovery import NewGroup
+from nnlo.roles.peers.reducers import Exchange
+from nnlo.roles.peers.stats import RoundStats, row_size
+from nnlo.roles.peers.worker import PeerWorker
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.tensors.named import find_parameter
+
+#: After so many rounds in a row with the same loss on all workers, they are taken to have the same batches.
+_EQUAL_ROUNDS = 10
+
+
+class LoopPeer(PeerWorker):
+    """What all peers do differently under a loop; `state` is that of their script."""
+
+    _engine: LoopEngine
+
+    def __init__(self, state: LoopState, *arguments: Any) -> None:
+        self._state = state
+        super().__init__(*arguments)
+        self._sync_points = IdleSyncPoints(self._job.epochs)
+        self.progress.sync_points = self._sync_points
+
+    @property
+    def _finished(self) -> bool:
+        return self._job.is_last_step(self.progress.version)
+
+    @property
+    def _has_batches(self) -> bool:
+        return True
+
+    def _assign_batches(self, epoch: int) -> None:
+        """The script has the batches."""
+
+    def _remaining_spans(self) -> list[BatchSpan]:
+        return []
+
+    def _advance_epoch(self, stats: list[RoundStats]) -> None:
+        self._sync_points.are_idle = not any(worker.batches for worker in stats)
+
+    async def _run_round(self) -> None:
+        self.progress.epoch = self._state.epoch
+        await super()._run_round()
+
+    def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
+        if any(worker.batches for worker in stats):
+            super()._apply(stats, merged, bad_updates)  # type: ignore[safe-super]
+
+
+class LoopCollectiveWorker(LoopPeer, CollectiveWorker):
+    """A worker of a collective that combines updates, such as `local`."""
+
+
+class LoopNode(LoopPeer, GossipWorker):
+    """A node of a graph. Only while it idles does it have to wait for the load of the others."""
+
+    _is_empty_round = False
+    _unread_totals = 0
+
+    def _announce_loads(self) -> None:
+        """No load is known before its round."""
+
+    async def _compute(self) -> ComputeResult:
+        result = await self._compute_batches()
+        self._mail.confirm(Load(result.samples + result.unread, result.count))
+        self._unread_totals += 1
+        self._is_empty_round = not result.count and not (await self._read_totals()).batches
+        if not self._is_empty_round:
+            self._reducer.begin_round(self._nodes, self.progress.version, self._mixing)
+            await self._mail.wait(self._reducer.unsent)
+        return result
+
+    async def _read_totals(self) -> Load:
+        """The load of all nodes in the current round."""
+        total = Load(0, 0)
+        while self._unread_totals:
+            total = await self._mail.total_load()
+            self._unread_totals -= 1
+        return total
+
+    def _submit_update(self, result: ComputeResult) -> bool:
+        return not self._is_empty_round and super()._submit_update(result)
+
+    async def _exchange(self, own_stats: RoundStats) -> None:
+        self._own_stats = own_stats
+        if self._is_empty_round:
+            self._commit_round([own_stats], None)
+            return
+        self._reducer.send()
+        stats = [replace(own_stats, non_finite=0, batches=max(1, own_stats.batches))]
+        self._commit_round(stats, await self._reduce(stats))
+
+    async def _follow_decision(self) -> bool:
+        await self._read_totals()
+        return await super()._follow_decision()
+
+
+class AllreduceWorker(LoopCollectiveWorker):
+    """The worker of `allreduce`, in which a round is one turn.
+
+    The script averages the gradients and steps, so the layout has no parameters. The end of the round only averages the
+    buffers and exchanges statistics.
+
+    Attributes:
+        collectives: Begins each call of the script.
+        mean: Averages its gradients.
+    """
+
+    _has_turn = False
+    _equal_rounds = 0
+
+    def _uses_buckets(self) -> bool:
+        return False
+
+    def _make_exchange(self) -> Exchange:
+        codec = self._make_reducer() if self._job.algorithm.codec else None
+        self._buffer_sum = None
+        bucket_bytes = 0
+        if super()._uses_buckets():
+            is_default = self._link and not self._plan.forces_buckets
+            bucket_bytes = DEVICE_BUCKET_BYTES if is_default else self._plan.bucket_bytes
+        self._engine.saves_all = self._workers.rank == 0
+        self.collectives = TurnCollectives(self._workers, self._engine, row_size(len(self._job.sum_names)))
+        self.mean = GradientMean(self.collectives, self._link, codec, bucket_bytes)
+        slots = self._context.optimized.layout.parameters
+        self.mean.add_parameters([find_parameter(self._context.module, slot.name) for slot in slots])
+        return self.mean
+
+    async def _receive_initial_weights(self) -> None:
+        await super()._receive_initial_weights()
+        await self._broadcast_weights()
+
+    async def _broadcast_weights(self) -> None:
+        if self._workers.size == 1:
+            return
+        trained = [parameter for parameter in self._state.objects.list_optimized() if parameter.requires_grad]
+        parameters = list(self.mean.parameters | dict.fromkeys(trained))
+        weights = [parameter.data.contiguous() for parameter in parameters]
+        await broadcast_tensors(self._workers, weights, 0)
+        for parameter, values in zip(parameters, weights, strict=True):
+            parameter.data.copy_(values)
+
+    async def _compute(self) -> ComputeResult:
+        self.mean.bytes_up = self.mean.bytes_down = 0
+        result = await self._compute_batches()
+        self._has_turn = result.count > 0
+        if self.collectives.lost:
+            raise self.collectives.lost
+        return result
+
+    def _submit_update(self, result: ComputeResult) -> bool:
+        """Return whether the loss was finite. The script has stepped already, so that only counts bad updates."""
+        self.model.gather_int_buffers()
+        return result.samples > 0 and math.isfinite(self.model.metric_sums[0].item())
+
+    async def _exchange(self, own_stats: RoundStats) -> None:
+        collectives = self.collectives
+        rows: list[list[float]] = []
+        while not rows or any(row[CALL] < Call.END for row in rows):
+            rows = await collectives.meet(Call.END if own_stats.batches else Call.IDLE, record=own_stats.to_row())
+        self._stats_gather.table.copy_(collectives.table[:, RECORD:])
+        stats = [RoundStats.from_row(row[RECORD:]) for row in rows]
+        if collectives.is_cut_short and not any(worker.batches for worker in stats):
+            collectives.is_cut_short = False
+            await self._align_scripts([])
+        self._commit_round(stats, await self._reduce(stats))
+        self._has_turn = False
+        self._compare_losses(stats)
+
+    def _compare_losses(self, stats: list[RoundStats]) -> None:
+        if self._workers.rank or len(stats) == 1 or self._equal_rounds == _EQUAL_ROUNDS or not stats[0].samples:
+            return
+        are_equal = stats[0].sums[0] and all(worker.sums[0] == stats[0].sums[0] for worker in stats)
+        self._equal_rounds = self._equal_rounds + 1 if are_equal else 0
+        if self._equal_rounds == _EQUAL_ROUNDS:
+            LOG.warning(
+                "all workers compute the same losses, and gain nothing from each other: give run.prepare() the "
+                "DataLoader, or choose each worker's batches by run.worker"
+            )
+
+    async def _combine(self, stats: list[RoundStats]) -> Tensor:
+        return self.model.update
+
+    async def _join(self, group: NewGroup) -> None:
+        """After a loss, the batches of the turn that was under way are dealt again."""
+        await super()._join(group)
+        passes = [one for one in self._state.passes.trained if one.is_open]
+        steps = await self._align_scripts([max(0, one.deal.position - self._has_turn) for one in passes])
+        for one, done in zip(passes, steps, strict=False):
+            one.fetched += done - one.deal.position
+            one.deal.regroup(Place(self._workers.rank, self._workers.size), done)
+
+    async def _align_scripts(self, steps: list[int]) -> list[int]:
+        """Give all workers the state of the first, and return its `steps`: a void turn may have ended differently."""
+        workers = self._workers
+        state = self._state
+        await self._broadcast_weights()
+        own = serialize([state.objects.state_dict(), state.step, steps]) if workers.rank == 0 else b""
+        first = (await workers.all_gather_bytes(own))[0]
+        if workers.rank > 0:
+            objects, state.step, steps = deserialize(first, "the first worker")
+            state.objects.load_state_dict(objects)
+            state.objects.load_late_objects()
+        for parameter in state.objects.list_optimized():
+            parameter.grad = None
+        return steps

@@ -1,0 +1,303 @@
+"""Rank 0 under a user's own loop: the scripts say where an epoch ends, and where a checkpoint is possible."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from nnlo.comm.base import Transport, Waitable
+from nnlo.data.scheduler import UNBOUNDED, BatchScheduler
+from nnlo.errors import TrainingError
+from nnlo.loop.logs import LOOP_SUMS, VALIDATION_PREFIX, merge_logs
+from nnlo.loop.roles.dealer import Dealer
+from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.accounting import ReceivedUpdate, StepRecorder
+from nnlo.roles.coordinator.checkpointer import Checkpointer
+from nnlo.roles.coordinator.failures import FailureDetector
+from nnlo.roles.peers.coordinator import PeerCoordinator
+from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
+from nnlo.roles.peers.stats import RoundStats
+from nnlo.roles.validation.scheduler import ValidationScheduler
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.tensors.named import as_real, find_parameter
+from nnlo.training.job import Job
+from nnlo.training.recorder import EpochRecorder
+
+#: More sync points than any run has; a header has 32 bits for their number.
+_MOST_SYNC_POINTS = (1 << 31) - 1
+
+
+@dataclass(eq=False)
+class EpochClock:
+    """Says where in the epochs a number of samples lies. The last epoch is the measure for the current one.
+
+    Attributes:
+        length: The samples of that epoch; 0 if they are not known yet.
+        closed: The epochs that have ended.
+        start: The samples at which the current epoch has begun.
+    """
+
+    length: int
+    closed: int = 0
+    start: int = 0
+
+    def locate(self, samples: int) -> float:
+        return self.closed + (min(1.0, (samples - self.start) / self.length) if self.length else 0.0)
+
+    def close_epoch(self, samples: int) -> None:
+        self.closed += 1
+        self.length = samples - self.start
+        self.start = samples
+
+
+class LoopRecorder(EpochRecorder):
+    """Also counts the samples of each worker in `arrived`, whether they are applied or not."""
+
+    def __init__(self, arrived: Counter[int], metric_names: Sequence[str], *arguments: Any) -> None:
+        super().__init__(LOOP_SUMS, *arguments)
+        self.arrived = arrived
+
+    def record_update(self, worker: int, samples: int, sums: Sequence[float], delay: int, busy_seconds: float) -> None:
+        super().record_update(worker, samples, sums, delay, busy_seconds)
+        self.arrived[worker] += samples
+
+    def record_refused(self, worker: int, samples: int) -> None:
+        super().record_refused(worker, samples)
+        self.arrived[worker] += samples
+
+    def record_skipped(self, worker: int, samples: int) -> None:
+        super().record_skipped(worker, samples)
+        self.arrived[worker] += samples
+
+    def record_late(self, worker: int, samples: int, busy_seconds: float) -> None:
+        super().record_late(worker, samples, busy_seconds)
+        self.arrived[worker] += samples
+
+
+class LoopStepRecorder(StepRecorder):
+    """Tells callbacks the epoch by an `EpochClock`."""
+
+    def __init__(self, clock: EpochClock, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._clock = clock
+
+    def _logs(self, updates: Sequence[ReceivedUpdate], samples_done: int) -> dict[str, Any]:
+        logs = super()._logs(updates, samples_done)
+        logs["epoch"] = self._clock.locate(samples_done)
+        return logs
+
+
+class LoopFailureDetector(FailureDetector):
+    """Times nobody out between a sync point and the next update, where a script may take any time."""
+
+    def __init__(self, arrived: Counter[int], *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._arrived = arrived
+
+    def deadline(self) -> float | None:
+        return super().deadline() if self._arrived else None
+
+    def find_silent(self, awaited: Iterable[int]) -> list[int]:
+        return super().find_silent(awaited if self._arrived else ())
+
+
+class TurnScheduler(BatchScheduler):
+    """A parameter server's scheduler, for which an epoch is the time between two sync points, and has no length."""
+
+    def __init__(self, sync_points: IdleSyncPoints, _: object, workers: Sequence[int], *__: Any, **___: Any) -> None:
+        super().__init__([UNBOUNDED] * len(workers), workers, _MOST_SYNC_POINTS, grain=1, unit=1, synchronous=True)
+        self._sync_points = sync_points
+
+    def mark_exhausted(self, worker: int, epoch: int) -> None:
+        before = self.epoch
+        super().mark_exhausted(worker, epoch)
+        self._sync_points.are_idle |= self.epoch > before
+
+    def remove_worker(self, worker: int) -> None:
+        before = self.epoch
+        super().remove_worker(worker)
+        self._sync_points.are_idle |= self.epoch > before
+
+    def state_dict(self) -> dict[str, Any]:
+        """The scripts save their positions themselves."""
+        return {"workers": len(self.workers), "pools": [], "granted": {}}
+
+    def load_state_dict(self, state: dict[str, Any], kept: Collection[int], closed: int = 0) -> bool:
+        return False
+
+
+class LoopCheckpointer(Checkpointer):
+    """Saves only after a sync point from which the scripts can resume.
+
+    A checkpoint that falls due elsewhere is discarded. It tells all workers, in the same round, to bring one about.
+    """
+
+    validation: LoopValidation
+    _is_planned = False
+    _has_asked = False
+
+    @property
+    def can_save(self) -> bool:
+        return self._is_planned and not self.validation.has_updates
+
+    @property
+    def allows_stop(self) -> bool:
+        return not self.is_enabled
+
+    def plan(self, is_resumable: bool, over: bool, signalled: bool) -> tuple[bool, bool]:
+        """At a sync point, decide whether a checkpoint follows; returns that, and whether one is still wanted."""
+        is_wanted = super().is_due(over or self.owner.stop_at_once, signalled)
+        self._is_planned = is_wanted and is_resumable
+        self._has_asked = is_wanted and not is_resumable
+        return self._is_planned, self._has_asked
+
+    def is_due(self, over: bool, signalled: bool) -> bool:
+        if self.can_save or over or self._has_asked:
+            return self.can_save
+        return super().is_due(self.owner.stop_at_once, signalled)
+
+    def on_discarded(self) -> None:
+        self._has_asked = not self.can_save
+
+    async def begin(self, samples: int, steps: int, over: bool, preempting: bool) -> None:
+        await super().begin(samples, steps, over, preempting)
+        self._is_planned = False
+        self._about["epoch"] = self.validation.clock.locate(samples)
+
+    def commit(self, tree: Tree, preempting: bool) -> None:
+        """In `allreduce`, no message has the weights, and they are taken from the first worker's model."""
+        if not self.context.layout.parameters:
+            layout = self.context.optimized.layout
+            tree["vector"] = torch.empty(layout.numel, dtype=layout.dtype)
+            for slot in layout.parameters:
+                slot.view(tree["vector"]).copy_(as_real(find_parameter(self.context.module, slot.name).detach()))
+        super().commit(tree, preempting)
+
+
+@dataclass(eq=False)
+class ScriptLinks:
+    """What rank 0 has of a loop.
+
+    Attributes:
+        announcer: Its connection to the scripts.
+        dealer: Shares batches by speed; None in a synchronous mode.
+        sync_points: When to announce a sync point.
+        clock: Where in the epochs the run is.
+        monitored: The names that callbacks and options follow.
+        counts_steps: Whether the scripts go by `Run.steps`.
+        arrived: The samples of each worker that have arrived since the last sync point.
+    """
+
+    announcer: Announcer
+    dealer: Dealer | None
+    sync_points: IdleSyncPoints
+    clock: EpochClock
+    monitored: list[str]
+    counts_steps: bool
+    arrived: Counter[int] = field(default_factory=Counter)
+
+
+class LoopValidation(ValidationScheduler):
+    """Waits for the scripts where rank 0 would validate. What they log as val_ makes a validation."""
+
+    sync_points: IdleSyncPoints
+
+    def __init__(
+        self, links: ScriptLinks, transport: Transport, job: Job, context: RankContext, *arguments: Any
+    ) -> None:
+        super().__init__(transport, job, context, *arguments)
+        self._links = links
+        self._signals = context.signals
+        self.sync_points = links.sync_points
+        self.clock = links.clock
+        self._controller.awaits_validation = True
+        self._algorithm_report: dict[str, Any] = {}
+
+    @property
+    def has_updates(self) -> bool:
+        """Whether an update has arrived since the last sync point."""
+        return bool(self._links.arrived)
+
+    def sources(self) -> list[Waitable]:
+        return self._links.dealer.sources() if self._links.dealer else []
+
+    def collect(self) -> None:
+        if self._links.dealer:
+            self._links.dealer.answer()
+
+    async def run_sync_point(self, progress: Any, is_preempted: Callable[[], bool] | None = None) -> bool:
+        """`progress` is the coordinator."""
+        announcer = self._links.announcer
+        self.sync_points.are_idle = False
+        if self.has_updates:
+            self._algorithm_report = progress.algorithm_report()
+        entry_time = self._recorder.seconds()
+        reports = await announcer.announce(progress.arena, progress.finished, dict(self._links.arrived))
+        self._links.arrived.clear()
+        if not reports:
+            return bool(progress.finished)
+        first = reports[0]
+        request = self._stop_request
+        self.sync_points.step = min(report["step"] for report in reports)
+        stops: bool = progress.finished or first["stops"] or (request.stop_at_once and first["is_resumable"])
+        if first["logs"] is not None:
+            self._end_epoch(progress, reports, entry_time, stops)
+            stops |= request.stop_training
+        if first["is_complete"]:  # a request to stop comes too late
+            request.stop_training = False
+        is_signalled = self._signals.caught is not None or any(report["is_signalled"] for report in reports)
+        announcer.send(list(progress.checkpointer.plan(first["is_resumable"], stops, is_signalled)))
+        return stops
+
+    def _end_epoch(self, progress: Any, reports: list[Tree], seconds: float, is_last: bool) -> None:
+        self.sync_points.epochs_closed += 1
+        number = self.sync_points.epochs_closed
+        if is_last:
+            self.sync_points.epochs = number
+        self.clock.close_epoch(progress.samples_done)
+        self._history["train_samples"] = self._history["train_samples"] or self.clock.length
+        entry = self._recorder.close_epoch(number, progress.samples_done, reports[0]["lr"], seconds)
+        entry |= self._algorithm_report | merge_logs(report["logs"] for report in reports)
+        results = {name: value for name, value in entry.items() if name.startswith(VALIDATION_PREFIX)}
+        unlogged = [name for name in self._links.monitored if name not in entry]
+        if unlogged and not (is_last and self._links.counts_steps and number > 1):
+            raise TrainingError(
+                f"an option or a callback follows '{unlogged[0]}', which the loop has not logged in epoch {number}: "
+                f"call run.log({unlogged[0]}=...) in every epoch"
+            )
+        if self._callbacks.callbacks:
+            self.model.copy_from(progress.arena)
+        before = self._describe_training()
+        with self._controller.follow_callbacks():
+            if results:
+                validation = {name: entry[name] for name in ("samples", "epoch", "seconds")} | results
+                self._history["validations"].append(validation)
+                self._callbacks.on_test_end(validation)
+            self._publish_epoch(entry)
+        if self._describe_training() != before:
+            raise TrainingError("a callback has changed the optimizer or frozen parameters: do that in your loop")
+
+    def _describe_training(self) -> list[object]:
+        return [
+            self._controller.control.groups,
+            *(parameter.requires_grad for parameter in self.model.module.parameters()),
+        ]
+
+
+class LoopPeerCoordinator(PeerCoordinator):
+    """Rank 0 of a collective, for which a round without batches is a sync point."""
+
+    _sync_points: IdleSyncPoints
+
+    def _record_round(self, stats: list[RoundStats], flags: int) -> None:
+        super()._record_round(stats, flags)
+        self._sync_points.are_idle = not any(worker.batches for worker in stats)
+
+
+class LoopGossipCoordinator(LoopPeerCoordinator, GossipCoordinator):
+    """The same on a graph."""

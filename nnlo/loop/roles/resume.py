@@ -1,0 +1,138 @@
+"""Gives each script its part of a checkpoint. The roles restore their own state afterwards."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from nnlo.algos import Pattern
+from nnlo.compatibility import OTHER_CHECKPOINT, refuse
+from nnlo.data.scheduler import find_share
+from nnlo.loop.data.source import FIRST
+from nnlo.loop.state import LoopState
+from nnlo.manager.data_setup import DATASET_ORDER
+from nnlo.roles.context import RankContext
+from nnlo.roles.validation.model import ValidationModel
+from nnlo.storage.checkpoint.contents import RestoredCheckpoint
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.tensors.named import as_real, find_parameter
+
+
+@dataclass(frozen=True)
+class LoopCheckpoint(RestoredCheckpoint):
+    """A checkpoint as the roles get it: without the scripts' parts. `first_worker` has been read already."""
+
+    first_worker: dict[int, Tree]
+
+    def read_worker(self, number: int) -> Tree:
+        saved = self.first_worker.get(number) or super().read_worker(number)
+        loop = saved["computing"].get("loop", {})
+        # At the end of an epoch, the third release has stored the random state from before the next one's first lines.
+        computing = {**saved["computing"], "loop": None, "random": loop.get("random", saved["computing"]["random"])}
+        return {**saved, "computing": computing, "ranges": []}
+
+    def drop_tensors(self) -> None:
+        super().drop_tensors()
+        self.first_worker.clear()
+
+
+class ScriptStates:
+    """Reads the scripts' parts on rank 0. Whatever a worker has not saved is taken from the first worker.
+
+    Args:
+        restored: The checkpoint.
+        workers: The number of workers that resume.
+        batches: The batches of a pass over the first loader, if they are known.
+
+    Attributes:
+        for_roles: The rest of the checkpoint.
+
+    Raises:
+        OptionsError: If the checkpoint is not that of a loop.
+    """
+
+    def __init__(self, restored: RestoredCheckpoint, workers: int, batches: int) -> None:
+        self._restored = restored
+        numbers = list(filter(restored.has_worker, range(1, restored.history["ranks"])))
+        self._first_number = numbers[0]
+        self._first = restored.read_worker(numbers[0])
+        if "loop" not in self._first["computing"]:
+            refuse(OTHER_CHECKPOINT, folder=restored.checkpoint.folder)
+        self._has_same_workers = numbers == list(range(1, workers + 1))
+        if "position" in self._first["computing"]["loop"]:
+            self._positions = {number: self._read(number)["computing"]["loop"]["position"] for number in numbers}
+        else:
+            self._positions = self._migrate_positions(numbers, batches)
+        self.for_roles = LoopCheckpoint(
+            restored.checkpoint, restored.master, restored.record, {numbers[0]: self._first}
+        )
+
+    def _read(self, number: int) -> Tree:
+        return self._first if number == self._first_number else self._restored.read_worker(number)
+
+    def read(self, number: int) -> Tree:
+        """The message for worker `number`, which `load_script_state` takes."""
+        first = self._first["computing"]
+        if number in self._positions:
+            own = self._read(number)["computing"]
+        else:
+            own = {**first, "loop": {**first["loop"], "logs": {}, "recent_logs": {}}}
+        centre = self._restored.master.get("stepper", self._restored.master)
+        return {
+            **own["loop"],
+            "objects": first["loop"]["objects"] | own["loop"]["objects"],
+            "position": self._positions[number if self._has_same_workers else self._first_number],
+            "all_passes": [one for position in self._positions.values() for one in position["passes"]],
+            "is_own": self._has_same_workers,
+            "local": own.get("local", {}),
+            "weights": {name: centre[name] for name in ("vector", "buffers", "counters")},
+            "epoch": self._restored.epochs_closed,
+        }
+
+    def _migrate_positions(self, numbers: list[int], batches: int) -> dict[int, Tree]:
+        """The positions in a checkpoint of the third release, where the roles have dealt out the first loader."""
+        restored = self._restored
+        job = restored.checkpoint.manifest["job"]
+        epoch = restored.epochs_closed
+        dealer = restored.master.get("dealer")
+        if dealer is None:
+            left = {number: list(self._read(number)["ranges"]) for number in numbers}
+        else:
+            left = {number: list(dealer["granted"].get(number, ())) for number in numbers}
+            for pool in dealer["pools"]:
+                unassigned = [pool["epoch"], pool["next"], max(1, batches) - pool["next"]]
+                left.setdefault(pool["workers"][0], []).extend([*pool["returned"], unassigned])
+        stride = int((job.get("order") or "1").removeprefix(DATASET_ORDER))
+        spans = [span for own in left.values() for span in own if span[0] == epoch and span[2] <= batches]
+        places = (find_share(k, batches, stride) for _, first, count in spans for k in range(first, first + count))
+        pool = sorted(step * stride + worker for worker, step in places)
+        is_within_epoch = "random" not in self._first["computing"]["loop"]
+        step = (
+            restored.checkpoint.manifest["rounds"]
+            if job["mode"] == "allreduce"
+            else restored.master["batches"] // len(numbers)
+        )
+        positions = {}
+        for number in numbers:
+            one = {"loader": FIRST, "number": epoch, "earlier_reads": 0, "spans_epochs": False}
+            one |= {"pool": pool, "done": [], "index": (batches - len(pool)) // len(numbers)}
+            if job["exchange"] == Pattern.GOSSIP.value:
+                one["repetition"], one["position"], _ = min(left[number])
+            else:
+                one["position"] = min((span[1] for span in left[number] if span[0] == epoch), default=batches)
+            passes = [one] if is_within_epoch else []
+            positions[number] = {"step": step, "is_within_epoch": is_within_epoch, "loaders": {}, "passes": passes}
+        return positions
+
+
+def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> None:
+    """Load what `ScriptStates.read` has returned. Raises OptionsError if it does not fit the script."""
+    module = context.module
+    layout = context.optimized.layout
+    weights = saved.pop("weights")
+    for slot in layout.parameters:
+        as_real(find_parameter(module, slot.name).data).copy_(slot.view(weights["vector"]))
+    ValidationModel(module, replace(layout, parameters=())).load_state_dict(weights | {"vector": weights["vector"][:0]})
+    context.local_state.load_state_dict(saved.pop("local"))
+    state.load_state_dict(saved)
+    state.passes.load_state_dict(saved["position"], saved["all_passes"], saved["is_own"])
+    state.epoch = saved["epoch"]

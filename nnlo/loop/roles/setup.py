@@ -1,0 +1,268 @@
+"""Sets the roles up for a user's own loop, whose step cannot be tried and whose data the roles never read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from nnlo.algos import Pattern
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.base import Transport
+from nnlo.data.datasets.loader import count_epoch
+from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.loader import GeneratorLoader
+from nnlo.data.plan import BatchRange, TrainingDataPlan
+from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchScheduler
+from nnlo.errors import Finished
+from nnlo.loop.handover import OPEN_END, Handover, Stepping
+from nnlo.loop.logs import LOOP_SUMS, LoggedNames
+from nnlo.loop.optimizers import OptimizerLink
+from nnlo.loop.roles.dealer import Claims, Dealer
+from nnlo.loop.roles.engine import LoopEngine
+from nnlo.loop.roles.peers import AllreduceWorker, LoopCollectiveWorker, LoopNode
+from nnlo.loop.roles.progress import LoopProgress
+from nnlo.loop.roles.rank_zero import (
+    EpochClock,
+    LoopCheckpointer,
+    LoopFailureDetector,
+    LoopGossipCoordinator,
+    LoopPeerCoordinator,
+    LoopRecorder,
+    LoopStepRecorder,
+    LoopValidation,
+    ScriptLinks,
+    TurnScheduler,
+)
+from nnlo.loop.roles.resume import ScriptStates, load_script_state
+from nnlo.loop.roles.step_log import STEP_LOG_SUMS, LoopStepLog
+from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
+from nnlo.loop.state import LoopState
+from nnlo.manager.data_probe import count_dataset
+from nnlo.model.inspect.state import list_declared
+from nnlo.reporting.loggers.progress import ProgressLogger
+from nnlo.roles.compute.engine import GradientEngine
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.accounting import StepRecorder
+from nnlo.roles.coordinator.checkpointer import Checkpointer
+from nnlo.roles.coordinator.failures import FailureDetector
+from nnlo.roles.coordinator.step_log import StepLog
+from nnlo.roles.peers.collective import CollectiveWorker
+from nnlo.roles.peers.coordinator import PeerCoordinator
+from nnlo.roles.peers.gossip import GossipWorker
+from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
+from nnlo.roles.validation.scheduler import ValidationScheduler
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.tensors.flat import StateChanges, is_all_finite
+from nnlo.tensors.named import find_owner
+from nnlo.tensors.ownership import ModelTurn
+from nnlo.text.formatting import pluralize
+from nnlo.torch_compat import non_persistent_buffers
+from nnlo.training.job import Job
+from nnlo.training.own_loop import Groups, OwnLoop
+from nnlo.training.recorder import EpochRecorder
+
+
+class Length(NamedTuple):
+    """How long a script trains: `steps` is None unless it goes by `Run.steps`."""
+
+    epochs: int = OPEN_END
+    steps: int | None = None
+
+
+@dataclass(eq=False)
+class LoopRoles(OwnLoop):
+    """Puts the loop's own parts into the roles of this process, and holds those that the script calls.
+
+    Args:
+        handover: Where the script and its worker meet.
+        state: The script's state.
+        optimizers: Its optimizers.
+        length: What it has asked for.
+        has_dataset: Whether the job's data stand for the first loader; otherwise they are a placeholder.
+        logs_steps: Whether the run has `log_every`.
+
+    Attributes:
+        seed: The seed of the run, from the set-up on.
+        batches: The batches of a pass over the first loader; 0 if they are not known.
+        restored: What the script has got from a checkpoint.
+        follower: The worker's connection to rank 0.
+        claims: Asks rank 0 for batches; None unless workers share them by speed.
+        allreduce: The worker, in `allreduce`.
+    """
+
+    handover: Handover
+    state: LoopState
+    optimizers: OptimizerLink
+    length: Length
+    has_dataset: bool
+    logs_steps: bool
+    seed: int = 0
+    restored: Tree | None = None
+    follower: Follower | None = None
+    claims: Claims | None = None
+    allreduce: AllreduceWorker | None = None
+
+    def __post_init__(self) -> None:
+        self.monitored = LoggedNames()
+        self.has_several_optimizers = len(self.state.objects.optimizers) > 1
+        self.sends_settings = self.handover.stepping is Stepping.SENT
+        self.optimizer = None if self.sends_settings else self.optimizers.stand_in
+        further = self.logs_steps * STEP_LOG_SUMS + self.sends_settings * self.optimizers.settings.size
+        self.sum_names = (*LOOP_SUMS, *(f"number {index}" for index in range(further)))
+        self.batches = 0
+
+    def decode_settings(self, sums: Sequence[float]) -> Groups:
+        return self.optimizers.settings.decode(sums)
+
+    def rate_ratio(self, groups: Groups) -> float:
+        return self.optimizers.settings.rate_ratio(groups)
+
+    async def plan_data(self, transport: Transport, job: Job) -> TrainingDataPlan:
+        """Compare the ranks' first loaders, and count their samples."""
+        self.seed = job.seed
+        self.has_dataset = all(await all_gather_object(transport, self.has_dataset))
+        data = job.data
+        samples = 1
+        if self.has_dataset and isinstance(data, DatasetData):
+            self.batches, samples = count_epoch(data, (await count_dataset(transport, data, "run.prepare()")).samples)
+            if data.sampler:
+                self.batches = data.sampler.count_batches(0)
+        workers = job.topology.workers
+        locator = BatchLocator(max(0, job.topology.nodes[transport.rank].worker - 1), workers, self.batches)
+        no_loader = partial(GeneratorLoader, data)
+        return TrainingDataPlan(
+            max(1, samples), (UNBOUNDED,), 1, None, no_loader, BatchRange(no_loader), locator=locator
+        )
+
+    def assume_changes(self, module: nn.Module) -> StateChanges:
+        """Training is assumed to change what the model declares, and the buffers of its `state_dict`, except masks."""
+        changing = list_declared(module)
+        for name, buffer in module.named_buffers():
+            owner, leaf = find_owner(module, name)
+            is_mask = buffer.dtype is torch.bool or buffer.is_sparse or not is_all_finite(buffer)
+            if leaf not in non_persistent_buffers(owner) and not is_mask:
+                changing.add(name)
+        return StateChanges(frozenset(changing))
+
+    def describe_length(self, workers: int) -> str:
+        if self.length.steps is not None:
+            return "" if self.length.steps == OPEN_END else pluralize(self.length.steps, "step")
+        return f"{pluralize(-(-self.batches // workers), 'step')} an epoch" if self.batches else ""
+
+    def is_finished(self, step: int) -> bool:
+        return self.length.steps is not None and step >= self.length.steps
+
+    async def connect(self, transport: Transport, job: Job, context: RankContext) -> RankContext:
+        """Connect rank 0 with the scripts, and restore these.
+
+        Raises:
+            Finished: On every rank, if the run to resume has nothing left to train; the scripts have its state then.
+            OptionsError: On every rank, if its checkpoint does not fit the script.
+        """
+        assert isinstance(job.data, DatasetData)
+        job.data.processes.close()
+        if self.handover.stepping is Stepping.AVERAGED:
+            layout = replace(context.layout, parameters=())
+            context = replace(context, layout=layout, turn=context.turn and ModelTurn(context.module, layout))
+            context.local_state.warns = False  # what the scripts change in frozen parameters, they change alike
+            context.local_state.may_change = False
+        centre = None if context.plan.pattern is Pattern.COLLECTIVE else context.layout
+        is_paced = context.plan.is_synchronous and not context.plan.backup_workers
+        shares_by_speed = context.plan.pattern is Pattern.SERVER and not is_paced and job.topology.workers > 1
+        announcer = follower = None
+        if transport.rank == 0:
+            workers = [transport.peers[rank] for rank in job.topology.leads]
+            announcer = Announcer(transport, workers, centre)
+            dealer = Dealer(transport, workers) if shares_by_speed else None
+            context = replace(context, substitutes=self._list_for_rank_zero(transport, context, announcer, dealer))
+        elif job.topology.nodes[transport.rank].worker:
+            follower = Follower(transport, self.handover, self.state, self.optimizers, centre, context.signals)
+            self.follower = follower
+            self.claims = Claims(transport) if shares_by_speed else None
+            context = replace(context, substitutes=self._list_for_worker(follower), idle_wait=follower.wait)
+        if context.resuming:
+            context = await self._resume(transport, job, context, announcer, follower)
+        await raise_on_all(transport, None)
+        return context
+
+    def _list_for_rank_zero(
+        self, transport: Transport, context: RankContext, announcer: Announcer, dealer: Dealer | None
+    ) -> dict[type, Callable[..., Any]]:
+        sync_points = IdleSyncPoints(self.length.epochs)
+        clock = EpochClock(context.train_data.samples if self.has_dataset and self.length.steps is None else 0)
+        if context.restored:
+            sync_points.step = context.restored.master["marks"].get("step", 0)
+            for entry in context.restored.history["epochs"]:
+                clock.close_epoch(entry["samples"])
+        links = ScriptLinks(announcer, dealer, sync_points, clock, self.monitored, self.length.steps is not None)
+
+        def count_steps() -> int:
+            return max(sync_points.step, self.state.step)
+
+        return {
+            EpochRecorder: partial(LoopRecorder, links.arrived),
+            StepRecorder: partial(LoopStepRecorder, clock),
+            StepLog: partial(LoopStepLog, transport, list(announcer.channels), clock.locate),
+            FailureDetector: partial(LoopFailureDetector, links.arrived),
+            ValidationScheduler: partial(LoopValidation, links),
+            Checkpointer: LoopCheckpointer,
+            BatchScheduler: partial(TurnScheduler, sync_points),
+            PeerCoordinator: LoopPeerCoordinator,
+            GossipCoordinator: LoopGossipCoordinator,
+            ProgressLogger: partial(LoopProgress, clock, self.length.steps, count_steps),
+        }
+
+    def _list_for_worker(self, follower: Follower) -> dict[type, Callable[..., Any]]:
+        def make_engine(*arguments: Any) -> LoopEngine:
+            follower.engine = LoopEngine(self.handover, self.state, self.optimizers, *arguments)
+            return follower.engine
+
+        def make_collective_worker(*arguments: Any) -> LoopCollectiveWorker:
+            if self.handover.stepping is not Stepping.AVERAGED:
+                return LoopCollectiveWorker(self.state, *arguments)
+            self.allreduce = AllreduceWorker(self.state, *arguments)
+            return self.allreduce
+
+        node = partial(LoopNode, self.state)
+        return {GradientEngine: make_engine, CollectiveWorker: make_collective_worker, GossipWorker: node}
+
+    async def _resume(
+        self,
+        transport: Transport,
+        job: Job,
+        context: RankContext,
+        announcer: Announcer | None,
+        follower: Follower | None,
+    ) -> RankContext:
+        restored = context.restored
+        states = await run_on_all(
+            transport, lambda: restored and ScriptStates(restored, job.topology.workers, self.batches)
+        )
+        if states and announcer:
+            for number, channel in enumerate(announcer.channels.values(), 1):
+                message = states.read(number)
+                if number == 1:
+                    self.state.objects.warn_of_other_settings(message["objects"])
+                if number == 1 and transport.shares_process:  # which needs no copy
+                    self.restored = message
+                    message = None
+                await channel.send_tree(message)
+            context = replace(context, restored=states.for_roles)
+            if not context.layout.parameters:
+                states.for_roles.master["vector"] = torch.zeros(0)
+        if follower:
+            self.restored = await follower.channel.receive_tree("the checkpoint") or self.restored
+        await run_on_all(transport, lambda: load_script_state(self.state, context, self.restored) if follower else None)
+        await raise_on_all(transport, Finished(self.finished_reason) if announcer and self.finished_reason else None)
+        return context
+
+    def release(self) -> None:
+        """Let go of the roles' memory, once they have ended."""
+        self.follower = None
+        self.claims = None
+        self.allreduce = None

@@ -1,0 +1,181 @@
+"""The sync points of a user's own loop, at which the scripts take the place of rank 0's validation.
+
+Once all workers idle, rank 0 tells them so, with the centre weights unless they all have these, and waits. Each worker
+then pauses for its script, wherever it waits for rank 0, and answers with the script's `Report`. Rank 0 closes the
+epoch if that says so, and tells the workers whether a checkpoint follows. A lost worker is left out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+
+from nnlo.comm import tags
+from nnlo.comm.base import Transport, Waitable
+from nnlo.comm.messages import Header, Kind
+from nnlo.errors import PeerLost
+from nnlo.loop.handover import Handover, Stage, Stepping
+from nnlo.loop.optimizers import OptimizerLink, read_rate
+from nnlo.loop.roles.engine import LoopEngine
+from nnlo.loop.state import LoopState
+from nnlo.roles.blob_channel import BlobChannel
+from nnlo.roles.sync_points import NEVER, SyncPointSchedule
+from nnlo.storage.checkpoint.serialize import Tree, serialize
+from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
+from nnlo.training.signals import SignalCatcher
+
+
+class IdleSyncPoints(SyncPointSchedule):
+    """A sync point is due whenever the workers `are_idle`, and when the option `rounds` ends the training.
+
+    Attributes:
+        step: The least `Run.step` of the workers at the last sync point.
+    """
+
+    are_idle = False
+    step = 0
+
+    def __init__(self, epochs: int) -> None:
+        super().__init__(NEVER, epochs, None)
+
+    def is_due(self, samples: int, batches: int, finished: bool) -> bool:
+        return self.are_idle or finished
+
+    def may_be_last(self, finished: bool) -> bool:
+        return finished or self.epochs_closed + 1 >= self.epochs
+
+    def next_due(self) -> tuple[int, int]:
+        return NEVER, NEVER
+
+    def advance_all(self, samples: int, batches: int, finished: bool) -> bool:
+        self.are_idle = False
+        return True
+
+    def state_dict(self) -> dict[str, int]:
+        return {**super().state_dict(), "step": self.step}
+
+
+def _count_notice_bytes(centre: Layout | None) -> int:
+    return HEADER_BYTES if centre is None else Arena.nbytes(centre, 0)
+
+
+class Announcer:
+    """Rank 0's connection to the scripts.
+
+    Args:
+        transport: The group of all ranks.
+        workers: The peer ids of the workers in it.
+        centre: The layout of the centre weights; None if all workers have these anyway.
+
+    Attributes:
+        channels: To the workers that are not lost.
+    """
+
+    def __init__(self, transport: Transport, workers: Sequence[int], centre: Layout | None) -> None:
+        self._memory = transport.alloc(_count_notice_bytes(centre))
+        self._centre = Arena(centre, 0, self._memory) if centre else None
+        self._notices = {peer: transport.channel(peer, tags.SYNC_POINTS, HEADER_BYTES) for peer in workers}
+        self.channels = {peer: BlobChannel(transport, peer, tag=tags.SCRIPT_REPORTS) for peer in workers}
+
+    async def announce(self, arena: Arena, is_over: bool, samples: dict[int, int]) -> list[Tree]:
+        """Tell the workers of a sync point; returns their reports.
+
+        Args:
+            arena: The weights. If the workers share theirs, it gets what the first one's script makes of them.
+            is_over: Whether training ends here in any case.
+            samples: The samples of each worker that have arrived since the last sync point.
+        """
+        if self._centre is not None:
+            self._centre.vector.copy_(arena.vector)
+            self._centre.copy_buffers(arena)
+        for peer in self.channels:
+            self._notices[peer].send(Header(Kind.WEIGHTS, nbytes=len(self._memory)), self._memory)
+        self.send([is_over, samples])
+        reports = []
+        for peer, channel in list(self.channels.items()):
+            try:
+                reports.append(await channel.receive_tree(f"rank {peer}"))
+            except PeerLost:  # the coordinator finds that out on its own channels
+                del self.channels[peer]
+        if reports:
+            for name, values in reports[0]["weights"].items():
+                getattr(arena, name).copy_(values)
+        return reports
+
+    def send(self, message: Tree) -> None:
+        """Send to all at once: a first worker in this process may block rank 0 as soon as it has the message."""
+        data = serialize(message)
+        for channel in self.channels.values():
+            channel.post(data)
+
+
+class Follower:
+    """A worker's connection to the `Announcer`: it pauses for the script at each sync point.
+
+    Attributes:
+        engine: The worker's engine, once it is built.
+        channel: To rank 0.
+    """
+
+    engine: LoopEngine
+
+    def __init__(
+        self,
+        transport: Transport,
+        handover: Handover,
+        state: LoopState,
+        optimizers: OptimizerLink,
+        centre: Layout | None,
+        signals: SignalCatcher,
+    ) -> None:
+        coordinator = transport.peers[tags.MASTER]
+        self._handover = handover
+        self._state = state
+        self._optimizers = optimizers
+        self._layout = centre
+        self._signals = signals
+        self._centre: Arena | None = None
+        self._notices = transport.channel(coordinator, tags.SYNC_POINTS, _count_notice_bytes(centre))
+        self._notices.post_recv()
+        self.channel = BlobChannel(transport, coordinator, tag=tags.SCRIPT_REPORTS)
+        self._arrived: Counter[int] = Counter()
+
+    async def wait(self, transport: Transport, sources: Sequence[Waitable]) -> list[Waitable]:
+        """Wait for `sources` as `Transport.wait` does, and pass a sync point if rank 0 announces one."""
+        while True:
+            ready = await transport.wait([*sources, self._notices])
+            if ready != [self._notices]:
+                return [source for source in ready if source is not self._notices]
+            self._notices.recv_header()
+            await self._pass_sync_point()
+
+    def take_arrived(self) -> Counter[int]:
+        """The samples of each worker that rank 0 has confirmed since the last call."""
+        arrived = self._arrived
+        self._arrived = Counter()
+        return arrived
+
+    def use_centre(self) -> AbstractContextManager[None]:
+        """A context in which the model has the centre weights of the last sync point."""
+        return nullcontext() if self._centre is None else self.engine.use_weights(self._centre)
+
+    async def _pass_sync_point(self) -> None:
+        handover = self._handover
+        engine = self.engine
+        handover.is_over, arrived = await self.channel.receive_tree("rank 0")
+        self._arrived.update(arrived)
+        self._centre = Arena(self._layout, 0, self._notices.incoming) if self._layout else None
+        shared = {} if self._layout else {"vector": engine.flat.vector, "buffers": engine.flat.buffers}
+        sums = [part.sum().item() for part in shared.values()]
+        rate = read_rate(self._optimizers.first) if self._state.passes.lead else self._optimizers.last_rate
+        engine.has_trained = False
+        # A worker that sends gradients gets the reply with these weights only after the sync point.
+        with self.use_centre() if handover.stepping is Stepping.SENT else nullcontext():
+            await engine.hand_over(Stage.SYNC_POINT)
+        has_changed = sums != [part.sum().item() for part in shared.values()]
+        details = {"lr": rate, "step": self._state.step, "is_signalled": self._signals.caught is not None}
+        self._notices.post_recv()
+        await self.channel.send_tree({**vars(handover.report), **details, "weights": shared if has_changed else {}})
+        engine.is_saving, handover.wants_checkpoint = await self.channel.receive_tree("rank 0")
+        engine.is_idle = False

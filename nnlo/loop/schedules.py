@@ -1,0 +1,57 @@
+"""Warns of a prepared scheduler whose length does not fit a user's own loop.
+
+The loop may step a scheduler for each batch, for several batches or for each epoch. So before the training, only a
+schedule with more steps than there are batches is known to be wrong. The others are judged by the steps they took.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from nnlo.logs import LOG
+from nnlo.loop.handover import OPEN_END
+from nnlo.loop.roles.setup import Length
+from nnlo.loop.state import LoopState
+from nnlo.optim.scheduler_length import SchedulerLength, find_length
+
+
+@contextmanager
+def check_schedulers(state: LoopState, length: Length, batches: int, workers: int, is_paced: bool) -> Iterator[None]:
+    """A context around the first worker's training.
+
+    Args:
+        state: Has the schedulers.
+        length: The length of the training.
+        batches: A worker's batches in a pass over the first loader; 0 if they are not known.
+        workers: The number of workers.
+        is_paced: False if the steps of a worker depend on its speed.
+    """
+    most = batches * length.epochs
+    undecided = []
+    for scheduler in state.objects.others:
+        stated = find_length(scheduler)
+        if stated is None:
+            continue
+        if 0 < most < stated.remaining and not stated.fits(most):
+            fault = f"a worker gets {most} batches, {batches} an epoch"
+            LOG.warning("%s, and %s: to step it for each batch, %s", stated, fault, stated.advise(most))
+        else:
+            undecided.append((scheduler, stated))
+    yield
+    for scheduler, stated in undecided if is_paced else ():
+        steps = (find_length(scheduler) or stated).taken - stated.taken
+        if steps and _has_missed_end(state, length, workers, stated, steps):
+            LOG.warning("%s, and the loop has taken %d: %s", stated, steps, stated.advise(steps))
+
+
+def _has_missed_end(state: LoopState, length: Length, workers: int, stated: SchedulerLength, steps: int) -> bool:
+    """Whether a loop's steps do not fit the schedule, for another reason than an early stop."""
+    if length.steps is not None:
+        return state.step >= length.steps and not stated.fits(steps)
+    if stated.fits(steps, rounding=state.epoch if steps > state.epoch else 0):
+        return False
+    if length.epochs != OPEN_END:
+        return state.epoch >= length.epochs
+    is_for_one_process = (steps - state.epoch) * workers < stated.remaining <= steps * workers
+    return steps > state.epoch and is_for_one_process

@@ -1,0 +1,73 @@
+"""All that a worker's script has and a checkpoint holds: its objects, its logs, and how far it has come."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass, field
+
+from nnlo.loop.data.passes import Passes
+from nnlo.loop.logs import Means
+from nnlo.loop.objects import LoopObjects
+from nnlo.storage.checkpoint.serialize import Tree
+
+_POSITION = ("step", "phase", "phase_start", "is_within_epoch")
+
+
+@dataclass(eq=False)
+class LoopState:
+    """The state of a user's own loop on one worker.
+
+    Attributes:
+        objects: What the script has prepared.
+        passes: Its loaders.
+        logs: What it has logged in this epoch.
+        recent_logs: With `log_every`, what it has logged for training batches since the last update.
+        epoch: The current epoch, from 0.
+        step: See `Run.step`.
+        has_stepped: Whether there has been a step that `step` does not count yet.
+        phase: The number of the script's current call of `Run.epochs` or `Run.steps`, from 0.
+        phase_start: The epoch or the step at which that has begun.
+        is_within_epoch: Whether the script has trained in this epoch.
+        has_pending_gradients: Whether there has been a backward pass since the last step.
+    """
+
+    objects: LoopObjects = field(default_factory=LoopObjects)
+    passes: Passes = field(default_factory=Passes)
+    logs: Means = field(default_factory=Means)
+    recent_logs: Means = field(default_factory=Means)
+    epoch: int = 0
+    step: int = 0
+    has_stepped: bool = False
+    phase: int = 0
+    phase_start: int = 0
+    is_within_epoch: bool = False
+    has_pending_gradients: bool = False
+
+    def count_step(self) -> None:
+        """The script is done with a batch: count its step, if it has taken one."""
+        self.step += self.has_stepped
+        self.has_stepped = False
+
+    def state_dict(self, with_large: bool) -> Tree:
+        """The keys are part of the file format; `with_large` is that of `LoopObjects.state_dict`."""
+        state = {
+            "objects": self.objects.state_dict(with_large),
+            "logs": self.logs.read(),
+            "recent_logs": self.recent_logs.read(),
+            "position": {name: getattr(self, name) for name in _POSITION} | self.passes.state_dict(),
+        }
+        if self.has_pending_gradients:
+            gradients = [parameter.grad for parameter in self.objects.module.parameters()]
+            state["gradients"] = [None if gradient is None else gradient.to_dense() for gradient in gradients]
+        return state
+
+    def load_state_dict(self, state: Tree) -> None:
+        """Load all but the passes. Raises OptionsError if the state is that of other objects."""
+        self.objects.load_state_dict(state["objects"])
+        self.logs = Means(copy.deepcopy(state["logs"]))
+        self.recent_logs = Means(copy.deepcopy(state.get("recent_logs", {})))
+        for name in _POSITION:
+            setattr(self, name, state["position"].get(name, 0))
+        self.has_pending_gradients = "gradients" in state
+        for parameter, gradient in zip(self.objects.module.parameters(), state.get("gradients", ()), strict=False):
+            parameter.grad = None if gradient is None else gradient.to(parameter.device, copy=True)

@@ -1,0 +1,67 @@
+"""All that the set-up and the roles know of a user's own loop; `nnlo.loop` implements it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any
+
+from torch import nn
+
+from nnlo.comm.base import Transport
+from nnlo.data.plan import TrainingDataPlan
+from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.tensors.flat import StateChanges
+
+#: The settings of each parameter group that are numbers or tuples of numbers.
+Groups = tuple[dict[str, Any], ...]
+
+
+class OwnLoop(ABC):
+    """A script that reads the data and computes the gradients itself.
+
+    Attributes:
+        sum_names: The names of the sums that come with each update.
+        sends_settings: Whether these end with the optimizer's settings, for whoever applies the update.
+        optimizer: Stands for the script's optimizers in an algorithm; None if a copy takes the steps.
+        has_several_optimizers: Whether the script has prepared more than one.
+        has_dataset: Whether the job's data stand for the script's; otherwise they are a placeholder.
+        monitored: The names that callbacks and options follow.
+        finished_reason: On rank 0, why the checkpoint leaves nothing to train; None if it does.
+    """
+
+    sum_names: tuple[str, ...]
+    sends_settings: bool
+    optimizer: FlatOptimizer | None
+    has_several_optimizers: bool
+    has_dataset: bool
+    monitored: list[str]
+    finished_reason: str | None = None
+
+    @abstractmethod
+    def decode_settings(self, sums: Sequence[float]) -> Groups:
+        """The optimizer's settings in the sums of an update; the same object as long as they stay the same."""
+
+    @abstractmethod
+    def rate_ratio(self, groups: Groups) -> float:
+        """The largest learning rate in `groups`, divided by the largest initial one."""
+
+    @abstractmethod
+    async def plan_data(self, transport: Transport, job: Any) -> TrainingDataPlan:
+        """A plan without batches, for the `Job`."""
+
+    @abstractmethod
+    def assume_changes(self, module: nn.Module) -> StateChanges:
+        """What training changes in the model, apart from the optimizers' steps."""
+
+    @abstractmethod
+    def describe_length(self, workers: int) -> str:
+        """The steps of the run or of an epoch in words, as far as they are known."""
+
+    @abstractmethod
+    def is_finished(self, step: int) -> bool:
+        """Whether the script asks for no more steps than a checkpoint has."""
+
+    @abstractmethod
+    async def connect(self, transport: Transport, job: Any, context: Any) -> Any:
+        """The last step of the set-up; returns the `RankContext` with the loop's substitutes."""
