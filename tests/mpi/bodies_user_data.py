@@ -15,7 +15,7 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from tests.support import habits
+from tests.support import hooks
 from tests.support.plain_steps import NORM_CASES, check_sync_batch_norm
 from tests.support.samplers import LOADERS, ROWS, SAMPLES, X, Y, entropy, make_model
 
@@ -109,7 +109,7 @@ def body_hooks_and_settings_outside_the_model_reach_all_ranks(comm: MPI.Intracom
             penalty = 0.0
 
         gains = {"hidden": 1.0}
-        model = habits.make_model()
+        model = hooks.make_model()
         model[1].register_forward_hook(lambda module, inputs, output: gains["hidden"] * output)
 
         def loss(output, labels):
@@ -119,14 +119,14 @@ def body_hooks_and_settings_outside_the_model_reach_all_ranks(comm: MPI.Intracom
             Settings.penalty = 1.0
             gains["hidden"] = 3.0
 
-        return model, habits.with_step_hooks(model), loss, change
+        return model, hooks.with_step_hooks(model), loss, change
 
     plain, create, loss, change = prepare()
     for _ in range(2):
-        habits.train_plainly(plain, create(plain), loss)
+        hooks.train_plainly(plain, create(plain), loss)
         change(None)
-    data = DataLoader(habits.BATCHES.dataset, 6 // (comm.size - 1))
+    data = DataLoader(hooks.BATCHES.dataset, 6 // (comm.size - 1))
     model, create, loss, change = prepare()
-    options = {"optimizer": create, "loss": loss, "callbacks": [habits.AfterEpoch(change)], **mode}
-    habits.fit(model, data, val_data=data, epochs=2, comm=comm, **options)
+    options = {"optimizer": create, "loss": loss, "callbacks": [hooks.AfterEpoch(change)], **mode}
+    hooks.fit(model, data, val_data=data, epochs=2, comm=comm, **options)
     torch.testing.assert_close(model.state_dict(), plain.state_dict())

@@ -13,6 +13,7 @@ from tests.mpi.launch import available, launch
 SCRIPT = Path(__file__).parent / "scripts" / "failing_loop.py"
 
 test_loop = bodies_test("bodies_loop.py", ranks=(3,), seconds=120.0, sampled=True)
+test_steps = bodies_test("bodies_loop_steps.py", ranks=(3,), seconds=60.0, sampled=True)
 test_basics = bodies_test("bodies_loop_basics.py", ranks=(2,), seconds=60.0, others=())
 # In one job, since each of its ranks imports the libraries of the models.
 test_models = pytest.mark.sampled(mpi="mpich")(bodies_test("bodies_loop_models.py", ranks=(3,), seconds=120.0))
@@ -62,6 +63,7 @@ def test_the_others_take_over_from_a_lost_worker(tmp_path, mode, worker):
     result = run_script(tmp_path, mode, worker, "SIGKILL", 3, mpi="openmpi", flags=("--with-ft", "ulfm"))
     assert result.code == 0, result
     assert [epoch["val_workers"] for epoch in read_result(tmp_path)["epochs"]] == [1 if mode == "downpour" else 2] * 3
+    assert [epoch["samples"] for epoch in read_result(tmp_path)["epochs"]] == [72, 144, 216]
 
 
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from contextlib import contextmanager, suppress
+from unittest import mock
 
 import torch
 import torch.nn.functional as F
@@ -11,6 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
+from nnlo.logs import LOG
 
 
 def dataset(samples=45):
@@ -57,12 +59,17 @@ def running(comm=None, **options):
 class Alone:
     """Stands for a `Run` in a loop without nnlo."""
 
-    epochs = staticmethod(range)
     worker = 0
+    num_workers = 1
     device = "cpu"
 
-    def prepare(self, *objects):
-        return objects
+    def prepare(self, *objects, **declarations):
+        return objects if len(objects) > 1 else objects[0]
+
+    def epochs(self, count, finish=True):
+        return range(count)
+
+    steps = epochs
 
     def backward(self, loss, samples=None):
         loss.backward()
@@ -91,6 +98,25 @@ def train(run, model, loader, optimizer=momentum_sgd, loss=classify, epochs=2, c
                 each_step(batch)
         scheduler.step()
     return copy.deepcopy(model.state_dict())
+
+
+def take_step(run, model, optimizer, batch):
+    optimizer.zero_grad()
+    run.backward(classify(model, batch))
+    optimizer.step()
+
+
+def cycle(loader):
+    while True:
+        yield from loader
+
+
+@contextmanager
+def warnings_of_nnlo():
+    """Collects the texts of the warnings."""
+    texts = []
+    with mock.patch.object(LOG, "warning", lambda text, *values, **_: texts.append(text % values)):
+        yield texts
 
 
 def fitted(comm, model, loader, optimizer=momentum_sgd, **options):

@@ -12,7 +12,7 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
-from tests.support.habits import BATCHES, AfterEpoch, fit, make_model, sgd, train_plainly, with_step_hooks
+from tests.support.hooks import BATCHES, AfterEpoch, fit, make_model, sgd, train_plainly, with_step_hooks
 
 
 def of_outer_model(outer):

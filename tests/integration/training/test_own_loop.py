@@ -8,7 +8,6 @@ from unittest import mock
 
 import pytest
 import torch
-from torch import nn
 from torch.utils.data import DataLoader
 
 import nnlo
@@ -94,7 +93,6 @@ def test_a_parameter_that_is_frozen_after_prepare_can_be_trained_later():
     [
         ("allreduce", lambda run, model, optimizer, loss: (loss.backward(), optimizer.step()), "loss.backward"),
         ("allreduce", lambda run, model, optimizer, loss: (run.backward(loss), loops.adamw(model).step()), "prepared"),
-        ("allreduce", lambda run, model, optimizer, loss: run.prepare(nn.Linear(1, 1)), "training has begun"),
         ("allreduce", lambda run, model, optimizer, loss: run.log(loss=torch.ones(2)), "run.log"),
         ("downpour", lambda run, model, optimizer, loss: optimizer.step(lambda: loss), "no closure"),
         ("downpour", lambda run, model, optimizer, loss: optimizer.step(), "after run.backward"),

@@ -1,0 +1,268 @@
+"""Bodies for test_loop.py: loops that count steps, wrap their loaders or join results, on three ranks."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import queue
+import signal
+import threading
+import time
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader, IterableDataset
+
+from nnlo.errors import OptionsError, TrainingError
+from tests.support import loops
+from tests.support.loops import (
+    Alone,
+    assert_alike_on_all,
+    assert_close,
+    assert_same,
+    batches,
+    cycle,
+    network,
+    running,
+    take_step,
+    train,
+    warnings_of_nnlo,
+)
+from tests.support.rank_files import shared_folder
+
+MODES = ("allreduce", "local", "dsgd", "downpour", "easgd")
+
+
+def prepare(run, *others, **declarations):
+    model = network()
+    return run.prepare(model, loops.momentum_sgd(model), *others, **declarations)
+
+
+def draw_batch():
+    return loops.dataset()[torch.randint(45, (4,))]
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("everyone", [True, False])
+def body_each_validation_of_steps_counts_for_early_stopping(comm, mode, everyone):
+    with running(comm, mode=mode, early_stopping="val_loss,<,1") as run:
+        model, optimizer = prepare(run)
+        for step in run.steps(2000):
+            take_step(run, model, optimizer, draw_batch())
+            if step % 5 == 4 and (everyone or run.is_main):
+                with run.centre():
+                    run.log(val_loss=abs(step - 9))
+        assert [entry["val_loss"] for entry in run.finish()["epochs"]] == [5, 0, 5]
+        assert step == 14 or (mode != "allreduce" and not everyone and step < 1999)
+        assert_alike_on_all(run, model.state_dict())
+
+
+@pytest.mark.parametrize("mode", ["local", "downpour"])
+def body_a_mean_of_the_first_worker_alone_is_named(comm, mode):
+    with running(comm, mode=mode) as run:
+        model, optimizer = prepare(run)
+        with pytest.raises(TrainingError, match="on all workers"):
+            for step in run.steps():
+                take_step(run, model, optimizer, draw_batch())
+                if step == 3 and run.is_main:
+                    run.mean(1.0)
+
+
+def body_a_mean_within_unequal_shares_is_refused(comm):
+    with running(comm, mode="local") as run, pytest.raises(OptionsError, match="unequal shares"):
+        train(run, network(), batches(4, 40), each_step=lambda batch: run.mean(1.0))
+
+
+@pytest.mark.parametrize("transport", ["auto", "mpi"])
+@pytest.mark.parametrize("processes", [0, 1])
+def body_a_fast_worker_takes_more_batches(comm, transport, processes):
+    seen = []
+
+    def note(batch):
+        seen.extend(batch[2].tolist())
+        time.sleep(0.15 * run.worker)
+
+    with running(comm, mode="downpour", transport=transport) as run:
+        loader = DataLoader(list(loops.dataset(40)), 1, shuffle=True, num_workers=processes)
+        train(run, network(), loader, each_step=note, epochs=1)
+    _, fast, slow = comm.allgather(seen)
+    assert sorted(fast + slow) == list(range(40))
+    assert len(fast) > len(slow)
+
+
+def hold_back(loader, count):
+    held = []
+    for batch in loader:
+        held.append(batch)
+        if len(held) > count:
+            yield held.pop(0)
+    yield from held
+
+
+def fetch_in_thread(loader):
+    fetched = queue.Queue(2)
+    threading.Thread(target=lambda: [fetched.put(batch) for batch in itertools.chain(loader, [None])]).start()
+    return iter(fetched.get, None)
+
+
+WRAPPERS = {
+    "one ahead": lambda loader: hold_back(loader, 1),
+    "two ahead": lambda loader: hold_back(loader, 2),
+    "a thread": fetch_in_thread,
+    "without the first": lambda loader: itertools.islice(loader, 1, None),
+    "twice": lambda loader: itertools.chain(loader, loader),
+}
+
+
+@pytest.mark.parametrize("name", WRAPPERS)
+def body_a_wrapped_loader_trains_as_in_one_process(comm, name):
+    def script(run, loader):
+        model, optimizer, loader = prepare(run, loader)
+        for _ in run.epochs(2):
+            for batch in WRAPPERS[name](loader):
+                take_step(run, model, optimizer, batch)
+        return model.state_dict()
+
+    expected = script(Alone(), batches(6, 32))
+    with running(comm) as run:
+        assert_close(script(run, batches(2, 32)), expected)
+
+
+def body_a_single_batch_is_shared(comm):
+    expected = train(Alone(), network(), batches(2, 2))
+    with running(comm) as run:
+        assert_close(train(run, network(), batches(2, 2)), expected)
+
+
+class EndlessSampler:
+    def __iter__(self):
+        return itertools.cycle(range(45))
+
+
+def body_an_endless_sampler_resumes(comm):
+    def script(run, size, stop=None):
+        model, optimizer, loader = prepare(run, batches(size, sampler=EndlessSampler()))
+        for step, batch in zip(run.steps(40), loader, strict=False):
+            take_step(run, model, optimizer, batch)
+            if step == stop:
+                signal.raise_signal(signal.SIGUSR1)
+        return model.state_dict()
+
+    expected = script(Alone(), 21)
+    with shared_folder(comm) as folder, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("nnlo.loop.data.orders._LISTED_KEYS", 0)
+        for stop in (20, None):
+            state = None
+            with running(comm, checkpoint=folder, restore="auto") as run:
+                state = script(run, 7, stop)
+            assert (state is None) == (stop is not None)
+    assert_close(state, expected)
+
+
+class OwnShard(IterableDataset):
+    shards_itself = True
+
+    def __init__(self, worker):
+        self.samples = list(loops.dataset(24))[[0, 4, 12][worker] : [4, 12, 24][worker]]
+
+    def __iter__(self):
+        return iter(self.samples)
+
+
+def body_shards_of_different_lengths(comm):
+    seen = []
+    with running(comm) as run:
+        note = lambda batch: seen.extend(batch[2][: run.samples].tolist())  # noqa: E731
+        train(run, network(), DataLoader(OwnShard(run.worker), 2), each_step=note)
+    assert sorted(comm.allreduce(seen)) == sorted(2 * list(range(24)))
+
+
+@pytest.mark.parametrize("options", [{"transport": "mpi"}, {"collective_backend": "torch"}])
+def body_buckets_leave_during_the_backward_pass(comm, options):
+    def loss(model, batch):
+        """From the third step on, the last layer gets its gradient in two parts."""
+        hidden = model[:-1](batch[0])
+        again = checkpoint(model[-1], hidden, use_reentrant=True) if batch[2][0] >= 12 else 0
+        return nn.functional.cross_entropy(model[-1](hidden) + again, batch[1])
+
+    expected = train(Alone(), network(), batches(6, 26), loss=loss)
+    with running(comm, bucket_mib=1e-5, **options) as run:
+        assert_close(train(run, network(), batches(2, 26), loss=loss), expected)
+
+
+def body_a_long_gradient_is_averaged_in_shared_memory(comm):
+    model = network(nn.Linear(8, 800), nn.Linear(800, 800), nn.Linear(800, 8))
+    model.load_state_dict(comm.bcast(model.state_dict()))
+    expected = train(Alone(), copy.deepcopy(model), batches(6, 14), epochs=1)
+    with running(comm) as run:
+        assert_close(train(run, model, batches(2, 14), epochs=1), expected)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def body_weights_that_are_loaded_after_a_break_stay(comm, mode):
+    with running(comm, mode=mode) as run:
+        model, optimizer, loader = prepare(run, batches(4))
+        for _ in run.epochs(3):
+            for batch in loader:
+                take_step(run, model, optimizer, batch)
+            break
+        model.load_state_dict(network().state_dict())
+        run.finish()
+        assert_same(model.state_dict(), network().state_dict())
+
+
+def body_a_server_gets_what_is_broadcast_before_prepare(comm):
+    with running(comm, mode="downpour") as run:
+        run.barrier()
+        value = run.broadcast({"rank": comm.rank})
+        model, optimizer = prepare(run)
+        for _ in run.steps(2):
+            take_step(run, model, optimizer, draw_batch())
+    assert value == {"rank": 1}
+
+
+def read_a_share(run, model, optimizer, loader):
+    for batch in loader:
+        take_step(run, model, optimizer, batch)
+    list(run.prepare(batches(4)))
+
+
+def keep_the_batches(run, model, optimizer, loader):
+    for batch in itertools.islice(itertools.cycle(loader), 8):
+        take_step(run, model, optimizer, batch)
+
+
+def take_the_same_batches(run, model, optimizer, loader):
+    for batch in batches(4):
+        take_step(run, model, optimizer, batch)
+
+
+def prepare_own_data(run, model, optimizer, loader):
+    for batch in run.prepare(DataLoader(torch.utils.data.Subset(loops.dataset(), range(run.worker, 45, 3)), 5)):
+        take_step(run, model, optimizer, batch)
+
+
+def cycle_rightly(run, model, optimizer, loader):
+    for batch in itertools.islice(cycle(loader), 8):
+        take_step(run, model, optimizer, batch)
+
+
+WARNINGS = {
+    "has not joined": read_a_share,
+    "batches that it has kept": keep_the_batches,
+    "the same losses": take_the_same_batches,
+    "other samples": prepare_own_data,
+    "": cycle_rightly,
+}
+
+
+@pytest.mark.parametrize("text", WARNINGS)
+def body_what_would_go_wrong_in_silence_is_warned_of(comm, text):
+    with warnings_of_nnlo() as warnings, running(comm) as run:
+        objects = prepare(run, batches(4))
+        for _ in run.epochs(1):
+            WARNINGS[text](run, *objects)
+    if comm.rank == 0:
+        assert [text in warning for warning in warnings] == [True] * bool(text), warnings

@@ -1,0 +1,5 @@
+"""Own loops that are composed of common habits, on one to three real ranks, against plain torch."""
+
+from tests.mpi.bodies import bodies_test
+
+test_habits = bodies_test("bodies_habits.py", ranks=(3,), seconds=90.0, others=())

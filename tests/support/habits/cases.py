@@ -1,0 +1,123 @@
+"""Draws a loop, its sizes and its mode from a seed."""
+
+import random
+from dataclasses import dataclass
+
+from tests.support.habits import batches, datasets, loops, models, rates, saving, seeds, steps, validation
+
+#: The public classes of these modules. In a loop, a later habit wraps the methods of an earlier one.
+HABITS = [
+    value
+    for module in (batches, datasets, loops, steps, models, validation, rates, saving, seeds)
+    for name, value in vars(module).items()
+    if isinstance(value, type) and value.__module__ == module.__name__ and not name.startswith("_")
+]
+#: Habits that are drawn more often, since they change the meaning of many others.
+WEIGHTS = {loops.Steps: 6, batches.DrawnBatches: 3, batches.ZippedLoaders: 3, steps.Accumulation: 3}
+OTHER_MODES = {
+    "local": {"mode": "local", "sync_every": 2},
+    "dsgd": {"mode": "dsgd"},
+    "dsgt": {"mode": "dsgt"},
+    "easgd": {"mode": "easgd"},
+    "downpour": {"mode": "downpour"},
+    "synchronous downpour": {"mode": "downpour", "synchronous": True},
+    "vote": {"mode": "vote"},
+    "gem": {"mode": "gem"},
+}
+ASYNCHRONOUS = ("easgd", "downpour", "gem")
+WITH_SERVER = (*ASYNCHRONOUS, "synchronous downpour", "vote")
+
+
+@dataclass(frozen=True)
+class Case:
+    seed: int
+    habits: tuple
+    mode: str
+    ranks: int
+    workers: int
+    batch_size: int
+    samples: int
+    other_samples: int
+    val_samples: int
+    #: The part of the training after which it is stopped.
+    stop: float
+
+    @property
+    def options(self):
+        return OTHER_MODES.get(self.mode, {"mode": self.mode})
+
+    @property
+    def script(self):
+        return type("Composed", tuple(sorted(self.habits, key=HABITS.index, reverse=True)), {})
+
+    @property
+    def may_be_refused(self):
+        validates = issubclass(self.script, validation.ValidationBySums)
+        meets_between_steps = validates and any("epochs" in habit.replaces for habit in self.habits)
+        return self.mode != "allreduce" and (meets_between_steps or not self.script.suits_all_modes)
+
+    def __str__(self):
+        names = ", ".join(habit.__name__ for habit in self.habits)
+        sizes = f"{self.samples} + {self.val_samples} samples in batches of {self.batch_size}"
+        return f"seed {self.seed}: {names}; {self.mode} on {self.ranks} ranks, {sizes}, stop at {self.stop:.0%}"
+
+
+def draw_case(seed):
+    rng = random.Random(seed)
+    habits = _draw_habits(rng, HABITS[seed % len(HABITS)])
+    mode = "allreduce" if rng.random() < 0.6 else rng.choice(list(OTHER_MODES))
+    ranks = rng.choice([1, 2, 2, 3, 3, 3])
+    workers = max(1, ranks - (mode in WITH_SERVER))
+    batch_size = rng.randint(2, 4)
+    step_size = workers * batch_size
+
+    def draw_samples(whole_steps):
+        return whole_steps * step_size + rng.choice([0, 1, 1, batch_size, batch_size + 1, step_size - 1])
+
+    return Case(
+        seed,
+        habits,
+        mode,
+        ranks,
+        workers,
+        batch_size,
+        samples=draw_samples(rng.randint(3, 5)),
+        other_samples=draw_samples(rng.randint(3, 5)),
+        val_samples=max(1, draw_samples(rng.randint(0, 2))),
+        stop=rng.random(),
+    )
+
+
+def covering_seeds():
+    """Few seeds that together check the habits on several workers in allreduce, and resume in each other mode."""
+    shown = {seed: _shown_by(draw_case(seed)) for seed in range(500)}
+    missing = set().union(*shown.values())
+    chosen = []
+    while missing:
+        chosen.append(max(shown, key=lambda seed: len(shown[seed] & missing)))
+        missing -= shown[chosen[-1]]
+    return sorted(chosen)
+
+
+def _shown_by(case):
+    script = case.script
+    if case.workers == 1:
+        return {("one worker", case.ranks)}
+    if case.mode != "allreduce":
+        return {case.mode} if script.can_resume and not case.may_be_refused else set()
+    return {
+        habit for habit in case.habits if (habit.is_exact, habit.can_resume) == (script.is_exact, script.can_resume)
+    }
+
+
+def _draw_habits(rng, first):
+    habits = [first]
+    fitting = HABITS
+    for _ in range(rng.randint(2, 5)):
+        fitting = [habit for habit in fitting if not (_excludes(habit, habits[-1]) or _excludes(habits[-1], habit))]
+        habits += rng.choices(fitting, [WEIGHTS.get(habit, 1) for habit in fitting])
+    return tuple(habits)
+
+
+def _excludes(habit, other):
+    return issubclass(habit, other) or bool(set(habit.replaces) & {*other.replaces, *other.needs})

@@ -1,0 +1,144 @@
+"""Runs a case on real ranks, and says what must hold. All ranks get all outcomes, so all reach the same verdict."""
+
+import tempfile
+import time
+import traceback
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+
+from nnlo.errors import NnloError, OptionsError, Preempted
+from tests.support.habits.cases import ASYNCHRONOUS
+from tests.support.habits.plain import PlainRun
+from tests.support.loops import running
+from tests.support.rank_files import shared_folder
+
+LEARNED = 0.9
+"""A loop has learned if its error has fallen below this part of the first."""
+
+
+@dataclass
+class Outcome:
+    """What one start of a script did on a rank. A server and a stopped worker have no result."""
+
+    figures: dict
+    rows: list
+    result: dict | None = None
+    error_ratio: float | None = None
+    refusal: str | None = None
+    failure: str | None = None
+
+
+def judge(world, case):
+    """Check a case on the first ranks of `world`. Returns "passed", "refused" or "FAILED", and the reason."""
+    comm = world.Split(int(world.rank < case.ranks))
+    verdict = None
+    if world.rank < case.ranks:
+        with shared_folder(comm) as folder:
+            try:
+                verdict = _check(comm, case, folder)
+            except AssertionError as mismatch:
+                verdict = "FAILED", str(mismatch)
+    comm.Free()
+    return _allgather(world, verdict)[0]
+
+
+def run_plainly(case, replayed=None):
+    with tempfile.TemporaryDirectory() as folder:
+        script = case.script(PlainRun(), case, Path(folder), replayed=replayed)
+        result = script.main()
+    return Outcome(script.figures, script.rows, result, script.error_ratio)
+
+
+def _check(comm, case, folder):
+    unbroken = _start(comm, case, folder, may_be_refused=case.may_be_refused)
+    for outcome in unbroken:
+        if outcome.refusal:
+            return "refused", outcome.refusal
+    _assert_learned(unbroken, "the unbroken run")
+    if case.script.has_random_order and case.workers > 1:
+        assert unbroken[0].rows != unbroken[1].rows, "two workers draw the same batches"
+    if case.mode == "allreduce" and case.script.is_exact:
+        _check_against_torch(case, unbroken)
+    if case.script.can_resume:
+        _check_resuming(comm, case, folder, unbroken)
+    return "passed", ""
+
+
+def _check_against_torch(case, outcomes):
+    assert len({len(outcome.rows) for outcome in outcomes}) == 1, "the workers have different numbers of batches"
+    steps = zip(*(outcome.rows for outcome in outcomes), strict=True)
+    rows = [[row for share in shares for row in share] for shares in steps]
+    plain = run_plainly(case, rows if case.script.has_random_order else None)
+    for worker, outcome in enumerate(outcomes):
+        what = f"worker {worker} against torch, with the rows {rows[:7]}... against {plain.rows[:7]}..."
+        _assert_close(outcome.result, plain.result, case.script.tolerance, what)
+        # Some figures are only the first worker's.
+        figures = plain.figures | outcome.figures if worker else outcome.figures
+        _assert_close(figures, plain.figures, case.script.tolerance, what)
+
+
+def _check_resuming(comm, case, folder, unbroken):
+    options = {"checkpoint": folder / "checkpoints", "restore": "auto"}
+    stop_at = 1 + int(case.stop * len(unbroken[-1].rows))
+    stopped = _start(comm, case, folder, stop_at, **options)
+    resumed = _start(comm, case, folder, **options)
+    _assert_learned(resumed, "the resumed run")
+    if case.mode in ASYNCHRONOUS:
+        return
+    # After a late signal the run may finish, and the second start then has to restore the finished run.
+    assert case.stop > 0.5 or stopped[0].result is None, f"the signal after {stop_at} batches did not stop the run"
+    for worker, (whole, first, second) in enumerate(zip(unbroken, stopped, resumed, strict=True)):
+        what = f"worker {worker}, signal after {stop_at} batches, resumed after {len(first.rows)}"
+        assert first.rows + second.rows == whole.rows, f"{what}: rows {first.rows} + {second.rows}, not {whole.rows}"
+        if not second.rows:  # a run that was finished before it started need not return a history
+            second.result.setdefault("history", whole.result["history"])
+        _assert_close(second.result["model"], whole.result["model"], 1e-12, what)
+        _assert_close(second.result, whole.result, case.script.tolerance, what)
+        _assert_close(first.figures | second.figures, whole.figures, case.script.tolerance, what)
+
+
+def _start(comm, case, folder, stop_at=None, may_be_refused=False, **options):
+    """Run the script under nnlo; returns the outcome of each worker."""
+    with running(comm, **case.options, **options) as run:
+        script = case.script(run, case, folder, stop_at)
+        own = Outcome(script.figures, script.rows)
+        try:  # an exception that left the run would end the job
+            own.result = script.main()
+            own.error_ratio = script.error_ratio
+        except Preempted:
+            raise
+        except Exception as error:
+            if may_be_refused and isinstance(error, OptionsError):
+                own.refusal = str(error)
+            else:
+                own.failure = traceback.format_exc()
+            with suppress(NnloError):  # that nothing was trained
+                run.finish()
+    outcomes = _allgather(comm, own)
+    for rank, outcome in enumerate(outcomes):
+        assert outcome.failure is None, f"rank {rank}: {outcome.failure}"
+    return outcomes[-case.workers :]
+
+
+def _allgather(comm, value):
+    """Gather without keeping a core from the ranks that still train."""
+    request = comm.Ibarrier()
+    while not request.Test():
+        time.sleep(0.002)
+    return comm.allgather(value)
+
+
+def _assert_learned(outcomes, what):
+    for outcome in outcomes:
+        assert outcome.result is not None, f"{what} did not reach its end"
+        assert outcome.error_ratio < LEARNED, f"{what} ends with {outcome.error_ratio:.2f} of its first error"
+
+
+def _assert_close(found, expected, tolerance, what):
+    try:
+        torch.testing.assert_close(found, expected, atol=tolerance, rtol=tolerance)
+    except (AssertionError, TypeError) as mismatch:
+        raise AssertionError(f"{what}: {mismatch}") from None

@@ -1,0 +1,157 @@
+"""Steps, phases, stops and the end of a loop in one process."""
+
+import json
+import os
+import signal
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+import nnlo
+from nnlo.errors import OptionsError
+from tests.support import loops
+from tests.support.loops import Alone, assert_close, assert_same, batches, network, running, take_step, train
+
+
+def train_in_phases(run, stop=None):
+    """Two epochs of the last layer, then six steps of all layers with another optimizer."""
+    model = network()
+    model[0].requires_grad_(False)
+    model, optimizer, loader = run.prepare(model, loops.momentum_sgd(model), batches(15))
+
+    def step(batch):
+        take_step(run, model, optimizer, batch)
+        if stop is not None and run.step == stop:
+            signal.raise_signal(signal.SIGUSR1)
+
+    for _ in run.epochs(2, finish=False):
+        for batch in loader:
+            step(batch)
+    model[0].weight.data *= 0.5
+    optimizer = run.prepare(loops.adamw(model.requires_grad_(True)))
+    for number in run.steps(6):
+        step(loops.dataset()[number : number + 9])
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("stop", [1, 5, 8, None])
+def test_phases_resume(stop, tmp_path):
+    with running(checkpoint=tmp_path) as run:
+        train_in_phases(run, stop)
+    assert (run.step == 12) == (stop is None)
+    with running(checkpoint=tmp_path, restore="auto") as run:
+        state = train_in_phases(run)
+    assert_same(state, train_in_phases(Alone()))
+
+
+def test_training_after_the_end_names_the_fix():
+    with running() as run:
+        train(run, network(), batches(9))
+        with pytest.raises(OptionsError, match="finish=False"):
+            list(run.steps(2))
+
+
+def test_finished_steps_can_be_extended(tmp_path):
+    def script(count):
+        with running(checkpoint=tmp_path, restore="auto") as run:
+            model = network()
+            model, optimizer = run.prepare(model, loops.adamw(model))
+            return [take_step(run, model, optimizer, loops.dataset()[:]) or step for step in run.steps(count)]
+
+    assert [script(3), script(3), script(5)] == [[0, 1, 2], [], [3, 4]]
+
+
+def test_a_test_score_reaches_the_stored_history(tmp_path):
+    with running(output=tmp_path) as run:
+        train(run, network(), batches(9))
+        for values in run.prepare(DataLoader(torch.arange(100.0), 32)):
+            run.log(test_mean=values.mean())
+    (path,) = tmp_path.glob("*history.json")
+    assert json.loads(path.read_text())["epochs"][-1]["test_mean"] == pytest.approx(49.5)
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "local", "downpour"])
+def test_rounds_end_the_loop(mode):
+    with running(mode=mode, rounds=7, **({"sync_every": 1} if mode == "local" else {})) as run:
+        train(run, network(), batches(9), epochs=5)
+        assert [entry["updates"] for entry in run.finish()["epochs"]] == [5, 2]
+
+
+class StopAtOnce(nnlo.Callback):
+    def on_train_batch_end(self, batch, logs):
+        self.manager.stop("enough", at_once=True)
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "downpour"])
+def test_a_stop_within_an_epoch_leaves_a_checkpoint(mode, tmp_path):
+    with running(mode=mode, checkpoint=tmp_path, callbacks=[StopAtOnce()]) as run:
+        train(run, network(), batches(3))
+        assert run.finish()["outcome"] == "stopped"
+    with running(mode=mode, checkpoint=tmp_path, restore="auto") as run:
+        state = train(run, network(), batches(3))
+        assert run.finish()["restored"]
+    assert_close(state, train(Alone(), network(), batches(3)))
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "downpour"])
+def test_a_plain_range_trains_as_epochs_do_until_it_is_stopped(mode):
+    def script(uses_range):
+        with running(mode=mode, early_stopping="val_loss,<,1") as run:
+            model = network(nn.BatchNorm1d(8), nn.Dropout())
+            model, optimizer, loader = run.prepare(model, loops.adamw(model), batches(9, shuffle=True))
+            for epoch in range(5) if uses_range else run.epochs(5):
+                for batch in loader:
+                    run.log(number=epoch)
+                    take_step(run, model, optimizer, batch)
+                run.log(val_loss=epoch)
+            return model.state_dict(), [(entry["number"], entry["val_loss"]) for entry in run.finish()["epochs"]]
+
+    assert_same(script(True), script(False))
+
+
+class ProcessNumbers(torch.utils.data.TensorDataset):
+    def __getitem__(self, index):
+        return *super().__getitem__(index), os.getpid()
+
+
+def test_loader_processes_outlast_the_signal_that_preempts_the_job(tmp_path):
+    def preempt(batch):
+        if run.step == 0:
+            os.kill(batch[3][0], signal.SIGINT)
+            assert os.system(f"kill -TERM {batch[3][0]} {os.getpid()}") == 0
+
+    loader = DataLoader(ProcessNumbers(*loops.dataset().tensors), 3, num_workers=1)
+    with pytest.raises(SystemExit, match="85"), nnlo.init(checkpoint=tmp_path, verbose=False) as run:
+        train(run, network(), loader, each_step=preempt)
+
+
+class EndlessLoader(DataLoader):
+    def __iter__(self):
+        while True:
+            yield from super().__iter__()
+
+
+def test_a_loader_that_does_not_follow_its_sampler_is_refused():
+    with running() as run, pytest.raises(OptionsError, match="EndlessLoader"):
+        list(run.prepare(EndlessLoader(loops.dataset(), 9)))
+
+
+def test_two_passes_at_once_have_different_orders():
+    with running() as run:
+        loader = run.prepare(batches(45, shuffle=True))
+        ((first, second),) = zip(loader, loader, strict=True)
+    assert first[2].tolist() != second[2].tolist()
+
+
+def test_a_new_iterator_for_each_step_gives_new_batches():
+    with running() as run:
+        model = network()
+        model, optimizer, loader = run.prepare(model, loops.adamw(model), batches(9, shuffle=True))
+        seen = set()
+        for _ in run.steps(4):
+            batch = next(iter(loader))
+            take_step(run, model, optimizer, batch)
+            seen.add(tuple(batch[2].tolist()))
+        assert (len(seen), run.finish()["epochs"][0]["samples"]) == (4, 36)
