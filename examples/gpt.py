@@ -1,4 +1,4 @@
-"""Trains a small GPT on the characters of a text, with a training loop of its own.
+"""Trains a small GPT on the characters of a text, with a loop that draws its own batches and counts steps.
 
 python gpt.py
 mpirun -np 4 python gpt.py --mode dsgd --text shakespeare.txt
@@ -12,7 +12,6 @@ from pydoc_data.topics import topics
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 
@@ -20,11 +19,14 @@ LENGTH = 32
 WIDTH = 64
 HEADS = 4
 LAYERS = 2
+BATCH_SIZE = 16
 WARM_UP_STEPS = 10
+VALIDATE_EVERY = 200
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--mode", default="allreduce")
-parser.add_argument("--epochs", type=int, default=3)
+parser.add_argument("--steps", type=int, default=1000)
+parser.add_argument("--checkpoint", help="a folder to save checkpoints in, and to resume from")
 parser.add_argument("--text", type=Path, help="a text file (default the help that comes with Python)")
 parser.add_argument("--characters", type=int, default=200_000, help="how much of the text to use")
 args = parser.parse_args()
@@ -67,8 +69,19 @@ class GPT(nn.Module):
         return ids
 
 
+def compute_loss(windows):
+    windows = windows.to(run.device)
+    return F.cross_entropy(model(windows[:, :-1]).flatten(0, 1), windows[:, 1:].flatten())
+
+
+def validate():
+    share = val_windows[run.worker :: run.num_workers]
+    with run.centre(), torch.no_grad():
+        return run.mean(compute_loss(share), len(share))
+
+
 def rate_factor(step):
-    progress = min(1.0, step / (args.epochs * len(loader)))
+    progress = min(1.0, step / args.steps)
     return min(1.0, (step + 1) / WARM_UP_STEPS) * (0.55 + 0.45 * math.cos(math.pi * progress))
 
 
@@ -76,27 +89,31 @@ text = args.text.read_text() if args.text else " ".join(" ".join(topics.values()
 text = text[: args.characters]
 alphabet = sorted(set(text))
 numbers = {character: number for number, character in enumerate(alphabet)}
-windows = torch.tensor([numbers[character] for character in text]).unfold(0, LENGTH + 1, LENGTH)
-loader = DataLoader(TensorDataset(windows[:, :-1], windows[:, 1:]), batch_size=16, shuffle=True)
+ids = torch.tensor([numbers[character] for character in text])
+split = len(ids) * 19 // 20
+train_windows = ids[:split].unfold(0, LENGTH + 1, 1)
+val_windows = ids[split:].unfold(0, LENGTH + 1, LENGTH)
 
 torch.manual_seed(0)
 model = GPT(len(alphabet))
 matrices = [parameter for parameter in model.parameters() if parameter.ndim > 1]
 vectors = [parameter for parameter in model.parameters() if parameter.ndim == 1]
 optimizer = torch.optim.AdamW([{"params": matrices}, {"params": vectors, "weight_decay": 0.0}], lr=0.003)
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate_factor)
 
-with nnlo.init(mode=args.mode) as run:
-    model, optimizer, loader = run.prepare(model, optimizer, loader)
-    scheduler = run.prepare(torch.optim.lr_scheduler.LambdaLR(optimizer, rate_factor))
-    for _ in run.epochs(args.epochs):
-        for ids, targets in loader:
-            optimizer.zero_grad()
-            loss = F.cross_entropy(model(ids).flatten(0, 1), targets.flatten())
-            run.backward(loss, samples=targets.numel())
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-            scheduler.step()
+run = nnlo.init(mode=args.mode, checkpoint=args.checkpoint, restore="auto" if args.checkpoint else None)
+model, optimizer, scheduler = run.prepare(model, optimizer, scheduler)
+for step in run.steps(args.steps):
+    batch = train_windows[torch.randint(len(train_windows), (BATCH_SIZE,))]  # each worker draws others
+    optimizer.zero_grad()
+    run.backward(compute_loss(batch), samples=BATCH_SIZE)
+    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    scheduler.step()
+    if (step + 1) % VALIDATE_EVERY == 0:
+        run.log(val_loss=validate())
+run.finish()
 
 if run.is_main:
-    generated = model.generate(windows[0, :8].to(run.device), 200)
+    generated = model.generate(ids[:8].to(run.device), 200)
     print("".join(alphabet[number] for number in generated.tolist()))

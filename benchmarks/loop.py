@@ -1,0 +1,161 @@
+"""Speed and memory of an own loop, against torch's DDP over gloo and against `fit`.
+
+python benchmarks/loop.py                   # on one host, and on two hosts at 1 Gbit/s, which needs root
+python benchmarks/loop.py --links local     # on one host only
+
+Two ranks train the transformer of `large.py`, here with 97 MB, by the same AdamW in `allreduce`. The programs take
+turns, each with processes of its own. Speed is that of the median step on the slower rank, without the first steps.
+Memory is the highest peak of a rank from before it builds the model to the end of the run, in copies of the weights.
+The hosts are network namespaces (`hosts.py`).
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import statistics
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from hosts import Hosts, missing
+from large import BATCH, LR, WORDS, PeakMemory, build_model, make_texts, release_free_memory, token_loss
+from launch import PYTHON, figures
+from paired import interleaved, medians, ratios
+from quick import parse_with_quick
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import nnlo
+from nnlo.comm import world_comm
+
+RANKS = 2
+UNTIMED_STEPS = 2
+"""AdamW creates its state in the first step, and DDP rebuilds its buckets in the second."""
+LOCAL = "local"
+SPEED = "samples/s"
+
+Loss = Callable[[Tensor, Tensor], Tensor]
+Rounds = dict[str, list[dict[str, float]]]
+
+
+def make_optimizer(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(model.parameters(), LR, fused=True)
+
+
+def train_by_ddp(model: nn.Module, texts: TensorDataset, loss: Loss) -> None:
+    wrapped = nn.parallel.DistributedDataParallel(model)
+    optimizer = make_optimizer(model)
+    for x, y in DataLoader(texts, BATCH, sampler=range(dist.get_rank(), len(texts), RANKS)):
+        optimizer.zero_grad()
+        loss(wrapped(x), y).backward()
+        optimizer.step()
+
+
+def train_by_fit(model: nn.Module, texts: TensorDataset, loss: Loss) -> None:
+    options = {"mode": "allreduce", "master_trains": True, "epochs": 1, "verbose": False}
+    nnlo.fit(model, DataLoader(texts, BATCH), loss=loss, optimizer=make_optimizer, **options)
+
+
+def train_by_loop(model: nn.Module, texts: TensorDataset, loss: Loss) -> None:
+    with nnlo.init(verbose=False) as run:
+        model, optimizer, loader = run.prepare(model, make_optimizer(model), DataLoader(texts, BATCH))
+        for _ in run.epochs(1):
+            for x, y in loader:
+                optimizer.zero_grad()
+                run.backward(loss(model(x), y))
+                optimizer.step()
+
+
+PROGRAMS = {"DDP": train_by_ddp, "fit": train_by_fit, "own loop": train_by_loop}
+
+
+def run_rank(program: str, layers: int, words: int, steps: int, folder: str) -> None:
+    """One process of a run; the first prints the result."""
+    comm = world_comm()
+    if program == "DDP":
+        dist.init_process_group("gloo", f"file://{folder}/store", rank=comm.rank, world_size=RANKS)
+    times = []
+
+    def timed_loss(logits: Tensor, labels: Tensor) -> Tensor:
+        if logits.requires_grad:
+            times.append(time.perf_counter())
+        return token_loss(logits, labels)
+
+    train = PROGRAMS[program]
+    # A tiny model first, so that neither imports nor the buffers of libraries count.
+    train(build_model("all", 0, 8), make_texts(RANKS * BATCH, 8), token_loss)
+    release_free_memory()
+    memory = PeakMemory()
+    try:
+        model = build_model("all", layers, words)
+        train(model, make_texts((UNTIMED_STEPS + steps + 1) * RANKS * BATCH, words), timed_loss)
+    finally:
+        peak = memory.stop()
+    seconds = comm.gather(statistics.median(end - start for start, end in itertools.pairwise(times[-steps - 1 :])))
+    copies = comm.gather(peak / sum(parameter.nbytes for parameter in model.parameters()))
+    if program == "DDP":
+        dist.destroy_process_group()
+    if comm.rank == 0:
+        print(json.dumps({SPEED: RANKS * BATCH / max(seconds), "copies": max(copies)}))
+
+
+def run_program(program: str, arguments: argparse.Namespace, hosts: Hosts | None) -> dict[str, float]:
+    with tempfile.TemporaryDirectory() as folder:
+        settings = [program, arguments.layers, arguments.words, arguments.steps, folder]
+        command = [PYTHON, __file__, "--rank", json.dumps(settings)]
+        if hosts is None:
+            return figures(["mpirun", "-np", str(RANKS), *command], GLOO_SOCKET_IFNAME="lo")
+        return figures(hosts.mpirun(RANKS, command), GLOO_SOCKET_IFNAME="eth0")
+
+
+def measure(arguments: argparse.Namespace, hosts: Hosts | None) -> Rounds:
+    return interleaved({name: partial(run_program, name, arguments, hosts) for name in PROGRAMS}, arguments.rounds)
+
+
+def print_table(results: dict[str, Rounds]) -> None:
+    print(f"\n| link | program | {SPEED} | of DDP's (lowest, highest) | highest peak, copies |")
+    print("| --- " * 5 + "|")
+    for link, rounds in results.items():
+        for program, middle in medians(rounds).items():
+            each = ratios(rounds, program, "DDP", SPEED)
+            relative = f"{statistics.median(each):.2f} ({min(each):.2f}, {max(each):.2f})"
+            peak = max(result["copies"] for result in rounds[program])
+            print(f"| {link} | {program} | {middle[SPEED]:.1f} | {relative} | {peak:.1f} |")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--links", nargs="+", default=[LOCAL, "1gbit"], help=f"{LOCAL}, or rates in tc's notation")
+    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--steps", type=int, default=5, help="how many steps of a run are timed")
+    parser.add_argument("--layers", type=int, default=5)
+    parser.add_argument("--words", type=int, default=WORDS, help="the size of the vocabulary")
+    parser.add_argument("--out", type=Path, help="a JSON file for the results")
+    parser.add_argument("--rank", help=argparse.SUPPRESS)
+    arguments = parse_with_quick(parser, links=[LOCAL], rounds=1, steps=1, layers=0, words=256)
+    if arguments.rank:
+        run_rank(*json.loads(arguments.rank))
+        return
+    if arguments.links != [LOCAL] and (reason := missing()):
+        parser.error(f"{reason}: give --links {LOCAL}")
+    results = {}
+    for link in arguments.links:
+        if link == LOCAL:
+            results[link] = measure(arguments, None)
+        else:
+            with Hosts(RANKS) as hosts:
+                hosts.limit(link)
+                results[link] = measure(arguments, hosts)
+    print_table(results)
+    if arguments.out:
+        arguments.out.write_text(json.dumps(results, indent=1))
+
+
+if __name__ == "__main__":
+    main()
