@@ -40,10 +40,9 @@ class ModelAdapter:
         self.model = module
         self.compiled: Mapping[str, Any] = {}
 
-    @property
-    def name(self) -> str:
-        """The name of the class of the user's model."""
-        return type(self.model).__name__
+    def display_name(self, name: str) -> str:
+        """The model's name in logs and reports: `name`, or the user's class in place of the class of a wrapper."""
+        return type(self.model).__name__ if name == type(self.module).__name__ else name
 
     def unwrap(self) -> Any:
         """Give the user's model the module's weights, and return the model."""

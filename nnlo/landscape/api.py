@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.adapter import adapter_of, as_torch_module
+from nnlo.adapter import as_torch_module
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_everywhere
 from nnlo.data import as_data, names_files
@@ -34,7 +34,7 @@ Run = str | os.PathLike[str] | Sequence[Weights]
 class _CopyBuilder(ModelBuilder):
     def __init__(self, model: nn.Module, step: Callable[..., Any] | None) -> None:
         super().__init__()
-        self.name = adapter_of(model).name
+        self.name = type(model).__name__
         self.training_step = step
         self._model = model
 

@@ -110,7 +110,7 @@ def build_fit_manager(
         OptionsError: If the options cannot work.
     """
     steps: Values = {"training_step": options.get("step"), "validation_step": options.get("validation_step")}
-    source = ModelSpec(adapter_of(model).name, "fit()", lambda: model, get_datasets=lambda: data, **steps)
+    source = ModelSpec(type(model).__name__, "fit()", lambda: model, get_datasets=lambda: data, **steps)
     resolved = resolve_fit(option_set, options, source, adapter_of(model).compiled.get("optimizer") is not None)
     arguments = _select_objects(options, _MANAGER_OBJECTS)
     arguments |= {name: options.get(name) for name in ("output", "scheduler")}

@@ -23,3 +23,5 @@ def record_measured(history: History, job: Job, module: nn.Module) -> None:
         arguments["metric_modes"] = arguments.get("metric_modes", {}) | modes
     if step.tracker and step.tracker.aliases:
         history["metric_aliases"] = list(step.tracker.aliases)
+    if (name := adapter_of(module).display_name(job.builder.name)) != job.builder.name:
+        history["model_class"] = name

@@ -95,7 +95,8 @@ def add_heading(figure: Figure, name: str, details: str) -> None:
 def _run_title(history: History) -> str:
     """Model and trial, and the outcome if it is not "done"."""
     outcome = str(history.get("outcome") or "done")
-    parts = [str(history[key]) for key in ("model", "trial") if history.get(key)]
+    model = history.get("model_class") or history.get("model")
+    parts = [str(part) for part in (model, history.get("trial")) if part]
     if outcome != "done":
         return "  ".join([*parts, f"({outcome})"])
     return "  ".join(parts)

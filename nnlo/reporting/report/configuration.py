@@ -51,6 +51,7 @@ _SECTIONS = (
 #: The entries of a history that the report shows elsewhere.
 _SHOWN_ELSEWHERE = (
     "model",
+    "model_class",
     "trial",
     "outcome",
     "stop_reason",

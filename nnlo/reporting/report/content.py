@@ -50,7 +50,7 @@ def headline(history: History) -> dict[str, str]:
     trial = str(history.get("trial") or "")
     details = "   ·   ".join(filter(None, parts))
     return {
-        "model": str(history.get("model", "run")),
+        "model": str(history.get("model_class") or history.get("model", "run")),
         "trial": trial,
         "outcome": outcome,
         "kind": kind,

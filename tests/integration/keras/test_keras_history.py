@@ -32,8 +32,13 @@ def test_model_and_metrics_are_shown_by_the_users_names(capsys):
     history = nnlo.fit(make_model(), DATA, DATA, epochs=1)
     line = next(line for line in capsys.readouterr().err.splitlines() if "done" in line)
     assert [word for word in line.split() if "acc" in word] == ["accuracy", "val_accuracy"]
-    assert history["model"] == "Sequential"
+    assert history["model_class"] == "Sequential"
     assert history["epochs"][0]["val_acc"] == history["epochs"][0]["val_accuracy"]
+
+
+def test_the_files_have_their_released_names(tmp_path):
+    nnlo.fit(make_model(), DATA, epochs=1, output=tmp_path, trial_name="a", verbose=False)
+    assert (tmp_path / "KerasModule_a_weights.pt").is_file()
 
 
 @pytest.mark.parametrize(("ranks", "mode"), [(None, None), (3, None), (3, "allreduce"), (3, "local")])
