@@ -16,7 +16,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch, make_evaluation_order
-from nnlo.data.datasets.wrappers import DatasetData, rows_of
+from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader, mix_seed
@@ -60,6 +60,8 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
     data.skips = job.config.fault_tolerance.on_bad_file == "skip"
     data.worker = max(0, job.topology.nodes[transport.rank].worker - 1)
     data.num_workers = job.topology.workers
+    if isinstance(data, DatasetData | IterableData):  # ranks compare their samples, and must see the same stream
+        data.processes.set_seed(derive_seed(job.seed, SeedPurpose.LOADERS))
     if data.makes_batches:
         return await plan_generator(transport, job, data, unsharded_copy(job, data), is_classification(job))
     if isinstance(data, DatasetData):
@@ -107,6 +109,9 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     """The plan for a map-style dataset: its batches are numbered like those of files."""
     await run_on_all(transport, partial(_refuse_file_options, job))
     index, held_out = await index_training_data(transport, job, data)
+    await run_on_all(
+        transport, partial(data.processes.set_seed, derive_seed(job.seed, SeedPurpose.LOADERS, data.worker))
+    )
     sample = await run_on_all(transport, partial(read_first_rows, data, index))
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))

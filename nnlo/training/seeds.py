@@ -27,6 +27,7 @@ class SeedPurpose(IntEnum):
     PARTS = 5  # which samples belong to which worker, if they are split: the same on every rank
     VALIDATION = 6  # whatever user code draws in a validation: the same in each, so that they can be compared
     LATER_FIT = 7  # the seed of a whole job, if `fit` has trained its model before
+    LOADERS = 8  # generators that a dataset seeds in its loader processes
 
 
 def derive_seed(seed: int, purpose: SeedPurpose, peer: int = 0) -> int:

@@ -1,8 +1,8 @@
 """Loader processes, for a DataLoader's `num_workers`.
 
 They are forks of their rank, as torch's are on Linux, and so share its memory. Where the user or the system has another
-start method, they are new interpreters, which get a pickle and do not run the user's script again. They never use MPI,
-and each ends as soon as its rank does, however that ends.
+start method, or the dataset needs a GPU, they are new interpreters, which get a pickle and do not run the user's script
+again. They never use MPI, and each ends as soon as its rank does, however that ends.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import gc
 import multiprocessing
 import os
 import pickle
+import re
 import signal
 import subprocess
 import sys
@@ -24,10 +25,11 @@ from contextlib import suppress
 from functools import cached_property, partial
 from multiprocessing import popen_fork
 from multiprocessing.connection import Connection, Pipe
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NamedTuple, NoReturn
 
 import cloudpickle
 import torch
+from torch.utils.data import DataLoader, Dataset
 
 from nnlo.data.datasets import transfer
 from nnlo.errors import DataError
@@ -42,9 +44,22 @@ _POLL_SECONDS = 0.2
 _USER_MODULE_PREFIX = "_nnlo_"
 #: The signals that preempt a job are for the rank, which needs batches until it has saved its checkpoint.
 _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+#: No library has a class of errors for a GPU that a fork cannot use. A false match only costs a second attempt.
+_FORK_FAILURE = re.compile(r"fork|cuda|xpu|hip ?error", re.IGNORECASE)
 
-#: The object whose methods a process calls, and the `worker_init_fn`.
-_Work: TypeAlias = tuple[Any, Callable[[int], None] | None]
+
+class _Work(NamedTuple):
+    """What a loader process gets; see `LoaderProcesses`. Each process adds its number to `seed`."""
+
+    reader: Any
+    worker_init_fn: Callable[[int], None] | None
+    seed: int = 0
+
+    def to_pickle(self) -> bytes:
+        for name, module in list(sys.modules.items()):
+            if name.startswith(_USER_MODULE_PREFIX):
+                cloudpickle.register_pickle_by_value(module)
+        return bytes(cloudpickle.dumps(self))
 
 
 class LoaderProcesses:
@@ -55,18 +70,17 @@ class LoaderProcesses:
 
     Args:
         reader: The object. Its attribute `dataset` is what `torch.utils.data.get_worker_info()` shows.
-        count: The number of processes.
-        worker_init_fn: Called in each process with its number.
-        context: The DataLoader's `multiprocessing_context`.
+            Its `has_position` says whether an answer depends on the calls before.
+        loader: Has `num_workers`, `worker_init_fn`, `timeout` and `multiprocessing_context`; None for no processes.
     """
 
-    def __init__(
-        self, reader: Any, count: int, worker_init_fn: Callable[[int], None] | None, context: Any = None
-    ) -> None:
-        self._reader = reader
-        self._count = count
-        self._worker_init_fn = worker_init_fn
-        method = (context or multiprocessing).get_start_method(allow_none=True)
+    def __init__(self, reader: Any, loader: DataLoader[Any] | None) -> None:
+        if loader is None:
+            loader = DataLoader(Dataset())
+        self._work = _Work(reader, loader.worker_init_fn)
+        self._count = loader.num_workers
+        self._timeout = loader.timeout or None
+        method = (loader.multiprocessing_context or multiprocessing).get_start_method(allow_none=True)
         self._forks = method == "fork" or (method is None and sys.platform == "linux")
         self._started: list[_LoaderProcess] = []
         self._lock = threading.Lock()
@@ -77,28 +91,29 @@ class LoaderProcesses:
         if self._forks or not self._count:
             return self._count
         try:
-            self._pickle()
+            self._work.to_pickle()
         except Exception as error:
             fault = f"num_workers={self._count}: the dataset cannot be pickled for loader processes ({error})"
-            if self._worker_init_fn is not None:
+            if self._work.worker_init_fn is not None:
                 raise DataError(f"{fault}: open its files in worker_init_fn, or set num_workers=0") from error
             LOG.warning("%s, so each rank reads it itself: open its files on first use", fault)
             return 0
         return self._count
 
-    def _pickle(self) -> bytes:
-        for name, module in list(sys.modules.items()):
-            if name.startswith(_USER_MODULE_PREFIX):
-                cloudpickle.register_pickle_by_value(module)
-        return bytes(cloudpickle.dumps((self._reader, self._worker_init_fn)))
+    def set_seed(self, seed: int) -> None:
+        """Set the seed that `worker_init_fn` and torch's `get_worker_info()` see. Ends processes with another seed."""
+        seed %= 2**31  # numpy.random.seed takes only 32 bits
+        if seed != self._work.seed:
+            self.close()
+            self._work = self._work._replace(seed=seed)
 
     def submit(self, number: int, method: str, *arguments: Any) -> Future[Any]:
         """Call a method in the process `number` modulo `count`, after the calls that it already has."""
         with self._lock:
             if not self._started:
-                work = (self._reader, self._worker_init_fn) if self._forks else self._pickle()
+                work = self._work if self._forks else self._work.to_pickle()
                 for new in range(self.count):
-                    self._started.append(_LoaderProcess(work, new, self.count))
+                    self._started.append(_LoaderProcess(work, new, self.count, self._timeout))
             return self._started[number % self.count].submit(method, arguments)
 
     def close(self) -> None:
@@ -111,38 +126,80 @@ class LoaderProcesses:
 class _LoaderProcess:
     """One process, and the thread that waits for its answers. It is a new interpreter if `work` is a pickle."""
 
-    def __init__(self, work: _Work | bytes, number: int, count: int) -> None:
-        self._connection, theirs = Pipe()
+    def __init__(self, work: _Work | bytes, number: int, count: int, timeout: float | None) -> None:
+        self._number = number
+        self._count = count
+        self._timeout = timeout
         self._thread = ThreadPoolExecutor(1, "loading")
+        self._start(work)
+        if isinstance(work, bytes):
+            self._thread.submit(self._send_work, work)
+
+    def _start(self, work: _Work | bytes) -> None:
+        self._connection, theirs = Pipe()
         self._process: subprocess.Popen[bytes] | popen_fork.Popen
+        #: The work of a fork, as long as a new interpreter could take it over.
+        self._movable_work = None if isinstance(work, bytes) else work
         with theirs:
             if isinstance(work, bytes):
-                self._process = _start_interpreter(theirs, number, count)
-                self._thread.submit(self._connection.send_bytes, work)
+                self._process = _start_interpreter(theirs, self._number, self._count)
             else:
-                program = partial(_run_fork, work, self._connection, theirs, os.getpid(), number, count)
+                program = partial(_run_fork, work, self._connection, theirs, os.getpid(), self._number, self._count)
                 # Process.start() refuses to run in a pool's process, and has the rank wait for the child at its exit.
                 self._process = popen_fork.Popen(multiprocessing.get_context("fork").Process(target=program))
+
+    def _send_work(self, payload: bytes) -> None:
+        """Returns once the interpreter has loaded the pickle, since its imports do not count for the timeout."""
+        with suppress(EOFError, OSError):  # the next call reports the end of the process
+            self._connection.send_bytes(payload)
+            self._connection.recv_bytes()
 
     def submit(self, method: str, arguments: tuple[Any, ...]) -> Future[Any]:
         return self._thread.submit(self._call, method, arguments)
 
     def _call(self, method: str, arguments: tuple[Any, ...]) -> Any:
-        try:
-            self._connection.send((method, arguments))
-            result, failure = transfer.receive(self._connection)
-        except (EOFError, OSError):
-            fault = f"a loader process has ended with code {self._process.wait()}"
-            raise DataError(f"{fault}: if memory is short, lower num_workers; with 0, you see the cause") from None
+        result, failure = self._exchange(method, arguments)
+        if failure and _FORK_FAILURE.search(failure[0]) and self._replace_fork():
+            result, failure = self._exchange(method, arguments)
         if failure:
             raise RuntimeError(f"{failure[0]}\nin a loader process:\n{failure[1]}")
+        if self._movable_work and self._movable_work.reader.has_position:
+            self._movable_work = None
         return result
+
+    def _exchange(self, method: str, arguments: tuple[Any, ...]) -> Any:
+        with suppress(EOFError, OSError):
+            self._connection.send((method, arguments))
+            if self._connection.poll(self._timeout):
+                return transfer.receive(self._connection)
+            self._process.kill()  # its late answer would be taken for the answer to the next call
+            raise DataError(f"a loader process has given no batch in {self._timeout} s: raise the DataLoader's timeout")
+        fault = f"a loader process has ended with code {self._process.wait()}"
+        raise DataError(f"{fault}: if memory is short, lower num_workers; with 0, you see the cause")
+
+    def _replace_fork(self) -> bool:
+        """Start a new interpreter in place of a fork; False if that is not possible."""
+        if self._movable_work is None:
+            return False
+        try:
+            payload = self._movable_work.to_pickle()
+        except Exception as error:
+            LOG.warning("the dataset fails in a fork, and cannot be pickled (%s): set num_workers=0", error)
+            return False
+        self._end()
+        self._start(payload)
+        self._send_work(payload)
+        return True
+
+    def _end(self) -> None:
+        self._process.kill()
+        self._process.wait()
+        self._connection.close()
 
     def close(self) -> None:
         self._process.kill()
-        self._process.wait()
         self._thread.shutdown(cancel_futures=True)
-        self._connection.close()
+        self._end()
 
 
 def _start_interpreter(connection: Connection, number: int, count: int) -> subprocess.Popen[bytes]:
@@ -161,9 +218,15 @@ def _start_interpreter(connection: Connection, number: int, count: int) -> subpr
 def run_interpreter(descriptor: int, parent: int, number: int, count: int) -> None:
     """The program of a new interpreter, whose first message is the pickle of its work."""
     connection = Connection(descriptor)
+
+    def load() -> Any:
+        try:
+            return pickle.loads(connection.recv_bytes())
+        finally:
+            connection.send_bytes(b"")
+
     with suppress(EOFError, OSError):
-        pickles = [connection.recv_bytes()]  # a list, so that loading frees the bytes
-        _serve(lambda: pickle.loads(pickles.pop()), connection, parent, number, count)
+        _serve(load, connection, parent, number, count)
 
 
 def _run_fork(
@@ -195,10 +258,10 @@ def _serve(load: Callable[[], _Work], connection: Connection, parent: int, numbe
     threading.Thread(target=_exit_with, args=(parent,), daemon=True).start()
     torch.set_num_threads(1)
     try:
-        reader, worker_init_fn = load()
-        set_worker_info(reader.dataset, number, count, number)
+        reader, worker_init_fn, seed = load()
+        set_worker_info(reader.dataset, number, count, seed + number)
         if worker_init_fn is not None:
-            with isolated_rng(number):
+            with isolated_rng(seed + number):
                 worker_init_fn(number)
     except Exception as error:
         while True:

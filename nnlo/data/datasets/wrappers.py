@@ -76,6 +76,7 @@ class _MapReader(_Reader):
 
     collate_fn: Callable[[Any], Any]
     takes_batches: bool = False
+    has_position = False
 
     def __post_init__(self) -> None:
         self.subset_rows: Rows | None = None
@@ -175,7 +176,7 @@ class DatasetData(Data):
         self.indexes_arrays = self._reader.indexes_arrays
         self.keeps_types = all(isinstance(array, Tensor) for array in list_leaves(self._reader.arrays))
         self.marks_numpy_floats = is_marking(self._reader.collate_fn) and not self.indexes_arrays
-        self.processes = _make_processes(self._reader, None if self.indexes_arrays else loader)
+        self.processes = LoaderProcesses(self._reader, None if self.indexes_arrays else loader)
 
     @property
     def makes_batches(self) -> bool:
@@ -268,18 +269,13 @@ def rows_of(spans: Sequence[Span]) -> Rows:
     return np.concatenate([np.arange(start, stop, dtype=np.int64) for start, stop in spans])
 
 
-def _make_processes(reader: Any, loader: DataLoader[Any] | None) -> LoaderProcesses:
-    if loader is None:
-        return LoaderProcesses(reader, 0, None)
-    return LoaderProcesses(reader, loader.num_workers, loader.worker_init_fn, loader.multiprocessing_context)
-
-
 @dataclass
 class _StreamReader(_Reader):
     """Goes through a DataLoader that has no processes; in a loader process, several passes may be under way."""
 
     loader: DataLoader[Any]
     streams: dict[int, Iterator[Any]] = field(default_factory=dict)
+    has_position = True
 
     def read(self, key: int, number: int, processes: int, seed: int, epoch: int | None, info: WorkerInfo | None) -> Any:
         """The next batch of the pass `key`, in a list that is empty at its end."""
@@ -313,7 +309,7 @@ class IterableData(Data):
         self.marks_numpy_floats = is_marking(collate_fn)
         self._loader = DataLoader(loader.dataset, size, collate_fn=collate_fn, drop_last=loader.drop_last)
         self._reader = _StreamReader(loader.dataset, self._loader)
-        self._processes = _make_processes(self._reader, loader)
+        self.processes = LoaderProcesses(self._reader, loader)
         self._epoch: int | None = None
 
     def set_epoch(self, epoch: int) -> None:
@@ -323,7 +319,7 @@ class IterableData(Data):
 
     def generate_data(self) -> Iterator[Any]:
         """Yield the batches of one pass; those of loader processes in turn, as a DataLoader does."""
-        processes = self._processes
+        processes = self.processes
         if not processes.count:
             self._reader.set_epoch(self._epoch)
             for batch in self._loader:
@@ -346,5 +342,5 @@ class IterableData(Data):
                 yield batch
 
     def close_files(self) -> None:
-        self._processes.close()
+        self.processes.close()
         self._reader.epoch = None

@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import signal
 import sys
 from collections import namedtuple
 
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader, Dataset
 
 import nnlo
 from nnlo.data import as_data
+from nnlo.errors import DataError
 
 
 class Rows(Dataset):
@@ -92,3 +94,42 @@ def test_a_batch_has_the_class_of_the_script(monkeypatch, open_loader):
 def test_a_failure_of_worker_init_fn_is_reported(open_loader):
     with pytest.raises(RuntimeError, match="ZeroDivisionError"):
         open_loader(int, worker_init_fn=lambda number: 1 / number)(0, 0)
+
+
+def test_a_read_that_hangs_ends_at_the_timeout(open_loader):
+    with pytest.raises(DataError, match=r"no batch in 0\.05 s"):
+        open_loader(lambda row: signal.pause(), timeout=0.05)(0, 0)
+
+
+@pytest.mark.slow
+def test_a_dataset_that_needs_a_gpu_moves_to_a_new_interpreter(request):
+    class OnGpu(Dataset):
+        def __getitem__(self, row):
+            if row and multiprocessing.parent_process():
+                raise RuntimeError("Cannot re-initialize CUDA in forked subprocess")
+            return row
+
+        def __len__(self):
+            return 3
+
+    data = as_data(DataLoader(OnGpu(), num_workers=1))
+    request.addfinalizer(data.close_files)
+    requests = [data.request_batch(0, [row], 0) for row in range(3)]
+    assert [each.result(100) for each in requests] == [0, 1, 2]
+
+
+def test_the_seeds_of_worker_init_fn_follow_the_seed_of_the_run():
+    seen = multiprocessing.Array("q", 2)
+
+    def note(number):
+        assert torch.initial_seed() == torch.utils.data.get_worker_info().seed
+        seen[number] = torch.initial_seed()
+
+    def train(seed):
+        loader = DataLoader(Rows(lambda row: (torch.ones(1), 0)), 2, num_workers=2, worker_init_fn=note)
+        nnlo.fit(torch.nn.Linear(1, 2), loader, epochs=1, seed=seed, verbose=False)
+        return list(seen)
+
+    first = train(1)
+    assert len({*first, *train(2)}) == 4
+    assert train(1) == first
