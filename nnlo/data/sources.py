@@ -59,6 +59,8 @@ def open_data(source: Any, keys: SampleKeys, batch_size: BatchSize | None = None
         if isinstance(data, DatasetData):
             data.drop_last = False
         return data
+    if hasattr(type(source), "ncattrs") and hasattr(source, "variables"):  # an open file or a group of netCDF4
+        source = source.variables
     if holds_arrays(source):
         data = DatasetData(ArrayDataset(source, keys, name), DEFAULT_BATCH_SIZE if batch_size is None else batch_size)
     else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -158,13 +158,22 @@ def _input_error(x: Any, error: Exception) -> OptionsError:
     if isinstance(x, Tensor) or (type(x) is list and x and all(isinstance(item, Tensor) for item in x)):
         dtype = str(first_tensor(x).dtype).removeprefix("torch.")
         advice = "correct the model, or give it other inputs"
-        if isinstance(x, list) and all(item.dim() == 1 for item in x):
-            advice = "correct the model, or stack such columns into one input (--feature-columns)"
+        if _is_column_list(x):
+            advice = "give a sample's list as torch.tensor(values), or stack a table's columns (--feature-columns)"
         elif not first_tensor(x).is_floating_point() and re.search(r"type|not implemented for", str(error)):
             advice = "if it needs floats, store the features as float32, or convert them in forward()"
         return ModelError(f"the model fails on input {format_shapes(x)} {dtype} ({cause}): {advice}")
     advice = "correct the model, or give a step(model, batch) that calls it"
+    if isinstance(x, Mapping) and (keys := [key for key in x if _is_column_list(x[key])]):
+        advice = f"'{keys[0]}' of each sample is a list: give it as torch.tensor(values), or correct the model"
     return ModelError(f"the model fails on a batch of type {type(x).__name__} ({cause}): {advice}")
+
+
+def _is_column_list(part: Any) -> bool:
+    """Whether a part of a batch is what torch collates lists of numbers to: a list with a vector for each position."""
+    if type(part) is not list or not part:
+        return False
+    return all(item.dim() == 1 if isinstance(item, Tensor) else _is_column_list(item) for item in part)
 
 
 def _check_labels(subject: str, rule: LabelRule | None, output: Tensors, y: Tensors, fix: str) -> None:

@@ -143,9 +143,13 @@ def _call_with_container(module: nn.Module, x: Any, keywords: Mapping[str, Any])
 
 
 def list_input_keys(x: Mapping[str, Any]) -> list[str]:
-    """The keys of the tensors in a mapping, without the key of its labels."""
+    """The keys of the tensors and the lists of tensors in a mapping, without the key of its labels."""
     label_key = find_label_key(x)
-    return [key for key, value in x.items() if isinstance(value, Tensor) and key != label_key]
+    return [key for key, value in x.items() if _holds_tensors(value) and key != label_key]
+
+
+def _holds_tensors(value: Any) -> bool:
+    return any(map(_holds_tensors, value)) if isinstance(value, (list, tuple)) else isinstance(value, Tensor)
 
 
 def _match_keys(signature: _Signature, x: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -39,7 +39,8 @@ class ArrayDataset:
         source = _choose(source, keys, name)
         counts = _list_common_counts(source) if isinstance(source, (tuple, list)) or _is_mapping(source) else []
         self.arrays = _convert_parts(source, counts[0] if counts else None, name)
-        self._length = common_length(list_leaves(self.arrays), name)
+        other_fix = ", or name those to use (--features-name, --labels-name)" if _is_mapping(source) else ""
+        self._length = common_length(list_leaves(self.arrays), name, other_fix)
 
     def __len__(self) -> int:
         return self._length
@@ -120,7 +121,12 @@ def _choose(source: Any, keys: SampleKeys, name: str) -> Any:
 
 def _choose_features(table: Any, keys: SampleKeys, name: str) -> Any:
     if keys.features and not keys.feature_columns:
-        return keys.take_features(name_columns(table))
+        try:
+            return keys.take_features(name_columns(table))
+        except OptionsError as error:
+            if keys.needs_labels:
+                raise
+            keys.warn_of_unused(f"{error}, which now has no effect")
     return stack_features(table, keys, name) if is_table(table) or keys.feature_columns else table
 
 

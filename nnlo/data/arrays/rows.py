@@ -182,11 +182,13 @@ def count_array_rows(array: Any) -> int:
     return int(shape[0]) if len(shape) and not math.isnan(shape[0]) else 0
 
 
-def common_length(arrays: Sequence[Any], name: str) -> int:
+def common_length(arrays: Sequence[Any], name: str, other_fix: str = "") -> int:
     """The number of rows that all arrays have. Raises OptionsError if they differ."""
     lengths = sorted(set(map(count_array_rows, arrays)))
     if len(lengths) != 1:
-        raise OptionsError(f"{name}: the arrays have the lengths {lengths}: give each a row for every sample")
+        raise OptionsError(
+            f"{name}: the arrays have the lengths {lengths}: give each a row for every sample{other_fix}"
+        )
     return lengths[0]
 
 

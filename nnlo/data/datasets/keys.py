@@ -23,7 +23,7 @@ class SampleKeys:
         label_columns: The columns of a table to stack as the labels.
         needs_labels: False if the named labels may be missing, as in a prediction.
         may_name_files: Whether the job has files too, so that the samples need not have these names.
-        warns: Whether to warn, once, if the parts of the samples have no names.
+        warns: Whether to warn, once, if the samples lack these names.
     """
 
     features: tuple[str, ...] = ()
@@ -46,7 +46,7 @@ class SampleKeys:
         )
 
     def select(self, batch: Any) -> Any:
-        """The named parts of a batch as (x, y), or x if it has no labels. Raises OptionsError for a missing key."""
+        """The named parts of a batch as (x, y), or x if it has no labels. A batch that lacks a key stays as it is."""
         if not (self.features or self.labels):
             return batch
         try:
@@ -54,14 +54,18 @@ class SampleKeys:
                 return self._select_in_pair(*batch)
             if _has_names(batch):
                 return self._split(batch)
-        except OptionsError:
-            if not self.may_name_files:
-                raise
+        except OptionsError as error:
+            self.warn_of_unused(f"{error}, which now has no effect")
+        else:
+            flag = "--features-name" if self.features else "--labels-name"
+            self.warn_of_unused(f"{flag} has no effect unless the data are files, or have parts with names: drop it")
+        return batch
+
+    def warn_of_unused(self, message: str) -> None:
+        """Warn once that the names are not used, unless they may be meant for files."""
         if self.warns and not self.may_name_files:
             self.warns = False
-            flag = "--features-name" if self.features else "--labels-name"
-            LOG.warning("%s has no effect unless the data are files, or have parts with names: drop it", flag)
-        return batch
+            LOG.warning("%s", message)
 
     def take_features(self, container: Any) -> Any:
         """The entry that `features` names, or several as `Inputs`. Raises OptionsError for a missing key."""

@@ -7,6 +7,7 @@ import pytest
 import scipy.sparse
 import torch
 
+import nnlo
 from nnlo.data import as_data
 from nnlo.data.base import split_batch
 from nnlo.data.datasets.keys import SampleKeys
@@ -113,7 +114,7 @@ def test_masked_classes_get_the_label_to_ignore():
         (([X[:n] for n in range(1, 13)], Y), SampleKeys(), "pad them"),
         ((FRAME.assign(day=pd.Timestamp(0)), Y), SampleKeys(), "'day' does not hold numbers"),
         (TABLE, SampleKeys(label_columns=("class",)), "no column 'class', but a, b, c, kind"),
-        ({"image": X, "label": Y}, SampleKeys(features=("img",)), "no 'img', but image, label"),
+        (TABLE, SampleKeys(features=("img",)), "no 'img', but a, b, c, kind"),
         ((X, Y), SampleKeys(feature_columns=("a",)), "has no named columns"),
         ((FRAME, Y[1:].tolist()), SampleKeys(), r"lengths \[11, 12\]"),
     ],
@@ -121,3 +122,23 @@ def test_masked_classes_get_the_label_to_ignore():
 def test_what_gives_no_batch_is_refused(source, keys, said):
     with pytest.raises(OptionsError, match=said):
         open_data(source, keys)
+
+
+@pytest.mark.parametrize("option", ["features_name", "labels_name"])
+@pytest.mark.parametrize("data", [{"input": X, "y": Y}, [{"input": row, "y": 0} for row in X]])
+def test_a_name_that_the_samples_lack_is_warned_of_once(data, option, caplog):
+    history = nnlo.fit(torch.nn.Linear(3, 3), data, data, batch=4, epochs=1, verbose=False, **{option: "img"})
+    assert history["outcome"] == "done"
+    assert caplog.text.count("no 'img', but input, y") == 1
+
+
+@pytest.mark.parametrize("sample", [{"input": [1.0, 2.0], "y": 0}, {"row": [1.0, 2.0], "y": 0}, ([1.0, 2.0], 0)])
+def test_a_plain_list_in_a_sample_is_named_as_the_cause(sample):
+    with pytest.raises(OptionsError, match=r"torch\.tensor\(values\)"):
+        nnlo.fit(torch.nn.Linear(2, 2), [sample] * 12, verbose=False)
+
+
+def test_a_number_beside_a_list_is_not_taken_for_the_input():
+    samples = [{"tokens": [1, 2], "length": 2, "y": 0}] * 12
+    with pytest.raises(OptionsError, match="the samples have tokens, length"):
+        nnlo.fit(torch.nn.Embedding(3, 2), samples, verbose=False)
