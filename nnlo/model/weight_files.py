@@ -7,9 +7,10 @@ import pickle
 import textwrap
 from collections import OrderedDict
 from collections.abc import Mapping, MutableMapping
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import torch
 from safetensors import safe_open
@@ -35,6 +36,31 @@ _SUFFIXES = (".safetensors", ".pt", ".pth", ".bin")
 _FLAGS = "--weights, --evaluate"
 _MISMATCH_ADVICE = f"give weights of this model ({_FLAGS}), or the --model-params that they were made with"
 _SAVE_ADVICE = "write it with torch.save(model.state_dict(), ...)"
+
+
+@dataclass
+class PickledEntry:
+    """An entry of a `state_dict` that `torch.load(weights_only=False)` unpickles, and `read_pt` leaves as bytes."""
+
+    content: bytes
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (self.content,)
+
+
+def read_pt(file: Path | BinaryIO, mmap: bool = False) -> Any:
+    """`torch.load(weights_only=True)` to the CPU, also for a file in which nnlo has written a `PickledEntry`."""
+    pickled = []
+
+    def keep_pickled(content: bytes) -> PickledEntry:
+        pickled.append(PickledEntry(content))
+        return pickled[-1]
+
+    with torch.serialization.safe_globals([(keep_pickled, "pickle.loads")]):
+        state = torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
+    if pickled and EXTRA_KEY not in get_metadata(state):
+        raise pickle.UnpicklingError("the file has pickled objects, and no metadata to restore them from")
+    return state
 
 
 def load_weights(model: nn.Module, path: Path) -> None:
@@ -90,7 +116,7 @@ def read_provenance(path: Path) -> dict[str, Any]:
         if path.suffix in KERAS_SUFFIXES:
             return {}
         _warn_of_unsafe_torch(path)
-        state = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+        state = read_pt(path, mmap=True)
         return dict(json.loads(get_metadata(state)[PROVENANCE_KEY]["json"]))
     except Exception:
         return {}
@@ -138,7 +164,7 @@ def _read_state_dict(path: Path) -> MutableMapping[str, Any]:
         if path.suffix == ".safetensors":
             return _read_safetensors(path)
         _warn_of_unsafe_torch(path)
-        state = torch.load(path, map_location="cpu", weights_only=True)
+        state = read_pt(path)
     except Exception as error:
         raise _unreadable_error(path, error) from error
     if not isinstance(state, MutableMapping) or not all(isinstance(name, str) for name in state):

@@ -12,8 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from nnlo.adapter import adapter_of
 from nnlo.comm import excepthook
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_everywhere, run_on_all, run_on_rank_zero
@@ -21,7 +19,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.sharing import all_gather_tensors
-from nnlo.model.weight_files import load_stored_state
+from nnlo.model.weight_files import load_stored_state, read_pt
 from nnlo.optimize.launch import assign_device, launch_search, report_to_supervisor, search_world
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import read_packed_state
@@ -144,7 +142,7 @@ def _build_best_model(config: PythonSearchConfig, best: Trial, weights: bytes) -
     if not weights:
         return None
     module = check_model(config.build_model(config.trial_options(best.parameters)))
-    state = torch.load(io.BytesIO(weights), map_location="cpu", weights_only=True)
+    state = read_pt(io.BytesIO(weights))
     load_stored_state(module, state, Path("best_weights.pt"))
     return adapter_of(module.eval()).unwrap()
 

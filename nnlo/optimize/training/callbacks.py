@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 
 from nnlo.comm.base import run_coroutine
+from nnlo.model.weight_files import read_pt
 from nnlo.optimize.objective import BEST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, copy_weights
 from nnlo.optimize.training.block import DispatcherLink
@@ -50,7 +51,7 @@ class WeightKeeper(Callback):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if state:
-            weights = torch.load(io.BytesIO(state["weights"].numpy()), weights_only=True)
+            weights = read_pt(io.BytesIO(state["weights"].numpy()))
             self.ranked = RankedEpoch(state["value"], weights)
 
 

@@ -7,7 +7,6 @@ from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
-from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -19,9 +18,10 @@ from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
 from nnlo.errors import describe_error
-from nnlo.logs import LOG
+from nnlo.logs import LOG, warn_once
 from nnlo.model.weight_files import PROVENANCE_KEY
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
+from nnlo.storage.io.pickled_entries import pickle_needed_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, saved_name, split_for_safetensors, view_bytes
 from nnlo.tensors.structure import map_tensors
@@ -129,7 +129,7 @@ def copy_state_dict(module: nn.Module, borrows: bool = False) -> dict[str, Any]:
 
     Parameters that are views of one large tensor would otherwise each be saved with all of it. Names are those of the
     model without torch.compile. The checksums of tensors that `select_saved_tensors` leaves out are in the metadata.
-    Entries that are no tensors become what `weights_only=True` reads, and the metadata has them encoded.
+    Entries that are no tensors become plain values if the model takes such, and the metadata has them encoded.
     With `borrows`, large tensors only seem to have memory of their own, and change with the module's.
     """
     original = module.state_dict()
@@ -155,6 +155,8 @@ def copy_state_dict(module: nn.Module, borrows: bool = False) -> dict[str, Any]:
     metadata = OrderedDict((saved_name(name), entry) for name, entry in get_metadata(original).items())
     if extra := _encode_extra_state(state):
         metadata[EXTRA_KEY] = extra
+    if converted := extra.get("converted"):
+        state.update(pickle_needed_entries(module, {name: state[name] for name in converted}))
     if module in _PROVENANCE:
         metadata[PROVENANCE_KEY] = {"json": _PROVENANCE[module]}
     set_metadata(state, metadata | ({OMITTED_KEY: omitted} if omitted else {}))
@@ -172,17 +174,11 @@ def _encode_extra_state(state: dict[str, Any]) -> dict[str, Any]:
         else:
             state[name] = deepcopy(map_tensors(state[name], lambda tensor: tensor.detach().to("cpu", copy=True)))
     for kind in sorted(encoder.omitted):
-        _warn_of_omitted(kind)
+        warn_once(
+            f"not all files of weights can hold the {kind} in the model's state_dict, so a model that loads them keeps "
+            "its own: to save it, convert it to dense tensors, arrays or plain values"
+        )
     return {"json": json.dumps(nodes), "tensors": encoder.tensors, "converted": converted} if nodes else {}
-
-
-@cache
-def _warn_of_omitted(kind: str) -> None:
-    LOG.warning(
-        "not all files of weights can hold the %s in the model's state_dict, so a model that loads them keeps its own: "
-        "to save it, convert it to dense tensors, arrays or plain values",
-        kind,
-    )
 
 
 def _can_borrow(value: Tensor) -> bool:

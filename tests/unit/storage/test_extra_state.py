@@ -1,5 +1,6 @@
 """Entries of a state_dict that are no tensors come back from both files of weights."""
 
+import pickle
 from argparse import Namespace
 from collections import Counter, namedtuple
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from safetensors.torch import save_file
 from sklearn.preprocessing import StandardScaler
 
 from nnlo.errors import DataError
-from nnlo.model.weight_files import load_weights
+from nnlo.model.weight_files import PickledEntry, load_weights
 from nnlo.storage.io.weights import WeightFiles, write_weights
 
 Unit = Enum("Unit", "EV HARTREE")
@@ -61,11 +62,45 @@ def files(tmp_path):
 def test_extra_state_is_restored(files, kind, saved, initial):
     trained = Model(saved)
     write_weights(files, trained)
-    assert torch.load(files.pt, weights_only=True).keys() == trained.state_dict().keys()
     model = Model(initial)
     load_weights(model, getattr(files, kind))
     assert repr(model.extra) == repr(saved)
     assert torch.equal(model.weight, trained.weight)
+
+
+@pytest.mark.parametrize("saved", [np.arange(3.0), Namespace(cutoff=5.0), {"activation": torch.nn.functional.gelu}])
+def test_torch_gives_the_objects_that_a_model_needs(files, saved):
+    write_weights(files, Model(saved))
+    model = Model(None)
+    model.load_state_dict(torch.load(files.pt, weights_only=False))
+    assert repr(model.extra) == repr(saved)
+
+
+class Converting(Model):
+    def set_extra_state(self, extra):
+        self.extra = np.asarray(extra)
+
+
+class Ignoring(Model):
+    def set_extra_state(self, extra):
+        """The extra state only records how the model was built."""
+
+
+@pytest.mark.parametrize(
+    ("kind", "saved", "initial"),
+    [(Model, {"modes": (8, b"x")}, None), (Converting, np.arange(3.0), None), (Ignoring, FUNCTIONS[0], FUNCTIONS[0])],
+)
+def test_a_model_that_takes_plain_values_loads_with_weights_only(files, kind, saved, initial):
+    write_weights(files, kind(saved))
+    model = kind(initial)
+    model.load_state_dict(torch.load(files.pt, weights_only=True))
+    assert repr(model.extra) == repr(saved)
+
+
+def test_nnlo_unpickles_no_entry(files):
+    torch.save({**Model(None).state_dict(), "_extra_state": PickledEntry(pickle.dumps(1))}, files.pt)
+    with pytest.raises(DataError, match="holds more than tensors"):
+        load_weights(Model(None), files.pt)
 
 
 def test_a_scaler_comes_back_fitted(files):

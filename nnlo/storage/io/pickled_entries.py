@@ -1,0 +1,45 @@
+"""Keeps the objects in a `state_dict` for which the model takes no plain values."""
+
+from __future__ import annotations
+
+import pickle
+import warnings
+from collections.abc import Mapping
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any
+
+from torch import nn
+
+from nnlo.model.weight_files import PickledEntry
+from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.extra_state import Encoder
+from nnlo.tensors.named import named_tensors, saved_name, with_data
+from nnlo.tensors.structure import to_device
+
+
+def pickle_needed_entries(module: nn.Module, plain: Mapping[str, Any]) -> dict[str, PickledEntry]:
+    """The module's entries that `load_state_dict` does not restore from their `plain` forms, unless no pickle would."""
+    state = module.state_dict()
+    given = {name: plain[saved_name(name)] for name in state if saved_name(name) in plain}
+    loaded = _load_into_copy(module, given)
+    entries = {}
+    for name in given:
+        if loaded.get(name) != Encoder().encode(state[name]):
+            with suppress(pickle.PicklingError, AttributeError, TypeError):  # a lambda, or a local class
+                content = pickle.dumps(to_device(state[name], "cpu"))
+                if b"_nnlo_" not in content:  # no other program can import the classes of a model file by this name
+                    entries[saved_name(name)] = PickledEntry(content)
+    return entries
+
+
+def _load_into_copy(module: nn.Module, entries: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The encoded entries that a copy without weights has after it has loaded `entries`; empty if that fails."""
+    with suppress(Exception), warnings.catch_warnings(action="ignore"), isolated_rng(0):
+        tensors = named_tensors(module).values()
+        trial = deepcopy(module, {id(tensor): with_data(tensor, tensor.detach().to("meta")) for tensor in tensors})
+        state = trial.state_dict()
+        state.update(deepcopy(entries))
+        trial.load_state_dict(state)
+        return {name: Encoder().encode(value) for name, value in trial.state_dict().items() if name in entries}
+    return {}
