@@ -15,11 +15,14 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 
 Tensors = Tensor | Sequence[Tensor]
 """One tensor, or a list of tensors for several inputs or outputs."""
 
 LABELS_ADVICE = "change the model's last layer, the labels (--labels-name) or --loss"
+#: How far the sum of probabilities may be from 1, after smoothing, clipping or rounding.
+_SUM_TOLERANCE = 0.25
 
 
 class LabelsError(OptionsError):
@@ -164,27 +167,47 @@ class ClassLabels:
 class DefaultLossLabels(ClassLabels):
     """Labels for the cross entropy that nobody asked for, which would train nonsense on the targets of other tasks.
 
-    Each row of labels of the output's shape has to be a distribution, or all zeros for a sample of no class.
+    Of labels of the output's shape, a row is refused if it is negative, or if its two largest values cannot both be
+    probabilities. Other rows that add up to neither 1 nor 0, such as a teacher's top k, get a warning. So does a
+    single row with several classes in a later batch, which is not worth the end of a training.
     """
 
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
         prepared = super().prepare(output, target)
         if target.shape == output.shape and target.is_cpu:
-            self.check_values(output, target)
+            self._check_rows(target, tolerated=1)
         return prepared
 
     def check_values(self, output: Tensor, target: Tensor) -> None:
         super().check_values(output, target)
-        if target.shape != output.shape:
-            return
-        rows = target.float()
+        if target.shape == output.shape:
+            self._check_rows(target, tolerated=0)
+
+    def _check_rows(self, target: Tensor, tolerated: int) -> None:
+        rows = target.detach().float()
+        fault = "are neither classes nor probabilities that add up to 1, as the default loss needs"
+        fix = (
+            "give --loss mse for a regression, binary_crossentropy for several labels a sample, or "
+            "categorical_crossentropy if that is meant"
+        )
+        is_negative = bool((rows < -0.01).any())
         axes = (1, -1)  # `check_class_axis` reports classes on the last axis
-        if bool((rows < 0).any()) or not any(_is_near(rows.sum(axis).nan_to_num(), 0, 1) for axis in axes):
-            raise OptionsError(
-                f"labels {format_shapes(target)} are neither classes nor probabilities that add up to 1, as the default"
-                " loss needs: give --loss mse for a regression, binary_crossentropy for several labels a sample, or"
-                " categorical_crossentropy if that is meant"
-            )
+        if not is_negative and any(_adds_up(rows, axis) for axis in axes):
+            return
+        if is_negative or _count_multilabel_rows(rows) > tolerated:
+            raise OptionsError(f"labels {format_shapes(target)} {fault}: {fix}")
+        warn_once(f"some labels {fault}: {fix}")
+
+
+def _adds_up(rows: Tensor, axis: int) -> bool:
+    """Whether all sums over several labels on an axis are 0, or about 1."""
+    sums = rows.sum(axis).nan_to_num()
+    return rows.shape[axis] > 1 and bool(((sums == 0) | ((sums - 1).abs() <= _SUM_TOLERANCE)).all())
+
+
+def _count_multilabel_rows(rows: Tensor) -> int:
+    """The number of rows of labels (N, K, *) with two values too large for classes that exclude each other."""
+    return int((rows.float().topk(2, dim=1).values.sum(1) > 1 + _SUM_TOLERANCE).sum())
 
 
 class ElementLabels:
@@ -269,8 +292,13 @@ class AccuracyLabels:
 class LenientAccuracyLabels(AccuracyLabels):
     """Labels for the default accuracy, which nobody asked for: during training, a row stands for its largest class."""
 
+    def __init__(self, is_multilabel: bool) -> None:
+        self._is_multilabel = is_multilabel
+
     def prepare(self, output: Tensor, target: Tensor) -> Tensor:
         if target.shape == output.shape and not is_single_logit(output):
+            if self._is_multilabel and target.is_cpu and _count_multilabel_rows(target):
+                warn_once("samples have several labels, of which acc counts only the first: give --metrics binary_acc")
             return target.to(output.dtype).argmax(1)
         return super().prepare(output, target)
 

@@ -239,7 +239,9 @@ def get_metrics(names: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[M
 
 def make_lenient(metric: Metric) -> Metric:
     """The metric as a default, which must not end a training for the labels of a later batch."""
-    return replace(metric, labels=LenientAccuracyLabels()) if isinstance(metric.labels, AccuracyLabels) else metric
+    if not isinstance(metric.labels, AccuracyLabels):
+        return metric
+    return replace(metric, labels=LenientAccuracyLabels(metric.is_multilabel))
 
 
 def batch_metrics(metrics: Iterable[Metric]) -> tuple[Metric, ...]:
@@ -301,6 +303,7 @@ def _instantiate(target: Any, what: str) -> Any:
 
 def _wrap(name: str, target: Any) -> Metric:
     """The metric that a user's function or object computes."""
+    scikit_learn.refuse_scorer(target)
     if scikit_learn.is_from_sklearn(target):
         return _wrap_sklearn(name, target)
     mode = {True: "max", False: "min", None: None}.get(getattr(target, "higher_is_better", None))

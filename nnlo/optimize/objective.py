@@ -18,9 +18,9 @@ from nnlo.errors import OptionsError
 from nnlo.training.metric_monitor import (
     canonical_metric_name,
     check_mode,
+    declared_mode,
     find_metric_name,
     infer_mode,
-    known_mode,
     resolve_metric_name,
 )
 
@@ -54,13 +54,12 @@ class FigureOfMerit:
             raise OptionsError(f"{FLAG} {text!r}: expected metric,min or metric,max, such as '{DEFAULT_OBJECTIVE}'")
         name = canonical_metric_name(parts[0])
         figure = cls(name, parts[1] if len(parts) == 2 else infer_mode(name, FLAG, measured))
-        figure._check_direction(known_mode(name, measured))
+        figure._check_direction(declared_mode(name, measured))
         return figure
 
     def __post_init__(self) -> None:
-        """Raises OptionsError if a metric has the wrong direction, such as the largest loss."""
+        """Raises OptionsError for an unknown direction."""
         check_mode(self.mode, FLAG)
-        self._check_direction(known_mode(self.name))
 
     def _check_direction(self, expected: str | None) -> None:
         if expected not in (None, self.mode):
@@ -72,7 +71,7 @@ class FigureOfMerit:
 
     def check(self, measured: Collection[str]) -> None:
         """Raises OptionsError if this metric is not among those that a run records, or has the wrong direction."""
-        self._check_direction(known_mode(resolve_metric_name(self.name, measured, FLAG), measured))
+        self._check_direction(declared_mode(resolve_metric_name(self.name, measured, FLAG), measured))
 
     def value_of(self, entry: Mapping[str, Any]) -> float:
         """The metric's value in the history entry of an epoch; NaN if it is missing."""

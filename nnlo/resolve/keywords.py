@@ -49,5 +49,6 @@ def name_keywords(list_options: Callable[[], OptionSet]) -> Iterator[None]:
     try:
         yield
     except NnloError as error:
-        error.args = tuple(spell_as_keywords(str(part), list_options()) for part in error.args)
+        options = list_options()
+        error.args = tuple(spell_as_keywords(part, options) if isinstance(part, str) else part for part in error.args)
         raise

@@ -7,9 +7,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from nnlo.model import METRICS, Metric
 from nnlo.model.batch_step import Step
 from nnlo.model.metrics import DatasetMetric, batch_metrics
+from nnlo.runtime.launcher import launched_rank
 
 _MODES = ("min", "max")
 _DEFAULT_STEP = Step()
@@ -104,9 +106,15 @@ def known_mode(name: str, measured: Collection[str] = ()) -> str | None:
     return None
 
 
+def declared_mode(name: str, measured: Collection[str]) -> str | None:
+    """As `known_mode`, but a user's metric does not get the direction of a built-in metric of the same name."""
+    metric = measured.metrics.get(name.removeprefix("val_")) if isinstance(measured, MeasuredNames) else None
+    return metric.mode if metric else known_mode(name, measured)
+
+
 def custom_modes(metrics: Sequence[Metric]) -> dict[str, str | None]:
     """The modes that the metrics' names do not tell; a name 'module:callable' stands for an unknown one."""
-    modes = {metric.name: metric.mode or known_mode(metric.name) for metric in metrics}
+    modes = {metric.name: metric.mode for metric in metrics}
     return {
         name: mode for name, mode in modes.items() if mode != known_mode(name) or (mode is None and ":" not in name)
     }
@@ -115,6 +123,8 @@ def custom_modes(metrics: Sequence[Metric]) -> dict[str, str | None]:
 def infer_mode(name: str, flag: str, measured: Collection[str] = ()) -> str:
     """The `known_mode` of a loss or metric. Raises OptionsError, naming `flag`, if there is none."""
     if mode := known_mode(name, measured):
+        if declared_mode(name, measured) is None and launched_rank() == 0:
+            warn_once(f"{flag} {name}: only the name of your metric suggests '{mode}': set its higher_is_better")
         return mode
     raise OptionsError(f"{flag} {name}: is less of it better, or more? give {name},min or {name},max")
 

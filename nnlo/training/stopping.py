@@ -18,7 +18,7 @@ from typing import Any, ClassVar
 
 from nnlo.errors import OptionsError
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.metric_monitor import canonical_metric_name, known_mode, resolve_metric_name
+from nnlo.training.metric_monitor import canonical_metric_name, declared_mode, resolve_metric_name
 
 Compare = Callable[[float, float], bool]
 _COMPARISONS: dict[str, Compare] = {"<": operator.lt, ">": operator.gt, "<=": operator.le, ">=": operator.ge}
@@ -84,7 +84,8 @@ class EarlyStopping(StoppingRule):
         if isinstance(self.patience, bool) or not isinstance(self.patience, int) or self.patience < 1:
             raise OptionsError(f"{self.flag}: the patience must be a whole number, at least 1, not {self.patience!r}")
         self._is_better = _COMPARISONS[self.comparison.removeprefix("~")]
-        self._check_direction()
+        if self.metric.removeprefix("val_") == "loss":  # any other name may belong to a user's metric
+            self._check_direction()
         self.reset()
 
     def check(self, measured: Collection[str]) -> None:
@@ -94,7 +95,7 @@ class EarlyStopping(StoppingRule):
     def _check_direction(self, measured: Collection[str] = ()) -> None:
         """Raises OptionsError if the comparison has the wrong direction, such as > for a loss."""
         sign = self.comparison.removeprefix("~")
-        expected = {"min": "<", "max": ">", None: sign}[known_mode(self.metric, measured)]
+        expected = {"min": "<", "max": ">", None: sign}[declared_mode(self.metric, measured)]
         if sign != expected:
             size = "smaller" if expected == "<" else "larger"
             corrected = f"{self.metric},{self.comparison.replace(sign, expected)},{self.patience}"

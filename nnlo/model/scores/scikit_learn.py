@@ -28,6 +28,16 @@ def is_from_sklearn(function: object) -> bool:
     return inspect.isfunction(plain) and str(plain.__module__).startswith("sklearn.metrics.")
 
 
+def refuse_scorer(target: object) -> None:
+    """Raises OptionsError for a result of `make_scorer` or `get_scorer`, which needs an estimator."""
+    if type(target).__module__.startswith("sklearn.metrics."):
+        name = getattr(getattr(target, "_score_func", None), "__name__", "function")
+        raise OptionsError(
+            f"{target!r} needs an estimator of scikit-learn: give metrics=[{name}], with any settings as "
+            f"functools.partial({name}, ...)"
+        )
+
+
 def is_for_regression(function: Function) -> bool:
     """Whether a function of scikit-learn compares values, not classes."""
     return str(_unwrap(function).__module__).endswith("regression")

@@ -57,7 +57,7 @@ class VoteShares(NamedTuple):
 
 
 class Curve(NamedTuple):
-    """Values at positions on the horizontal axis; NaN is a gap. `mode` is that of a user's metric."""
+    """Values at positions on the horizontal axis; NaN is a gap. `mode` is "min" or "max" if either is better."""
 
     name: str
     positions: list[float]
@@ -127,18 +127,19 @@ def _read_curve(entries: Sequence[Entry], name: str, keys: Sequence[str], axis: 
 
 def metric_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
     """The curve of a loss or metric, by its name in the entries."""
-    return epoch_curve(history, name, [name], axis)
+    modes = (history.get("arguments") or {}).get("metric_modes", {})
+    mode = modes.get(name.removeprefix("val_"), known_mode(name))
+    return epoch_curve(history, name, [name], axis)._replace(mode=mode)
 
 
 def train_val_curves(history: History, name: str, axis: XAxis = EPOCHS) -> tuple[Curve, Curve]:
     """A loss or metric in training and in validation; the latter at every validation if there are more than epochs."""
-    mode = (history.get("arguments") or {}).get("metric_modes", {}).get(name)
-    train_curve = metric_curve(history, name, axis)._replace(mode=mode)
+    train_curve = metric_curve(history, name, axis)
     key = f"val_{name}"
     points = history.get("validations") or ()
     if len(points) <= len(history["epochs"]):
         points = history["epochs"]
-    return train_curve, _read_curve(points, key, [key], axis)._replace(mode=mode)
+    return train_curve, _read_curve(points, key, [key], axis)._replace(mode=train_curve.mode)
 
 
 def step_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
@@ -177,10 +178,9 @@ def distinct_metric_names(history: History) -> list[str]:
 
 def find_best_point(curve: Curve) -> tuple[float, float] | None:
     """The position and the value at which a curve is best; None if it has no values, or no known direction."""
-    mode = curve.mode or known_mode(curve.name)
-    if mode is None:
+    if curve.mode is None:
         return None
-    sign = -1 if mode == "max" else 1
+    sign = -1 if curve.mode == "max" else 1
     candidates = [
         (sign * value, x, value) for x, value in zip(curve.positions, curve.values, strict=True) if value == value
     ]

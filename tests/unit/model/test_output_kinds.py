@@ -11,6 +11,7 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from nnlo.model import WholeSetMetric
 
 GENERATOR = torch.Generator().manual_seed(0)
@@ -142,6 +143,7 @@ def test_only_a_function_that_is_no_mean_gets_a_warning(caplog):
     ("metric", "message"),
     [
         (sk.f1_score, r"fails with 3 classes .* functools.partial\(f1_score, ...\)"),
+        (sk.make_scorer(sk.f1_score), r"give metrics=\[f1_score\]"),
         (sk.confusion_matrix, "not one number"),
         (sk.hinge_loss, "takes neither classes nor probabilities"),
     ],
@@ -162,3 +164,40 @@ def test_the_default_loss_refuses_the_targets_of_other_tasks(labels):
 @pytest.mark.parametrize(("labels", "loss"), [(VALUES.softmax(1) * BINARY, None), (TAGS, "categorical_crossentropy")])
 def test_cross_entropy_takes_soft_and_empty_rows_and_by_name_any(labels, loss):
     assert measure(make_model(3), labels, loss=loss)["loss"] == pytest.approx(float(F.cross_entropy(X, labels)))
+
+
+ONE_HOT = torch.eye(3)[CLASSES]
+SOFT_LABELS = {
+    "smoothed on one side": 0.9 * ONE_HOT,
+    "smoothed as for two classes": 0.8 * ONE_HOT + 0.1,
+    "mixed with empty rows": 0.4 * ONE_HOT + 0.6 * (ONE_HOT * BINARY).flip(0),
+    "bfloat16": VALUES.bfloat16().softmax(1),
+    "float16": VALUES.half().softmax(1),
+    "rounded": VALUES.softmax(1).round(decimals=1),
+    "just below zero": ONE_HOT - 1e-4,
+    "a teacher's top class": VALUES.softmax(1) * ONE_HOT,
+}
+
+
+@pytest.mark.parametrize("kind", SOFT_LABELS)
+def test_the_default_loss_takes_inexact_probabilities(kind):
+    labels = SOFT_LABELS[kind]
+    assert measure(make_model(3), labels)["loss"] == pytest.approx(float(F.cross_entropy(X, labels.float())))
+
+
+@pytest.mark.parametrize(
+    ("labels", "options", "said"),
+    [
+        (VALUES.sigmoid() / 20, {}, "--loss mse"),
+        (TAGS, {"loss": "binary_crossentropy"}, "--metrics binary_acc"),
+    ],
+)
+def test_a_doubtful_default_is_warned_of_once(labels, options, said, caplog):
+    warn_once.cache_clear()
+    measure(make_model(3), labels, **options)
+    assert caplog.text.count(said) == 1
+
+
+def test_an_own_metric_may_have_another_direction_than_its_namesake():
+    entry = measure(make_model(3), ONE_HOT, metrics={"f1": F.l1_loss}, early_stopping="val_f1,<,2")
+    assert entry["val_f1"] == pytest.approx(float(F.l1_loss(X, ONE_HOT)))

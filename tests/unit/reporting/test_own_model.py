@@ -31,6 +31,15 @@ def test_only_the_loss_has_a_best_value(history):
     assert "best" not in texts[texts.index("Validation gain") + 2]
 
 
+def test_an_own_metric_has_no_direction_by_its_name():
+    data = (torch.ones(8, 2), torch.zeros(8, 1))
+    metrics = {"acc": torch.nn.functional.l1_loss}
+    texts = read(
+        nnlo.fit(torch.nn.Linear(2, 1), data, data, loss="mse", metrics=metrics, epochs=3, verbose=False)
+    ).texts
+    assert "best" not in texts[texts.index("Validation accuracy") + 2]
+
+
 @pytest.mark.slow
 def test_the_curves_are_of_one_process(history, tmp_path):
     draw_curves(history, tmp_path / "curves.svg")

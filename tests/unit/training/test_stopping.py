@@ -99,7 +99,6 @@ def test_malformed_texts_show_an_example(text: Any) -> None:
         (EarlyStopping, "val_loss,<,0", "at least 1, not 0"),
         (EarlyStopping, "val_loss,<,2.5", "whole number, at least 1, not '2.5'"),
         (EarlyStopping, "val_loss,>,2", "val_loss is better when it is smaller: write 'val_loss,<,2'"),
-        (EarlyStopping, "accuracy,~<,3", "acc is better when it is larger: write 'acc,~>,3'"),
         (TargetMetric, "val_acc,~>,0.9", "'~>' is none of"),
         (TargetMetric, "val_acc,>,high", "finite number, not 'high'"),
         (TargetMetric, "val_acc,>,nan", "finite number, not nan"),
@@ -115,3 +114,8 @@ def test_a_metric_that_is_not_computed() -> None:
     EarlyStopping.of("val_accuracy,>,2").check(("loss", "acc", "val_loss", "val_acc"))
     with pytest.raises(OptionsError, match="--target-metric val_f1: not measured: choose one of loss, acc, val_loss"):
         TargetMetric.of("val_f1,>,1").check(("loss", "acc", "val_loss", "val_acc"))
+
+
+def test_the_wrong_direction_of_a_built_in_metric_is_named() -> None:
+    with pytest.raises(OptionsError, match="acc is better when it is larger: write 'acc,~>,3'"):
+        EarlyStopping.of("accuracy,~<,3").check(["loss", "acc"])
