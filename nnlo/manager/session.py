@@ -303,7 +303,8 @@ class Session:
             if job.loop
             else describe_epoch_steps(job, context.train_data)
         )
-        summary = "; ".join(filter(None, [f"{job.builder.name}: {sizes}", ranks, steps]))
+        name = adapter_of(context.module).display_name(job.builder.name)
+        summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, steps]))
         announce(summary, job.config.verbose and bool(job.scheduler or job.loop or job.counts_batches))
         LOG.info("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
