@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
-from nnlo.comm import world_comm
+from nnlo.comm import choose_comm, is_inside_job
 from nnlo.comm.agreement import run_everywhere, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
@@ -32,7 +32,9 @@ from nnlo.prediction.setup import open_inputs, resolve_list
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import Values, training_options
-from nnlo.runtime.launcher import is_launched, launched_rank
+from nnlo.runtime.launcher import launched_rank
+from nnlo.runtime.rng import RNG_LOCK
+from nnlo.tensors.placement import device_of
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import DataArguments, OutputArguments
 from nnlo.training.config.devices import DeviceArguments
@@ -91,6 +93,7 @@ def fit(
         callbacks: Called on rank 0 during training.
         verbose: Shows progress.
         comm: An mpi4py communicator or a `VirtualWorld`; by default all ranks that the launcher has started.
+            In a callback, a metric or a step of a running job, the default is the calling rank alone.
         **options: The options of `TrainingDriver` by their names, with its defaults: `epochs=3`, `mode="easgd"`.
             `loss`, `optimizer` and `metrics` take objects too, as in `Algo`. `seed` is by default the one that the
             script has given `torch.manual_seed` on rank 0.
@@ -113,7 +116,7 @@ def fit(
         >>> [epoch["samples"] for epoch in history["epochs"]]
         [160, 320, 480]
     """
-    comm = _choose_comm(comm)
+    comm = choose_comm(comm)
     given = model
     model = check_model(model)
     option_set = training_options()
@@ -196,7 +199,7 @@ def search(
         torch.Size([200, 2])
     """
     with keep_random_state():
-        return run_python_search(build, space, (train_data, val_data), trials, verbose, _choose_comm(comm), options)
+        return run_python_search(build, space, (train_data, val_data), trials, verbose, choose_comm(comm), options)
 
 
 @name_keywords(training_options)
@@ -236,13 +239,15 @@ def predict(
         >>> logits.shape
         torch.Size([50, 2])
     """
-    comm = _choose_comm(comm)
+    comm = choose_comm(comm)
     model = check_model(model)
     if step is not None and not callable(step):
         raise OptionsError(f"step must be a function of (model, batch), not {step!r}")
     if unknown := sorted(options.keys() - _PREDICTION_OPTIONS):
         raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
     options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **training_options().checked(options)}
+    if is_inside_job():
+        options.setdefault("device", str(device_of(model)))
     world = choose_masterless_world(comm)
 
     async def run(transport: Transport) -> Tensor | dict[str, Tensor]:
@@ -251,7 +256,7 @@ def predict(
         predictor = await run_on_all(transport, partial(_make_predictor, model, data, step, options, verbose))
         return await predictor.collect(transport)
 
-    with keep_random_state():
+    with RNG_LOCK, keep_random_state():  # a training may be reading ahead
         return run_everywhere(world, run)
 
 
@@ -268,8 +273,3 @@ def _make_predictor(
         keys = SampleKeys.of(options, needs_labels=False, warns=launched_rank() == 0)
         sources = [DatasetInputs(resolve_list(model, data), keys, batch)]
     return Predictor(model, sources, batch, build_options(DeviceArguments, options), verbose, step)
-
-
-def _choose_comm(comm: Any) -> Any:
-    """A process that no launcher has started does not load MPI. Others need it even to print a refusal only once."""
-    return world_comm() if comm is None and is_launched() else comm

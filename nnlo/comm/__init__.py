@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
+
+from nnlo.runtime.launcher import is_launched
+
+#: An entry for each open `inside_job`. All threads share it, since validation and reading have their own.
+_open_jobs: list[None] = []
 
 
 def world_comm() -> Any:
@@ -11,3 +18,26 @@ def world_comm() -> Any:
 
     check_world_size()
     return MPI.COMM_WORLD
+
+
+@contextmanager
+def inside_job() -> Iterator[None]:
+    """A context in which nnlo calls the user's code, while the other ranks are busy with their own roles."""
+    _open_jobs.append(None)
+    try:
+        yield
+    finally:
+        _open_jobs.pop()
+
+
+def is_inside_job() -> bool:
+    """Whether the caller runs within `inside_job`, as a callback, a metric or a step does."""
+    return bool(_open_jobs)
+
+
+def choose_comm(comm: Any) -> Any:
+    """The `comm` of a public call: by default all launched ranks or, inside a job, None for this process alone.
+
+    A process that no launcher has started does not load MPI. Others need it even to print a refusal only once.
+    """
+    return world_comm() if comm is None and is_launched() and not is_inside_job() else comm

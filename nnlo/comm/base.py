@@ -15,6 +15,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 
 from torch import Tensor
 
+from nnlo.comm import inside_job
 from nnlo.comm.messages import Header, Opening
 from nnlo.comm.trace import Trace
 from nnlo.errors import RanksLost
@@ -407,7 +408,8 @@ class World(ABC):
     def run(self, main: Main[T]) -> T | None:
         """Run `main` on every rank, with that rank's transport to all others."""
         try:
-            next(self.start(main))
+            with inside_job():
+                next(self.start(main))
         except StopIteration as end:
             result: T | None = end.value
             return result

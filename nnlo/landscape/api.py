@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 from nnlo.adapter import as_torch_module
-from nnlo.comm import world_comm
+from nnlo.comm import choose_comm
 from nnlo.comm.agreement import run_everywhere
 from nnlo.data import as_data, names_files
 from nnlo.errors import OptionsError
@@ -20,7 +20,6 @@ from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.model import ModelBuilder, user_code
 from nnlo.options import build_options
-from nnlo.runtime.launcher import is_launched
 from nnlo.tensors.placement import HOST, copy_to
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import option_names
@@ -111,7 +110,7 @@ def analyze(
         devices=build_options(DeviceArguments, {"device": str(next(model.parameters()).device), **options}),
         verbose=verbose,
     )
-    world = choose_masterless_world(world_comm() if comm is None and is_launched() else comm)
+    world = choose_masterless_world(choose_comm(comm))
     return run_everywhere(world, analysis.run)
 
 

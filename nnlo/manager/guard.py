@@ -61,6 +61,7 @@ class JobGuard:
         self._supervised = supervised_status()
         self._job = self._supervised.job if self._supervised else uuid.uuid4().hex
         self._status: StatusFile | None = None
+        self._outer_status = StatusFile.current  # that of a training whose callback has started this one
         self._earlier_status: dict[str, Any] = {}
         self._reservations: list[Reservation] = []
         self._contexts = ExitStack()
@@ -78,7 +79,7 @@ class JobGuard:
         with self._contexts:
             if self._status is None:
                 return
-            StatusFile.current = None
+            StatusFile.current = self._outer_status
             if error is None or (getattr(error, "agreed", False) and not self._reservations):
                 return
             state = read_status(self._status.folder).get("state")

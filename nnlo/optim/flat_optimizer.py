@@ -15,7 +15,7 @@ import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import groupby
 from typing import Any, TypeAlias
@@ -293,6 +293,19 @@ class FlatOptimizer:
             for name in sorted(state):
                 if isinstance(state[name], Tensor):
                     yield state, name, state[name]
+
+    def copy_state(self, slot: TensorSlot) -> dict[str, Tensor]:
+        """A copy of one parameter's part of the state, in its shape and with its own step count."""
+        part = next((part for part in self._slices if part.start <= slot.offset < part.stop), None)
+        if part is None:  # the parameter has no elements
+            return {}
+        skipped = int(self._counts["skipped"][self._finder.slots.index(slot)]) if slot in self._finder.slots else 0
+        within = replace(slot, offset=slot.offset - part.start)
+        return {
+            name: value.cpu() - skipped if name == "step" else within.view(value).clone()
+            for name, value in self.optimizer.state.get(part.parameter, {}).items()
+            if value is not None
+        }
 
     def outline_state(self) -> None:
         """If there is no state, create one whose tensors take no memory; they have to be replaced before a step."""

@@ -92,6 +92,7 @@ class Watchdog:
         self.on_check: Callable[[str, float], None] | None = None
         self._since: float | None = None
         self._trains = False
+        self._outer: Watchdog | None = None  # that of a training whose callback has started this one
         self.work: list[_Work] = []
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._monitor, name="watchdog", daemon=True)
@@ -99,6 +100,7 @@ class Watchdog:
     def start(self) -> None:
         """Start the thread that checks the time."""
         if self._seconds:
+            self._outer = Watchdog.current
             Watchdog.current = self
             self._set_alarm()
             self._thread.start()
@@ -108,7 +110,7 @@ class Watchdog:
         is_running = self._thread.is_alive()
         self._stopped.set()
         if is_running:
-            Watchdog.current = None
+            Watchdog.current = self._outer
             self._thread.join()
             if self.has_faulthandler:
                 faulthandler.cancel_dump_traceback_later()

@@ -25,10 +25,10 @@ def format_metric(value: float) -> str:
 
 
 def format_metric_short(value: float) -> str:
-    """A loss or metric in about six characters: 0.1234, 12.345, 1.2e-05, nan."""
+    """A loss or metric in few characters: 0.1234, 12.345, 2536.1, 1.23e-05, nan."""
     magnitude = abs(value)
-    if magnitude >= 1000 or 0 < magnitude < 0.001:
-        return f"{value:.1e}"
+    if magnitude >= 1e5 or 0 < magnitude < 0.001:
+        return f"{value:.2e}"
     return f"{value:.4f}" if magnitude < 10 else f"{value:.5g}"
 
 

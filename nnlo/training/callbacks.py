@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
+from nnlo.comm import inside_job
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost, StrandedError, TrainingError
 from nnlo.logs import LOG
 from nnlo.model.user_code import user_code
@@ -209,7 +210,7 @@ def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:
 
     def call(*args: Any) -> None:
         try:
-            with WorkerContext(lambda: None), timer():
+            with WorkerContext(lambda: None), inside_job(), timer():
                 function(*args)
         except (PeerLost, StrandedError, LauncherLost):
             raise

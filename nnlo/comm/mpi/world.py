@@ -234,8 +234,8 @@ class _StartReminder:
         if time.monotonic() > self._due:
             self._due = math.inf
             LOG.warning(
-                "still waiting for other ranks to start; in a program of your own, each has to make a manager and call "
-                "train(), evaluate() or check_data()"
+                "still waiting for other ranks to start; every rank has to make the same call, such as fit(), "
+                "predict() or a manager's train(): for a call on one rank alone, give comm=MPI.COMM_SELF"
             )
 
 

@@ -7,11 +7,13 @@ loop. The outcome is a `Control`, which reaches all other ranks (see `nnlo.roles
 from __future__ import annotations
 
 import math
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
+from itertools import count
 from numbers import Real
 from typing import Any, NoReturn
 
@@ -20,9 +22,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from nnlo.errors import OptionsError, TrainingError, describe_error
-from nnlo.logs import LOG
+from nnlo.logs import LOG, warn_once
 from nnlo.model.inspect.fingerprint import ModelFingerprint
 from nnlo.model.user_code import user_code
+from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.optim.plain_state import to_plain_state_dict
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
 from nnlo.roles.attributes import AttributeWatcher
@@ -62,7 +66,7 @@ class _AbsentState(defaultdict[Tensor, Any]):
 
     def _warn(self) -> None:
         if not vars(self).get("has_warned"):
-            LOG.warning("manager.optimizer.state is empty: the state is with the optimizers that take the steps")
+            LOG.warning("manager.optimizer.state is empty: read manager.optimizer.state_dict() in a callback")
         self.has_warned = True
 
 
@@ -82,6 +86,7 @@ class TrainingController:
         is_stepwise: Whether rank 0 has to see each step before the next is taken.
         awaits_validation: Whether training has to wait for each validation, whose result may change it.
         applied_lr: The first group's learning rate in the last step; None if only the schedule has changed it.
+        find_stepper: Gives the optimizer that takes the steps; None if other ranks have its state.
 
     Raises:
         OptionsError: If the scheduler cannot work.
@@ -107,6 +112,7 @@ class TrainingController:
         has_plateau = any(config.is_plateau for config in self.schedulers)
         self.awaits_validation = has_plateau or callbacks.may_change_epochs or callbacks.may_change_steps
         self.applied_lr: float | None = None
+        self.find_stepper: Callable[[], FlatOptimizer | None] = lambda: None
         self._loop_groups: Groups = ()
         self.control = Control()
 
@@ -124,11 +130,26 @@ class TrainingController:
             optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0 if math.isnan(rate) else rate)
         mark_stepped(optimizer)
         optimizer.state = _AbsentState()
+        copy_state = weakref.WeakMethod(self._copy_optimizer_state)  # a cycle would keep shared memory open
+        after_training = partial(type(optimizer).state_dict, weakref.proxy(optimizer))
+        vars(optimizer)["state_dict"] = lambda: (copy_state() or after_training)()
         self._initial = [
             {name: _plain(value) for name, value in group.items() if name != "params"}
             for group in optimizer.param_groups
         ]
         return optimizer
+
+    def _copy_optimizer_state(self) -> dict[str, Any]:
+        """What `optimizer.state_dict()` returns: its settings, with the state of the optimizer that takes the steps."""
+        stepper = self.find_stepper()
+        if stepper is None:
+            warn_once(
+                "manager.optimizer.state_dict() has only the settings, since other ranks hold the state: save it with "
+                "checkpoint='folder', checkpoint_interval=1, keep_best='val_loss', or use downpour with one server"
+            )
+        numbers = count()
+        groups = [group | {"params": [next(numbers) for _ in group["params"]]} for group in self.optimizer.param_groups]
+        return to_plain_state_dict(groups, stepper, self._job.torch_optimizer, self._context.optimized)
 
     def set_lr(self, lr: float) -> None:
         """Set the learning rate of the first group; other groups keep their proportion to it."""

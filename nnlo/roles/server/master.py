@@ -78,6 +78,8 @@ class Master(Coordinator):
         self._channels = list(dict.fromkeys(link.channel for link in self._links.values()))
         workers = list(self._links)
         super().__init__(transport, job, context, observers)
+        if not context.slices:
+            self.controller.find_stepper = self._store.find_stepper
 
         self._scheduler = context.choose(BatchScheduler)(
             context.train_data.epoch_batches,

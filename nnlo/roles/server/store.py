@@ -21,6 +21,7 @@ from nnlo.comm.base import Channel
 from nnlo.comm.messages import Header, Opening
 from nnlo.compress import Codec
 from nnlo.model.metric_sums import update_weight
+from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan, Order, ReplyContent
@@ -253,6 +254,11 @@ class MasterStore(ParameterStore):
         if self._deferred_step:
             self._deferred_step()
             self._deferred_step = None
+
+    def find_stepper(self) -> FlatOptimizer | None:
+        """The optimizer of the centre weights, after the last step; None if the workers' own optimizers step."""
+        self.finish_step()
+        return None if self._algorithm.in_place or self._algorithm.worker_optimizer else self.state.get("optimizer")
 
     def flush(self) -> None:
         """Apply the updates that the algorithm has added up for a step that will not be complete."""

@@ -34,6 +34,7 @@ class ValidationModel:
         self.module = module
         self._num_counters = sum(slot.size for slot in layout.counters)
         self._flat = FlatModel(module, layout, vector, buffers, adopts)
+        self._flat.separate_storages()
         self._flat.unshare()
 
     def copy_to(self, arena: Arena) -> None:

@@ -1,0 +1,72 @@
+"""What a callback saves of `manager.model` and `manager.optimizer` is what a plain loop would save."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import safetensors.torch
+import torch
+from torch import nn
+from torch.optim import SGD, Adam, NAdam
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.logs import warn_once
+
+X = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
+Y = X[:, :2].square()
+
+
+def make_model():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 2))
+
+
+def with_groups(model):
+    return Adam([{"params": model[3].parameters(), "lr": 0.1}, {"params": model[1].parameters()}])
+
+
+def read_each_epoch(model, read, **options):
+    results = []
+
+    class Reader(nnlo.Callback):
+        def on_epoch_end(self, epoch, logs):
+            results.append(read(self.manager))
+
+    nnlo.fit(model, (X, Y), loss="mse", epochs=3, callbacks=[Reader()], verbose=False, **options)
+    return results
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("given", [Adam, NAdam, partial(SGD, lr=0.1, momentum=0.9), with_groups])
+def test_the_optimizers_state_dict_is_that_of_a_plain_loop(given, workers):
+    options = {"optimizer": given, "batch": len(X) // workers}
+    if workers > 1:
+        options |= {"comm": VirtualWorld(workers + 1), "synchronous": True}
+    saved = read_each_epoch(make_model(), lambda manager: manager.optimizer.state_dict(), **options)
+    model = make_model()
+    plain = given(model if given is with_groups else model.parameters())
+    for epoch in range(3):
+        plain.zero_grad()
+        nn.functional.mse_loss(model(X), Y).backward()
+        plain.step()
+        torch.testing.assert_close(saved[epoch]["state"], plain.state_dict()["state"])
+        assert saved[epoch]["param_groups"] == plain.state_dict()["param_groups"]
+
+
+@pytest.mark.parametrize("options", [{"mode": "allreduce"}, {"n_servers": 2}])
+def test_without_the_state_the_dict_fits_and_a_warning_names_the_fix(options, caplog):
+    warn_once.cache_clear()
+    model = make_model()
+    options = {"optimizer": Adam, "batch": 4, "comm": VirtualWorld(4), **options}
+    saved = read_each_epoch(model, lambda manager: manager.optimizer.state_dict(), **options)
+    assert saved[-1] == Adam(model.parameters()).state_dict()
+    assert caplog.text.count("save it with checkpoint=") == 1
+
+
+def test_safetensors_saves_the_model(tmp_path):
+    model = make_model().append(nn.BatchNorm1d(2))
+    path = tmp_path / "model.safetensors"
+    read_each_epoch(model, lambda manager: safetensors.torch.save_model(manager.model, path))
+    torch.testing.assert_close(safetensors.torch.load_file(path), dict(model.state_dict()))
