@@ -238,4 +238,4 @@ def test_small_losses_are_printed_with_their_digits(capsys: pytest.CaptureFixtur
     builder.name = "small"
     given: Any = SimpleNamespace(evaluate=lambda: {"val_loss": 2.34e-7}, job=SimpleNamespace(builder=builder))
     TrainingDriver.evaluate(given)
-    assert capsys.readouterr().out == "small: val_loss 2.3e-07 (weights.pt)\n"
+    assert capsys.readouterr().out == "small: val_loss 2.34e-07 (weights.pt)\n"
