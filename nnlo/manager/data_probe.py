@@ -18,6 +18,7 @@ import numpy as np
 from nnlo.comm.agreement import raise_on_all, run_and_gather
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
+from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.hdf5.missing import MissingDatasetError, common_missing_error
 from nnlo.data.index import SampleIndex
@@ -194,7 +195,7 @@ async def count_dataset(transport: Transport, data: DatasetData, flag: str) -> S
         )
     elif not counts[0]:
         fault = f"the {name} has no sample"
-    elif rank := _find_other(counts) or (_find_other(places) and await _compare_samples(transport, data)):
+    elif rank := _find_other(counts) or (_find_other(places) and await compare_samples(transport, data, name)):
         fault = (
             f"rank {transport.peers[rank]} has other samples than rank 0, and nnlo shards them itself: give every rank "
             "all of them, and seed what makes or splits them, as with torch.manual_seed(0) before random_split"
@@ -214,14 +215,14 @@ def _find_other(by_rank: Sequence[Any]) -> int:
     return next((rank for rank, value in enumerate(by_rank) if value != by_rank[0]), 0)
 
 
-async def _compare_samples(transport: Transport, data: DatasetData) -> int:
+async def compare_samples(transport: Transport, data: DatasetData | PyDatasetData, name: str) -> int:
     """The first rank that has other samples than rank 0, judging by a few; 0 if there is none.
 
     Parts of a sample that change each time it is read, as with a random generator of the dataset's own, do not count.
     """
 
     def read(times: int) -> list[Any]:
-        with user_code(f"reading a sample of {type(data.dataset).__name__}"):
+        with user_code(f"reading a sample of {name}"):
             return [data.take_fingerprints() for _ in range(times)]
 
     for times in (1, _REREADS):

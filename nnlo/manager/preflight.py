@@ -22,6 +22,7 @@ from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.setup.agree import Agreement, agree
+from nnlo.manager.setup.constants import warn_of_different_constants
 from nnlo.manager.setup.own_model import borrow_model, forbid_old_views, forbid_original, shape_and_place
 from nnlo.manager.setup.probe import (
     NO_FACTS,
@@ -107,6 +108,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
             facts = await _probe(transport, job, module, train_data, val_data)
     with report_if_slow("comparing the models of the ranks"):
         agreement = await agree(transport, job, plan, module, facts)
+        if job.loop is None:
+            await warn_of_different_constants(transport, agreement.job, module, train_data.sample)
     with report_if_slow("trying the optimizer, and connecting the ranks"):
         job, context = await build_rank(transport, agreement, module, train_data, val_data, place)
     if transport.rank == 0:
@@ -132,7 +135,7 @@ def _adapt_to_keras(job: Job, module: nn.Module, sample: ProbeBatch | None, warn
 async def _probe(
     transport: Transport, job: Job, module: nn.Module, train: TrainingDataPlan, val: ValidationDataPlan | None
 ) -> ModelFacts:
-    """Try the model: the training step on workers, and the validation step on rank 0. No other rank runs it."""
+    """Try the model: the training step on workers, and the validation step on rank 0."""
     is_worker = job.topology.nodes[transport.rank].worker > 0
 
     def try_training() -> ModelFacts:

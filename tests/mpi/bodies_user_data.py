@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging.handlers
 import random
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from tests.support import hooks
@@ -94,6 +96,94 @@ def body_a_stream_that_is_sharded_by_rank_is_noticed(comm: MPI.Intracomm) -> Non
             assert comm.allreduce(sum("by MPI rank" in record.getMessage() for record in handler.buffer)) == warnings
     finally:
         LOG.removeHandler(handler)
+
+
+def fit_for_warnings(comm, model, data=(X, Y), **options) -> list[str]:
+    with mock.patch.object(LOG, "warning") as warn:
+        nnlo.fit(model, data, epochs=1, mode="allreduce", comm=comm, verbose=False, **options)
+    return comm.allreduce([call.args[0] % call.args[1:] for call in warn.call_args_list])
+
+
+class Shifted(torch.nn.Sequential):
+    def __init__(self, shift=0.0):
+        super().__init__(torch.nn.Dropout(), make_model())
+        self.shift = torch.tensor(shift)
+
+    def forward(self, x):
+        return super().forward(x + self.shift)
+
+
+@pytest.mark.parametrize("odd_rank", [0, 2])
+@pytest.mark.parametrize("place", ["model", "step", "loss"])
+def body_a_constant_that_differs_between_ranks_is_named(comm: MPI.Intracomm, place, odd_rank) -> None:
+    shift = float(comm.rank == odd_rank)
+    options = {
+        "model": {},
+        "step": {"step": lambda model, batch: entropy(model, batch) + shift + torch.rand(())},
+        "loss": {"loss": lambda output, labels: (output - shift).square().mean()},
+    }[place]
+    (warning,) = fit_for_warnings(comm, Shifted(shift * (place == "model")), **options)
+    assert f"differ in {place}.shift: " in warning
+    assert "random.seed(0)" in warning
+
+
+@pytest.mark.parametrize("noise", [0.0, 1.0])
+def body_a_harmless_difference_gives_no_warning_and_changes_no_result(comm: MPI.Intracomm, noise) -> None:
+    def train(tag):
+        rng = np.random.default_rng(comm.rank)
+        calls = 0
+
+        def step(model, batch):
+            nonlocal calls
+            calls += 1
+            return entropy(model, batch) * (torch.rand(()) + noise * rng.random())
+
+        model = Shifted()
+        model.tag = tag
+        assert fit_for_warnings(comm, model, step=step, seed=0) == []
+        return model[1].weight.tolist(), calls, rng.random()
+
+    assert train(comm.rank) == train(0)
+
+
+class ShuffledBatches:
+    """Has the interface of Keras' PyDataset, whose import takes seconds."""
+
+    num_batches = 4
+
+    def __init__(self, seed, in_place=False):
+        self.order = np.random.default_rng(seed).permutation(16)
+        self.in_place = in_place
+
+    def __getitem__(self, number):
+        return torch.eye(16)[self.order[4 * number :][:4]], torch.zeros(4)
+
+    def on_epoch_begin(self):
+        pass
+
+    def on_epoch_end(self):
+        self.order = np.random.permutation(self.order if self.in_place else 16)
+
+
+def count_visits(comm, dataset) -> tuple[list[float], list[str]]:
+    model = torch.nn.Linear(16, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    options = {"loss": lambda output, _: -output.mean(), "optimizer": "sgd", "lr": 8.0}
+    warnings = fit_for_warnings(comm, model, PyDatasetData(dataset, "data"), **options)
+    return model.weight[0].tolist(), warnings
+
+
+@pytest.mark.parametrize("is_seeded", [True, False])
+def body_the_first_epoch_of_a_py_dataset_has_each_sample_once(comm: MPI.Intracomm, is_seeded) -> None:
+    visits, warnings = count_visits(comm, ShuffledBatches(0 if is_seeded else comm.rank))
+    assert visits == [1.0] * 16
+    assert len(warnings) == (not is_seeded)
+
+
+def body_a_py_dataset_whose_orders_stay_apart_is_told_to_seed(comm: MPI.Intracomm) -> None:
+    _, (warning,) = count_visits(comm, ShuffledBatches(comm.rank, in_place=True))
+    assert "each epoch misses some samples" in warning
+    assert "np.random.seed(0)" in warning
 
 
 @pytest.mark.parametrize(("step", "options"), NORM_CASES)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from nnlo.data.base import Data, count_batch, split_batch
+from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.errors import OptionsError
 from nnlo.runtime.rng import isolated_rng
 
@@ -22,7 +23,10 @@ class PyDatasetData(Data):
     def __init__(self, dataset: Any, name: str) -> None:
         if not dataset.num_batches:
             raise OptionsError(f"{name}: the PyDataset has no number of batches, and so no epochs: give it a __len__")
-        super().__init__(count_batch(*split_batch(dataset[0])))
+        first = dataset[0]
+        super().__init__(count_batch(*split_batch(first)))
+        self.class_name = type(dataset).__name__
+        self.first_fingerprint = fingerprint(first)
         self._dataset = dataset
         self._begun: list[int] = []  # the epochs; copies for virtual ranks share this, as they share the dataset
 
@@ -34,6 +38,17 @@ class PyDatasetData(Data):
                 if number:
                     self._dataset.on_epoch_end()
                 self._dataset.on_epoch_begin()
+
+    def reshuffle(self) -> None:
+        """End an epoch and begin another, with the same random numbers on every rank."""
+        with isolated_rng(0):
+            self._dataset.on_epoch_end()
+            self._dataset.on_epoch_begin()
+
+    def take_fingerprints(self) -> list[list[float]]:
+        """The `fingerprint` of the first and of the last batch under a fixed seed, to compare ranks by."""
+        with isolated_rng(0):
+            return [fingerprint(self._dataset[number]) for number in (0, self._dataset.num_batches - 1)]
 
     def generate_data(self) -> Iterator[Any]:
         for number in range(self.worker, self._dataset.num_batches, self.num_workers):

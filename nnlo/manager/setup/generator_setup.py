@@ -18,6 +18,7 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather,
 from nnlo.comm.base import Transport
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples
+from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.loader import GeneratorLoader, mix_seed
 from nnlo.data.order_digest import OrderDigest, has_same_samples, summarize_samples
@@ -25,11 +26,13 @@ from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationD
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import read_first_batch, require_pairs_for_teams
+from nnlo.manager.data_probe import compare_samples, read_first_batch, require_pairs_for_teams
 from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
+
+_SEED_ADVICE = "write random.seed(0); np.random.seed(0); torch.manual_seed(0) before you create the dataset"
 
 
 @dataclass
@@ -70,6 +73,7 @@ async def plan_generator(
     data.file_names = job.train_files[data.worker :: data.num_workers]
     if hasattr(data, "set_epoch"):
         await run_on_all(transport, partial(data.set_epoch, 0))
+    has_warned = isinstance(data, PyDatasetData) and await _align_batches(transport, job, data)
     is_worker = job.topology.nodes[transport.rank].worker
     run_probe = partial(_probe_generator, job, data) if is_worker else _GeneratorProbe
     probe = await run_on_all(transport, run_probe)
@@ -80,7 +84,8 @@ async def plan_generator(
     if samples < 1:
         fault = f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches"
         await raise_on_all(transport, DataError(fault))
-    await _warn_of_rank_shards(transport, job, data)
+    if not has_warned:
+        await _warn_of_rank_shards(transport, job, data)
     if len(set(orders) - {None}) > 1:
         await _refuse_different_orders(transport, job, data)
     turn = (0, 1)
@@ -126,6 +131,22 @@ def _shards_by_worker_info(data: Data) -> bool:
     return first == again != other
 
 
+async def _align_batches(transport: Transport, job: Job, data: PyDatasetData) -> bool:
+    """If the ranks have different batches, reshuffle under one seed, and warn. Returns whether it did."""
+    first = await all_gather_object(transport, data.first_fingerprint)
+    compare = partial(compare_samples, transport, data, data.class_name)
+    if job.topology.workers == 1 or np.allclose(first, first[0]) or not await compare():
+        return False
+    await run_on_all(transport, data.reshuffle)
+    outcome = "nnlo has called its on_epoch_end() once more, with one seed"
+    if await compare():
+        outcome = "each epoch misses some samples and repeats others"
+    if transport.rank == 0:
+        fault = f"{data.class_name} has other batches on each rank, as after a shuffle without a seed"
+        LOG.warning("%s, so %s: give every rank all samples, and %s", fault, outcome, _SEED_ADVICE)
+    return True
+
+
 async def _warn_of_rank_shards(transport: Transport, job: Job, data: Data) -> None:
     """Warn if the data seem to be sharded by MPI rank: rank 0 does not train, so its share would be lost."""
     lead = job.topology.leads[0]
@@ -145,9 +166,10 @@ async def _warn_of_rank_shards(transport: Transport, job: Job, data: Data) -> No
     other = (await all_gather_object(transport, read_on(lead)))[lead]
     if transport.rank == 0 and other is not None and not np.allclose(first, other, rtol=1e-4):
         LOG.warning(
-            "the training data yield other samples on rank 0 than on the first worker, and rank 0 does not train: if "
-            "they are sharded by MPI rank, its share is lost: shard by id and num_workers of nnlo.get_worker_info(), "
-            "and set shards_itself = True"
+            "the training data yield other samples on rank 0 than on the first worker: if they are shuffled or split "
+            "at random, %s; if they are sharded by MPI rank, the share of rank 0 is lost: shard by id and num_workers "
+            "of nnlo.get_worker_info(), and set shards_itself = True",
+            _SEED_ADVICE,
         )
 
 

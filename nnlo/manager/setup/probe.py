@@ -114,7 +114,7 @@ def probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unused
 
 def _probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unused: bool) -> ModelFacts:
     loss = _unadapted_loss(job, module, sample)
-    batches = _list_batches(sample, module)
+    batches = list_trial_batches(sample, module)
     found: list[StepFacts] = []
 
     def run_pass(batch: Batch) -> None:
@@ -178,13 +178,13 @@ def probe_validation(job: Job, module: nn.Module, sample: ProbeBatch) -> StepFac
         return _with_threshold(facts, module, loss, batch, validates=True)
 
     with add_data_hint(sample.schema):
-        return try_on_device(module, lambda: _try_in_turn(try_batch, _list_batches(sample, module)))
+        return try_on_device(module, lambda: _try_in_turn(try_batch, list_trial_batches(sample, module)))
 
 
 def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
     """One forward pass of the training step, in the mode that the model is in."""
     step = _unadapted_loss(job, module, sample).step
-    _try_in_turn(lambda batch: step(module, *batch_on_device(batch, module)), _list_batches(sample, module))
+    _try_in_turn(lambda batch: step(module, *batch_on_device(batch, module)), list_trial_batches(sample, module))
 
 
 def adapt_job(job: Job, facts: StepFacts) -> Job:
@@ -225,7 +225,7 @@ def _list_batch_dependent(metrics: Collection[Metric], result: StepResult) -> li
 def _unadapted_loss(job: Job, module: nn.Module, sample: ProbeBatch) -> Loss:
     loss = with_input_names(job.loss, module, sample.feature_names)
     step = replace(loss.step, label_name="", weight=BatchWeight.SAMPLES)
-    batch = _list_batches(sample, module)[0]
+    batch = list_trial_batches(sample, module)[0]
     return loss.with_step(replace(step, label_name=find_label_name(step, module, *batch_on_device(batch, module))))
 
 
@@ -275,7 +275,7 @@ def _read_result(
     return facts
 
 
-def _list_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:
+def list_trial_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:
     """The batches to try: the first few samples if they can be cut off, then all, since a step may need that many."""
     batch = sample.to_batch(parameter_dtype(module))
     if batch.y is None and isinstance(batch.x, Tensor):  # a step that expects (x, y) would unpack two rows

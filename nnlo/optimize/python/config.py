@@ -19,12 +19,12 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
+from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.spec import ModelSpec
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
-from nnlo.optimize.python.object_state import ObjectState
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES, as_space
 from nnlo.optimize.trial import Parameters

@@ -18,9 +18,9 @@ from tqdm import tqdm
 
 from nnlo.errors import TrainingError
 from nnlo.model.inspect.fingerprint import describe_state
+from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import list_settings
 from nnlo.model.inspect.walker import walk
-from nnlo.optimize.python.object_state import ObjectState
 from nnlo.roles.attributes import AttributeFollower, AttributeWatcher
 
 PACKAGE = """
