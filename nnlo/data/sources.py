@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
-from collections.abc import Mapping, Sized
+from collections.abc import Iterable, Mapping, Sized
 from contextlib import suppress
 from typing import Any
 
@@ -86,6 +86,11 @@ def _wrap_samples(source: Any, batch_size: int | None, name: str) -> Data:
     if isinstance(source, (type, Mapping)) or not (hasattr(source, "__getitem__") and hasattr(source, "__len__")):
         actual = f"the class {source.__name__}" if isinstance(source, type) else type(source).__name__
         fix = ": give it a __len__" if hasattr(source, "__getitem__") and not hasattr(source, "__len__") else ""
+        if isinstance(source, Iterable) and not isinstance(source, Mapping):
+            fix = (
+                f": write class Stream(IterableDataset) with an __iter__ that yields from a new {actual}, and give "
+                "DataLoader(Stream(), batch_size=None) if its items are batches, or Stream() if they are samples"
+            )
         raise OptionsError(f"{name} must be a nnlo.Data, Dataset, DataLoader, arrays or files, not {actual}{fix}")
     return DatasetData(source, size)
 

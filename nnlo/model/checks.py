@@ -206,9 +206,11 @@ def _check_broadcasting(subject: str, function: Callable[..., Tensor], output: T
     except Exception:  # `_check_call` reports a function that fails on what it really gets
         return
     if broadcasts and not torch.allclose(value, torch.stack(per_sample).mean()):
+        row = "".join(f", {size}" for size in output.shape[1:])
         raise OptionsError(
             f"{subject} compares each output with the labels of all samples, as torch broadcasts"
-            f" {format_shapes(output)} and {format_shapes(y)}: begin it with labels = labels.view_as(output)"
+            f" {format_shapes(output)} and {format_shapes(y)}: reshape the labels, as with y.reshape(-1{row}), or give"
+            " lambda output, labels: function(output, labels.view_as(output))"
         )
 
 

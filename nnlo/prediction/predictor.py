@@ -46,7 +46,8 @@ from nnlo.training.config.devices import DeviceArguments
 
 PREDICTIONS = "predictions"
 #: The tensors in a model's output, by their paths in a file: "predictions", or "predictions/logits" and so on.
-Outputs: TypeAlias = dict[str, Tensor]
+#: A list of single values, such as ids, is a numpy array of objects.
+Outputs: TypeAlias = dict[str, Any]
 _SINGLE_VALUES = (int, float, str, np.generic, type(None))
 
 
@@ -78,13 +79,16 @@ class Predictor:
             raise DataError("--predict: the groups of features have other members in some files: predict for each kind")
         self._left_out: set[str] = set()
         self._dropped_item = ""
+        self._keeps_lists = False
         self._tried_sizes: set[int] = set()
         self._row_shapes: dict[str, tuple[int, ...]] = {}
 
-    async def collect(self, transport: Transport) -> Tensor | dict[str, Tensor]:
-        """The outputs for all rows: a tensor, or several by their names or positions. Raises NnloError on all ranks."""
+    async def collect(self, transport: Transport) -> Any:
+        """The outputs for all rows: a tensor or list, or several by name or position. Raises NnloError on all ranks."""
+        self._keeps_lists = True
         parts = [outputs async for results in self._predict(transport) for _, outputs in results if outputs]
         joined = await run_on_all(transport, partial(_concatenate, parts))
+        joined = {name: rows if isinstance(rows, Tensor) else rows.tolist() for name, rows in joined.items()}
         if PREDICTIONS in joined:
             return joined[PREDICTIONS]
         return {name.partition("/")[2]: tensor for name, tensor in joined.items()}
@@ -120,8 +124,9 @@ class Predictor:
                 yield list(zip(turn, gathered[: len(turn)], strict=True))
         if self._dropped_item and transport.rank == 0:
             LOG.warning("%s", self._dropped_item)
-        if self._left_out and transport.rank == 0:
-            names = ", ".join(sorted(self._left_out))
+        left_out = set().union(*await all_gather_tensors(transport, self._left_out))
+        if left_out and transport.rank == 0:
+            names = ", ".join(sorted(left_out))
             LOG.warning("left out of the predictions, for lack of a row for each sample along axis 0: %s", names)
 
     def _place_model(self, device: torch.device, loan: ExitStack) -> None:
@@ -151,7 +156,7 @@ class Predictor:
             deterministic_kernels(self.devices.deterministic),
         ):
             for outputs, samples in self._run(device, source, chunk.start, chunk.stop, self.batch):
-                if any(samples in tensor.shape[1:] for tensor in outputs.values()):
+                if any(samples in rows.shape[1:] or not isinstance(rows, Tensor) for rows in outputs.values()):
                     self._try_larger_batch(device, source, samples)
                 kept = {name: tensor for name, tensor in outputs.items() if name not in self._left_out}
                 if not kept:
@@ -192,21 +197,26 @@ class Predictor:
             return self._forward(batch, device)
         batch = adapter_of(self.model).drop_sample_weights(batch)
         x, labels = split_labels(self.model, batch)
-        if labels is None or type(batch) not in (tuple, list) or isinstance(batch[0], (tuple, list, Mapping)):
+        if isinstance(batch, Tensor) or isinstance(self.sources[0], FileInputs):
             return self._forward(x, device)
-        dropped = f"the last of the {len(batch)} items of a batch is left out as its labels"
-        fix = "if it is an input, give ((a, b, ...), None), or step=lambda model, batch: model(*batch)"
-        if parameter := name_array_parameter(self.model, len(batch) - 1):
-            self._dropped_item = f"{dropped}, though forward() could take it as {parameter}: {fix}"
+        first = batch[0] if type(batch) in (tuple, list) else None
+        arguments = {tuple: "*batch[0]", list: "*batch[0]", dict: "**batch[0]"}.get(type(first), "...")
+        advice = f"if forward() takes other parts of a batch, give step=lambda model, batch: model({arguments})"
+        if not (labels is None or first is None or isinstance(first, (tuple, list, Mapping))):
+            dropped = f"the last of the {len(batch)} items of a batch is left out as its labels"
+            fix = "if it is an input, give ((a, b, ...), None), or step=lambda model, batch: model(*batch)"
+            advice = f"{dropped}: {fix}"
+            if parameter := name_array_parameter(self.model, len(batch) - 1):
+                self._dropped_item = f"{dropped}, though forward() could take it as {parameter}: {fix}"
         try:
             return self._forward(x, device)
         except NnloError:
             raise
         except Exception as error:
-            raise OptionsError(f"predicting for the data: {describe_with_location(error)}; {dropped}: {fix}") from error
+            raise OptionsError(f"predicting for the data: {describe_with_location(error)}; {advice}") from error
 
     def _take_tensors(self, output: Any) -> Outputs:
-        """The tensors and arrays of numbers in an output, on the CPU. Notes what else it has, but for single values."""
+        """The tensors, arrays and lists in an output, on the CPU. Notes what else it has, but for single values."""
         outputs = {}
         for name, part in _name_parts(output, PREDICTIONS):
             if name in outputs:
@@ -215,6 +225,8 @@ class Predictor:
                 outputs[name] = part.cpu()
             elif isinstance(part, np.ndarray) and part.dtype.kind in "biufc":
                 outputs[name] = torch.from_numpy(part.copy())
+            elif self._keeps_lists and isinstance(part, (list, tuple, np.ndarray)):
+                outputs[name] = np.array(part, dtype=object)
             elif not isinstance(part, _SINGLE_VALUES):
                 self._left_out.add(f"{name} (a {type(part).__name__}, not a tensor)")
         return outputs
@@ -244,9 +256,16 @@ def _name_parts(output: Any, name: str) -> Iterator[tuple[str, Any]]:
 def _concatenate(parts: Sequence[Outputs]) -> Outputs:
     if not parts:
         raise DataError("there is no sample to predict for: give data that have some")
+    lists = {name for part in parts for name, rows in part.items() if not isinstance(rows, Tensor)}
+    uneven = {name for name in lists if any(name not in part for part in parts)}  # as long as a batch only by chance
+    parts = [{name: rows for name, rows in part.items() if name not in uneven} for part in parts]
     for part in parts:
         _check_shapes(part, _row_shapes(parts[0]))
-    return {name: torch.cat([part[name] for part in parts]) for name in parts[0]}
+    return {name: _join_rows([part[name] for part in parts]) for name in parts[0]}
+
+
+def _join_rows(parts: list[Any]) -> Any:
+    return torch.cat(parts) if isinstance(parts[0], Tensor) else np.concatenate(parts)
 
 
 def _row_shapes(outputs: Outputs) -> dict[str, tuple[int, ...]]:

@@ -6,6 +6,7 @@ from collections import namedtuple
 from pathlib import Path
 
 import h5py
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -216,10 +217,38 @@ def test_the_error_of_a_model_that_takes_a_dict_is_its_own():
         nnlo.predict(Returning(lambda batch: batch["picture"]), {"image": X})
 
 
+@pytest.mark.parametrize("form", [list, tuple, np.array])
+def test_ids_are_kept_and_other_lists_are_not(form, caplog):
+    def step(model, batch):
+        return {"x": model(batch[0]), "ids": form(batch[1]), "classes": ["cat", "dog"]}
+
+    ids = [f"crystal {row}" for row in range(5)]
+    outputs = nnlo.predict(Returning(lambda x: x), list(zip(X[:5], ids, strict=True)), step=step, batch=2)
+    assert outputs.pop("ids") == ids
+    torch.testing.assert_close(outputs, {"x": X[:5]})
+    assert "predictions/classes" in caplog.text
+
+
+def test_samples_that_do_not_fit_forward_get_the_step_to_write():
+    with pytest.raises(OptionsError, match=r"step=lambda model, batch: model\(\*batch\[0\]\)"):
+        nnlo.predict(Returning(lambda a, b, c, d: a), [((x, x, x, x), 0, "id") for x in X])
+
+
+def test_an_iterable_is_refused_with_a_way_that_works():
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            yield from X.split(2)
+
+    model = Returning(lambda x: x)
+    with pytest.raises(DataError, match=r"new generator, and give DataLoader\(Stream\(\), batch_size=None\)"):
+        nnlo.predict(model, iter(Stream()))
+    torch.testing.assert_close(nnlo.predict(model, DataLoader(Stream(), batch_size=None)), X)
+
+
 def test_no_part_of_an_output_is_dropped_in_silence(caplog):
-    outputs = nnlo.predict(Returning(lambda x: {"array": x.numpy(), "classes": x.argmax(1).tolist(), "none": None}), X)
+    outputs = nnlo.predict(Returning(lambda x: {"array": x.numpy(), "classes": {"cat", "dog"}, "none": None}), X)
     torch.testing.assert_close(outputs, {"array": X})
-    assert "predictions/classes (a list, not a tensor)" in caplog.text
+    assert "predictions/classes (a set, not a tensor)" in caplog.text
     assert "none" not in caplog.text
     with pytest.raises(OptionsError, match="two tensors at predictions/a/b"):
         nnlo.predict(Returning(lambda x: {"a": {"b": x}, "a/b": -x}), X)

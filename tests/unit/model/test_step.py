@@ -346,7 +346,9 @@ def test_a_loss_that_pairs_every_output_with_all_labels_is_refused():
     for name, function in own.items():
         loss = Loss(name, function, None)
         if name == "squares":
-            assert "all samples, as torch broadcasts (2, 1) and (2,)" in refusal(module, X, y, loss)
+            message = refusal(module, X, y, loss)
+            assert "all samples, as torch broadcasts (2, 1) and (2,)" in message
+            assert "y.reshape(-1, 1)" in message
         else:
             check_fit(module, X, y, loss)
 
