@@ -211,7 +211,7 @@ def predict(
     verbose: bool = False,
     comm: Any = None,
     **options: Any,
-) -> Tensor | dict[str, Tensor]:
+) -> Tensor | dict[str, Any]:
     """Compute a model's outputs in eval mode, in this process or, under mpirun, on all ranks, each of which calls this.
 
     Args:
@@ -228,7 +228,7 @@ def predict(
     Returns:
         On every rank, a tensor on the CPU with the rows in the order of the data. If the output is not one tensor, a
         dict with its tensors by name or position: {"logits": ...}, {"0": ..., "1": ...}. Those without a row
-        for each sample along axis 0 are left out, with a warning.
+        for each sample along axis 0 are left out, with a warning. A list of single values, such as ids, stays a list.
 
     Raises:
         OptionsError: If the model does not fit the data.
@@ -250,7 +250,7 @@ def predict(
         options.setdefault("device", str(device_of(model)))
     world = choose_masterless_world(comm)
 
-    async def run(transport: Transport) -> Tensor | dict[str, Tensor]:
+    async def run(transport: Transport) -> Tensor | dict[str, Any]:
         if not isinstance(world, VirtualWorld):
             await broadcast_model(transport, model, model)
         predictor = await run_on_all(transport, partial(_make_predictor, model, data, step, options, verbose))

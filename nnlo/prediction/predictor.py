@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import h5py
 import numpy as np
@@ -83,14 +83,14 @@ class Predictor:
         self._tried_sizes: set[int] = set()
         self._row_shapes: dict[str, tuple[int, ...]] = {}
 
-    async def collect(self, transport: Transport) -> Any:
+    async def collect(self, transport: Transport) -> Tensor | dict[str, Any]:
         """The outputs for all rows: a tensor or list, or several by name or position. Raises NnloError on all ranks."""
         self._keeps_lists = True
         parts = [outputs async for results in self._predict(transport) for _, outputs in results if outputs]
         joined = await run_on_all(transport, partial(_concatenate, parts))
         joined = {name: rows if isinstance(rows, Tensor) else rows.tolist() for name, rows in joined.items()}
         if PREDICTIONS in joined:
-            return joined[PREDICTIONS]
+            return cast(Tensor, joined[PREDICTIONS])
         return {name.partition("/")[2]: tensor for name, tensor in joined.items()}
 
     async def write(self, transport: Transport, paths: Sequence[Path], attributes: Sequence[Mapping[str, str]]) -> None:
