@@ -199,7 +199,7 @@ class Predictor:
         x, labels = split_labels(self.model, batch)
         if isinstance(batch, Tensor) or isinstance(self.sources[0], FileInputs):
             return self._forward(x, device)
-        first = batch[0] if type(batch) in (tuple, list) else None
+        first: Any = batch[0] if type(batch) in (tuple, list) else None
         arguments = {tuple: "*batch[0]", list: "*batch[0]", dict: "**batch[0]"}.get(type(first), "...")
         advice = f"if forward() takes other parts of a batch, give step=lambda model, batch: model({arguments})"
         if not (labels is None or first is None or isinstance(first, (tuple, list, Mapping))):
@@ -217,7 +217,7 @@ class Predictor:
 
     def _take_tensors(self, output: Any) -> Outputs:
         """The tensors, arrays and lists in an output, on the CPU. Notes what else it has, but for single values."""
-        outputs = {}
+        outputs: Outputs = {}
         for name, part in _name_parts(output, PREDICTIONS):
             if name in outputs:
                 raise OptionsError(f"the output of the model has two tensors at {name}: rename the key with a slash")
