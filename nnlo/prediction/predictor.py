@@ -199,8 +199,8 @@ class Predictor:
         x, labels = split_labels(self.model, batch)
         if isinstance(batch, Tensor) or isinstance(self.sources[0], FileInputs):
             return self._forward(x, device)
-        first: Any = batch[0] if type(batch) in (tuple, list) else None
-        arguments = {tuple: "*batch[0]", list: "*batch[0]", dict: "**batch[0]"}.get(type(first), "...")
+        first = batch[0] if type(batch) in (tuple, list) else None
+        arguments = "*batch[0]" if isinstance(first, (tuple, list)) else "..."
         advice = f"if forward() takes other parts of a batch, give step=lambda model, batch: model({arguments})"
         if not (labels is None or first is None or isinstance(first, (tuple, list, Mapping))):
             dropped = f"the last of the {len(batch)} items of a batch is left out as its labels"
