@@ -4,9 +4,9 @@ import pytest
 import torch
 from torch import nn
 
+from nnlo.loop.optimizers import LoopOptimizer
 from nnlo.optim import NO_CLIP, ParameterGroup
 from nnlo.optim.groups import OptimizedModel
-from nnlo.optim.loop import LoopOptimizer
 from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.optim.shared_state import can_share_state
 from nnlo.tensors.flat import Layout
