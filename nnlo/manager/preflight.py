@@ -183,6 +183,7 @@ async def build_rank(
     job, plan = await run_on_all(transport, partial(plan_steps, job, agreement.plan, model, module, train_data, node))
     plan = plan_norms(job, plan, module, warns=transport.rank == 0)
     plan = replace(plan, may_pace=_may_pace(job, train_data) and not transport.is_one_process)
+    plan = replace(plan, idles_at_sync_points=job.loop is not None)
     leader = transport.peers[node.team[0]] if node.team else transport.id
     numbers = map(job.topology.rank_with_one_server, (transport.id, leader))
     seed_everything(*(derive_seed(job.seed, SeedPurpose.RANK, number) for number in numbers))

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from tests.support.loops import Alone, assert_close, assert_same, batches, network, plain_sgd, running, train
+from tests.support.loops import Alone, assert_close, assert_same, batches, fitted, network, plain_sgd, running, train
 
 
 @pytest.mark.parametrize(("mode", "workers"), [("allreduce", 2), ("local", 2), ("downpour", 1)])
@@ -17,6 +17,13 @@ def body_it_trains_as_one_process(comm, mode, workers):
     with running(comm, mode=mode, **options) as run:
         states.append(train(run, network(), batches(4, 24), plain_sgd))
     assert_close(comm.allreduce(states), [expected] * workers)
+
+
+@pytest.mark.parametrize("transport", ["auto", "mpi"])
+def body_gem_keeps_its_momentum_between_epochs(comm, transport):
+    expected = fitted(comm, network(), batches(15), plain_sgd, mode="gem", transport=transport)
+    with running(comm, mode="gem", transport=transport) as run:
+        assert_close(train(run, network(), batches(15), plain_sgd), expected)
 
 
 def network_of(rank):

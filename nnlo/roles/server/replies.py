@@ -55,7 +55,8 @@ def restarts_after_rejection(plan: ExchangePlan, header: Header) -> bool:
     """Whether the sender of an update that was not applied starts again from the centre weights."""
     if plan.pulls_first and header.has_payload:
         return False
-    if header.flags & Flag.UNREAD:
+    is_idle = plan.idles_at_sync_points and header.flags & Flag.EXHAUSTED
+    if is_idle or header.flags & Flag.UNREAD:
         return plan.mirrors_centre
     return plan.reply_into_weights or (header.samples > 0 and not plan.is_lockstep)
 
