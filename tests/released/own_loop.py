@@ -1,4 +1,4 @@
-"""The loop behind checkpoints in format2/release3/: own_loop.py OPTIONS_AS_JSON STEP_THAT_IS_PREEMPTED."""
+"""The loop behind checkpoints in format2/release3/: own_loop.py OPTIONS_AS_JSON STEP_THAT_IS_PREEMPTED [sampler]."""
 
 import json
 import signal
@@ -6,11 +6,13 @@ import sys
 from pathlib import Path
 
 import h5py
+import numpy as np
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
+from nnlo.training.seeds import SeedPurpose, derive_seed
 
 
 def read_tensors(name):
@@ -18,8 +20,23 @@ def read_tensors(name):
         return torch.from_numpy(file["features"][:]), torch.from_numpy(file["labels"][:])
 
 
+class OwnSampler:
+    """Has the orders that `shuffle=True` had in the stored runs, and no length."""
+
+    def __init__(self, samples):
+        self.samples = samples
+
+    def set_epoch(self, epoch):
+        self.seed = [derive_seed(0, SeedPurpose.SHUFFLE), epoch]
+
+    def __iter__(self):
+        return iter(np.random.default_rng(self.seed).permutation(self.samples).tolist())
+
+
 torch.manual_seed(5)
 loader = DataLoader(TensorDataset(*read_tensors("a.h5")), 2, shuffle=True)
+if "sampler" in sys.argv:
+    loader = DataLoader(loader.dataset, 2, sampler=OwnSampler(len(loader.dataset)))
 val_features, val_labels = read_tensors("val.h5")
 model = nn.Sequential(nn.Linear(6, 3), nn.Tanh(), nn.Linear(3, 1))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)

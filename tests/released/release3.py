@@ -135,11 +135,11 @@ def search(name):
     return points, {"values": [trial["value"] for trial in result.trials], "weights": list_weights(result.best_model)}
 
 
-def launch_loop(name, interrupt_at=0, forks=True):
+def launch_loop(name, interrupt_at=0, forks=True, arguments=()):
     """Start or resume own_loop.py in the folder `stored`; returns how the job has ended."""
     ranks, options = LOOPS[name]
     script = Path(__file__).with_name("own_loop.py")
-    return launch(ranks, [script, json.dumps(options), str(interrupt_at)], forks=forks)
+    return launch(ranks, [script, json.dumps(options), str(interrupt_at), *arguments], forks=forks)
 
 
 def read_loop_result():

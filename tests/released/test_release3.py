@@ -44,3 +44,13 @@ def test_loop_resumes_to_the_released_result(name):
     job = release3.launch_loop(name)
     assert job.code == 0, job
     assert_close(release3.read_loop_result(), read_expected("loops", name))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
+@pytest.mark.parametrize("name", ["allreduce", "downpour"])
+def test_loop_with_its_own_sampler_trains_the_rest_of_the_epoch(name):
+    unpack("loops", name, "stored", release3.FOLDER)
+    job = release3.launch_loop(name, arguments=["sampler"])
+    assert job.code == 0, job
+    assert_close(release3.read_loop_result(), read_expected("loops", name))

@@ -14,6 +14,7 @@ import numpy as np
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.loader import mix_seed
+from nnlo.data.scheduler import find_share
 from nnlo.errors import DataError
 from nnlo.loop.data.orders import PassOrder, count_keys, cut_batches
 from nnlo.loop.data.reading import BatchReader, Ticket
@@ -32,6 +33,18 @@ class Place(NamedTuple):
 
     worker: int
     workers: int
+
+
+def list_pool(state: Tree, batches: int) -> list[int]:
+    """The batches that a saved pass deals out, given the number of all its batches."""
+    if "spans" in state:  # the third release has numbered the batches share by share, for `stride` workers
+        stride = state["stride"]
+        numbers = (number for first, count in state["spans"] for number in range(first, min(first + count, batches)))
+        places = (find_share(number, batches, stride) for number in numbers)
+        return sorted(step * stride + worker for worker, step in places)
+    if state["pool"] is None:
+        return list(range(batches))
+    return [number for number in state["pool"] if number < batches]
 
 
 class Deal(ABC):
@@ -246,10 +259,9 @@ class SharedDeal(MapDeal):
         return {"pool": pool, "done": numbers, "taken": None if self._is_by_speed else done}
 
     def load_state_dict(self, states: Sequence[Tree], own: Tree | None) -> None:
-        batches = range(len(self._order.batches))
-        pool = batches if states[0]["pool"] is None else [number for number in states[0]["pool"] if number in batches]
+        pool = list_pool(states[0], len(self._order.batches))
         if own is not None and all(state.get("taken") is not None for state in states):
-            self._deal(list(pool))
+            self._deal(pool)
             self.position = own["taken"]
         else:
             done = {number for state in states for number in state["done"]}

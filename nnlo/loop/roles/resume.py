@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from nnlo.algos import Pattern
 from nnlo.compatibility import OTHER_CHECKPOINT, refuse
-from nnlo.data.scheduler import find_share
-from nnlo.loop.data.source import FIRST
+from nnlo.data.scheduler import UNBOUNDED
+from nnlo.loop.data.deals import Place, list_pool
+from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.state import LoopState
 from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.roles.context import RankContext
@@ -99,12 +101,10 @@ class ScriptStates:
         else:
             left = {number: list(dealer["granted"].get(number, ())) for number in numbers}
             for pool in dealer["pools"]:
-                unassigned = [pool["epoch"], pool["next"], max(1, batches) - pool["next"]]
+                unassigned = [pool["epoch"], pool["next"], UNBOUNDED]
                 left.setdefault(pool["workers"][0], []).extend([*pool["returned"], unassigned])
         stride = int((job.get("order") or "1").removeprefix(DATASET_ORDER))
-        spans = [span for own in left.values() for span in own if span[0] == epoch and span[2] <= batches]
-        places = (find_share(k, batches, stride) for _, first, count in spans for k in range(first, first + count))
-        pool = sorted(step * stride + worker for worker, step in places)
+        spans = [span[1:] for own in left.values() for span in own if span[0] == epoch]
         is_within_epoch = "random" not in self._first["computing"]["loop"]
         step = (
             restored.checkpoint.manifest["rounds"]
@@ -114,7 +114,7 @@ class ScriptStates:
         positions = {}
         for number in numbers:
             one = {"loader": FIRST, "number": epoch, "earlier_reads": 0, "spans_epochs": False}
-            one |= {"pool": pool, "done": [], "index": (batches - len(pool)) // len(numbers)}
+            one |= {"spans": spans, "stride": stride, "done": []}
             if job["exchange"] == Pattern.GOSSIP.value:
                 one["repetition"], one["position"], _ = min(left[number])
             else:
@@ -122,6 +122,16 @@ class ScriptStates:
             passes = [one] if is_within_epoch else []
             positions[number] = {"step": step, "is_within_epoch": is_within_epoch, "loaders": {}, "passes": passes}
         return positions
+
+
+def _migrate_index(saved: Tree, source: LoaderSource | None, workers: int) -> int:
+    """The steps that a pass of the third release has taken; 0 if its sampler has no length."""
+    if source is None or source.is_stream:
+        return int(saved["position"])
+    with suppress(TypeError, NotImplementedError):
+        batches = source.count_batches(Place(0, 1))
+        return max(0, batches - len(list_pool(saved, batches))) // workers
+    return 0
 
 
 def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> None:
@@ -134,5 +144,8 @@ def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> No
     ValidationModel(module, replace(layout, parameters=())).load_state_dict(weights | {"vector": weights["vector"][:0]})
     context.local_state.load_state_dict(saved.pop("local"))
     state.load_state_dict(saved)
+    for one in saved["position"]["passes"]:
+        if "index" not in one:
+            one["index"] = _migrate_index(one, state.passes.sources.get(FIRST), len(saved["all_passes"]))
     state.passes.load_state_dict(saved["position"], saved["all_passes"], saved["is_own"])
     state.epoch = saved["epoch"]
