@@ -47,7 +47,10 @@ def build_loop_manager(
     if options.get("checkpoint"):
         with user_code("--checkpoint: state_dict() of a prepared object"):
             SerializedTree(objects.state_dict())
-    data = _describe_data(first, seed) if first else None
+    data = None
+    if first is not None:
+        first.orders.epochs = length.epochs
+        data = _describe_data(first, seed)
     optimizers = OptimizerLink(objects.optimizers)
     roles = LoopRoles(handover, state, optimizers, length, data is not None, "log_every" in options)
     options = options | describe_optimizer(options["mode"], optimizers.first, objects.module)

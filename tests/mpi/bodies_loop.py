@@ -12,8 +12,9 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, WeightedRandomSampler
 
+import nnlo
 from nnlo.logs import LOG
 from tests.support import loops, step_logs
 from tests.support.loops import Alone, assert_alike_on_all, assert_close, assert_same, batches, network, running, train
@@ -197,6 +198,30 @@ def body_the_modes_train_as_in_fit(comm, options):
     expected = loops.fitted(comm, network(), batches(4, 48), optimizer, **options, **hosted)
     with running(comm, **options) as run:
         assert_same(train(run, network(), batches(4, 48), optimizer), expected)
+
+
+SAMPLERS = {
+    "weighted": lambda: WeightedRandomSampler(range(1, 29), 28),
+    "generator": lambda: RandomSampler(range(28), True, generator=torch.Generator().manual_seed(3)),
+    "distributed": lambda: DistributedSampler(range(28), 1, 0),
+}
+
+
+@pytest.mark.parametrize("sampler", list(SAMPLERS))
+def body_nodes_with_unequal_parts_follow_a_sampler_as_in_fit(comm, sampler):
+    model = network()
+    options = {"step": loops.classify, "optimizer": loops.plain_sgd, "master_trains": True, "verbose": False}
+    nnlo.fit(model, batches(4, 28, sampler=SAMPLERS[sampler]()), comm=comm, mode="dsgd", epochs=3, **options)
+    expected = model.state_dict()
+    with running(comm, mode="dsgd") as run:
+        model = network()
+        model, optimizer, loader = run.prepare(
+            model, loops.plain_sgd(model), batches(4, 28, sampler=SAMPLERS[sampler]())
+        )
+        for _ in run.epochs(3):
+            for batch in loader:
+                loops.take_step(run, model, optimizer, batch)
+        assert_close(model.state_dict(), expected)
 
 
 MODES = ("allreduce", "local", "dsgd", "downpour", "easgd")

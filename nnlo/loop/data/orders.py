@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate
 from typing import Any
 
@@ -28,6 +29,7 @@ from nnlo.data.index import SampleIndex
 from nnlo.data.loader import iterate_isolated, mix_seed
 from nnlo.data.partition import DataSplit
 from nnlo.errors import DataError
+from nnlo.runtime.rng import isolated_rng
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: A sampler is listed up to so many keys, or so many for each sample of its dataset.
@@ -80,13 +82,24 @@ class LoaderOrders:
     """Draws the order of a pass from the run's seed and the number of the pass.
 
     nnlo shuffles by itself, as `fit` does. Any other sampler is the user's object, and is asked anew for each pass.
+
+    Attributes:
+        epochs: The length of the training, once it is known.
     """
+
+    epochs: int | None = None
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         self._loader = loader
         self._drawn = 0  # the passes that the sampler has gone through
         self._generator_states: dict[int, torch.Tensor] = {}
+        self._repetition_states: list[torch.Tensor] = []  # of the sampler's generator, before each repetition
         self._split: tuple[object, list[Rows]] = (None, [])
+
+    @property
+    def _has_torchs_sampler(self) -> bool:
+        batching: Any = self._loader.batch_sampler
+        return type(batching) is BatchSampler and type(batching.sampler) in _TORCHS_SAMPLERS
 
     def draw(self, seed: int, number: int) -> PassOrder:
         """The batches of all workers."""
@@ -100,10 +113,30 @@ class LoaderOrders:
 
     def preview(self, seed: int) -> Sequence[Any] | None:
         """The batches of the first pass; None for a sampler of the user's own, which may count its passes."""
-        batching: Any = self._loader.batch_sampler
-        is_torchs = type(batching) is BatchSampler and type(batching.sampler) in _TORCHS_SAMPLERS
-        order = self.draw(seed, 0) if is_torchs else None
+        order = self.draw(seed, 0) if self._has_torchs_sampler else None
         return order.batches if order and not order.later else None
+
+    def draw_repetition(self, whole: PassOrder, repetition: int) -> PassOrder:
+        """The order for a node of a graph that is ahead of the pass `whole`, or behind it, to give to `draw_parts`.
+
+        The sampler stays as it is. A sampler of the user's own may count its passes, so it is not asked again.
+        """
+        number = repetition if self.epochs is None else min(repetition, self.epochs - 1)
+        if number == whole.number or find_rows(self._loader) is not None or not self._has_torchs_sampler:
+            return replace(whole, number=repetition)
+        batching = copy.copy(find_batch_sampler(self._loader))
+        sampler = batching.sampler = copy.copy(batching.sampler)
+        if isinstance(sampler, DistributedSampler):
+            sampler.epoch += number - whole.number
+        elif states := self._repetition_states:
+            sampler.generator = torch.Generator()
+            while len(states) <= number:
+                sampler.generator.set_state(states[-1])
+                list(sampler)
+                states.append(sampler.generator.get_state())
+            sampler.generator.set_state(states[number])
+        with isolated_rng(mix_seed(whole.seed, number)):
+            return PassOrder(list(batching), whole.seed, repetition)
 
     def draw_parts(self, whole: PassOrder, seed: int, split: DataSplit, workers: int) -> list[PassOrder]:
         """The batches of each worker, if each has samples of its own. Raises DataError if a worker has no batch."""
@@ -148,6 +181,7 @@ class LoaderOrders:
             state = self._generator_states.get(number, generator.get_state())
             generator.set_state(state)
             self._generator_states = {number: state}
+            self._repetition_states = self._repetition_states or [state]
         self._drawn = max(self._drawn, number + 1)
         lists = iterate_isolated(self._list_batches(sampler), mix_seed(seed, number))
         batches, is_all = next(lists)

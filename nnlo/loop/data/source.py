@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache
 from itertools import count, islice
 from typing import Any
@@ -151,9 +151,9 @@ class LoaderSource:
 
         @cache
         def draw(repetition: int) -> PassOrder:
-            if repetition == number or rows is None:  # the user's sampler is asked once for each pass
+            if repetition == number:
                 return parts[worker]
-            return self.orders.draw_parts(replace(whole, number=repetition), seed, split, workers)[worker]
+            return self.orders.draw_parts(self.orders.draw_repetition(whole, repetition), seed, split, workers)[worker]
 
         samples = math.inf if rows is None else len(rows)
         start, stop = (
