@@ -61,6 +61,9 @@ def open_data(source: Any, keys: SampleKeys, batch_size: BatchSize | None = None
         return data
     if hasattr(type(source), "ncattrs") and hasattr(source, "variables"):  # an open file or a group of netCDF4
         source = source.variables
+    if keys.has_step and (keys.features or keys.labels) and _reaches_step_whole(source, keys):
+        keys.warn_of_no_effect("with a step, which gets whole samples")
+        keys = SampleKeys()
     if holds_arrays(source):
         data = DatasetData(ArrayDataset(source, keys, name), DEFAULT_BATCH_SIZE if batch_size is None else batch_size)
     else:
@@ -69,6 +72,15 @@ def open_data(source: Any, keys: SampleKeys, batch_size: BatchSize | None = None
         data = copy.copy(data)
         data.sample_keys = keys
     return data
+
+
+def _reaches_step_whole(source: Any, keys: SampleKeys) -> bool:
+    """Whether a source gives batches as it is: it has samples, or only tensors and numpy arrays of one length."""
+    if not holds_arrays(source):
+        return True
+    if (keys.feature_columns or keys.label_columns) and not keys.may_name_files:
+        return False
+    return _has_only_arrays(source) and len({array.shape[:1] for array in list_arrays(source)}) == 1
 
 
 def _wrap_samples(source: Any, batch_size: int | None, name: str) -> Data:

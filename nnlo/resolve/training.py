@@ -287,7 +287,10 @@ class ResolvedConfig:
     def sample_keys(self, warns: bool) -> SampleKeys:
         """The names for the parts of data that are no files; `warns`: whether this rank logs that they are unused."""
         has_files = self.train_list is not None or self.val_list is not None
-        return SampleKeys.of(ChainMap(*map(dict, self.layers)), may_name_files=has_files, warns=warns)
+        has_step = self.source.training_step is not None or self.source.validation_step is not None
+        return SampleKeys.of(
+            ChainMap(*map(dict, self.layers)), may_name_files=has_files, has_step=has_step, warns=warns
+        )
 
     def readers(self, files: H5Data, warns: bool) -> tuple[Data, Data | None]:
         """The manager's `data` and `val_data`; `files` reads lists of files. Raises OptionsError and DataError."""
@@ -303,7 +306,7 @@ class ResolvedConfig:
             data = files
         else:
             data = reader(self.train_set, files.requested_batch, "train_data")
-        keys.warns |= data.makes_batches  # only workers read such batches
+        keys.warns |= data.makes_batches and not keys.has_step  # only workers read such batches
         val_data: Data | None = None if data is files or self.val_list is None else files
         if self.val_set is not None:
             val_batch = None if has_own_batches(self.val_set) else data.batch_size

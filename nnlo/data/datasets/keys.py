@@ -23,6 +23,7 @@ class SampleKeys:
         label_columns: The columns of a table to stack as the labels.
         needs_labels: False if the named labels may be missing, as in a prediction.
         may_name_files: Whether the job has files too, so that the samples need not have these names.
+        has_step: Whether the training has a step of the user's, which takes the samples apart by itself.
         warns: Whether to warn, once, if the samples lack these names.
     """
 
@@ -32,6 +33,7 @@ class SampleKeys:
     label_columns: tuple[str, ...] = ()
     needs_labels: bool = True
     may_name_files: bool = False
+    has_step: bool = False
     warns: bool = True
 
     @classmethod
@@ -57,9 +59,13 @@ class SampleKeys:
         except OptionsError as error:
             self.warn_of_unused(f"{error}, which now has no effect")
         else:
-            flag = "--features-name" if self.features else "--labels-name"
-            self.warn_of_unused(f"{flag} has no effect unless the data are files, or have parts with names: drop it")
+            self.warn_of_no_effect("unless the data are files, or have parts with names")
         return batch
+
+    def warn_of_no_effect(self, reason: str) -> None:
+        """As `warn_of_unused`, with the flag that the user has given."""
+        flag = "--features-name" if self.features else "--labels-name"
+        self.warn_of_unused(f"{flag} has no effect {reason}: drop it")
 
     def warn_of_unused(self, message: str) -> None:
         """Warn once that the names are not used, unless they may be meant for files."""

@@ -142,3 +142,26 @@ def test_a_number_beside_a_list_is_not_taken_for_the_input():
     samples = [{"tokens": [1, 2], "length": 2, "y": 0}] * 12
     with pytest.raises(OptionsError, match="the samples have tokens, length"):
         nnlo.fit(torch.nn.Embedding(3, 2), samples, verbose=False)
+
+
+SAMPLES = [{"scan": row, "y": 0} for row in X]
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(SAMPLES)
+
+
+@pytest.mark.parametrize("data", [{"scan": X, "y": Y}, SAMPLES, torch.utils.data.DataLoader(SAMPLES, 4), Stream()])
+def test_a_step_gets_whole_samples_in_spite_of_names(data, caplog):
+    def step(model, batch):
+        assert list(batch) == ["scan", "y"]
+        return model(batch["scan"]).mean()
+
+    nnlo.fit(torch.nn.Linear(3, 3), data, data, step=step, features_name="scan", epochs=1, verbose=False)
+    assert caplog.text.count("has no effect with a step") == 1
+
+
+def test_names_choose_for_a_step_among_arrays_of_different_lengths():
+    keys = SampleKeys(("scan",), ("kind",), has_step=True)
+    check(open_data({"scan": X, "kind": Y, "classes": Y[:3]}, keys), X, Y)
