@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from enum import Enum, auto
 from functools import partial
@@ -16,7 +17,7 @@ from nnlo.loop.data.passes import Pass
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.group import Answer
 from nnlo.loop.handover import OPEN_END, Report, Stage, Stepping, Turn
-from nnlo.loop.logs import VALIDATION_PREFIX, Means
+from nnlo.loop.logs import Means
 from nnlo.loop.meetings import END_EPOCH, END_PASS, END_PHASE, FINISH, FOLLOW, PAUSE, START, TRAIN, Meetings
 from nnlo.loop.objects import OUTSIDE_LOOP
 from nnlo.loop.roles.collectives import RECORD, Call
@@ -39,6 +40,32 @@ class Clock(Enum):
     PASSES = auto()  # in a loop over a plain range, training on another pass
     EPOCHS = auto()  # `Run.epochs`
     STEPS = auto()  # within `Run.steps`, a validation
+
+
+class _Numbers:
+    """The numbers of epochs or steps. A `break` shows even if the script still holds this, as a progress bar does."""
+
+    def __init__(self, numbers: Generator[int, None, None], on_break: Callable[[], None]) -> None:
+        self._numbers = numbers
+        self._on_break = on_break
+        self._is_left = False
+
+    def __next__(self) -> int:
+        self._is_left = False
+        return next(self._numbers)
+
+    def __iter__(self) -> Iterator[int]:
+        try:
+            while (number := next(self, None)) is not None:
+                yield number
+        except GeneratorExit:
+            self._is_left = True
+            self._on_break()
+            raise
+
+    def close_if_left(self) -> None:
+        if self._is_left:
+            self._numbers.close()
 
 
 class Course:
@@ -69,7 +96,9 @@ class Course:
         self._meetings = meetings
         self._seeding = seeding
         self._epochs = epochs
-        self._phase = 0  # the calls of `Run.epochs` and `Run.steps` that the script has left
+        self._phase = 0  # the phases that the script has left
+        self._phase_clock: Clock | None = None  # of the last phase that it has begun
+        self._iterators: weakref.WeakSet[_Numbers] = weakref.WeakSet()
         self._deferred_batches = 0
         self._has_ended_pass = False
         self._before_pass: tuple[Means, Callable[[], None]] | None = None
@@ -157,6 +186,8 @@ class Course:
         self.settle()
         if one is not None:
             self._state.count_step()
+        if self.clock is Clock.PASSES and self._phase_clock is not Clock.PASSES:
+            self._begin_plain_phase()
         if handover.stage in (Stage.SETUP, Stage.SYNC_POINT):
             self._go_on(one)
         if self.is_halted:
@@ -172,6 +203,14 @@ class Course:
         handover.turn = Turn(samples)
         self._driver.engine.begin_turn(handover.turn)
         return handover.turn
+
+    def _begin_plain_phase(self) -> None:
+        """The script trains outside `Run.epochs` and `Run.steps`, and so cannot skip what a checkpoint has already."""
+        if self._state.phase >= self._phase > 0 and not self.is_halted:
+            refuse(RANGE_RESUME)
+        self._phase_clock = Clock.PASSES
+        self._state.begin_phase(self._phase)
+        self._phase += 1
 
     def _go_on(self, one: Pass | None) -> None:
         """Leave the set-up or a sync point after a forward pass, whose changes to the buffers stay."""
@@ -269,6 +308,16 @@ class Course:
 
     def iterate(self, clock: Clock, count: int | None, finishes: bool) -> Iterator[int]:
         """See `Run.epochs` and `Run.steps`."""
+        numbers = _Numbers(self._run_phase(clock, count, finishes), self._note_trained_weights)
+        self._iterators.add(numbers)
+        return numbers
+
+    def _close_left_phase(self) -> None:
+        for numbers in list(self._iterators):
+            numbers.close_if_left()
+
+    def _run_phase(self, clock: Clock, count: int | None, finishes: bool) -> Generator[int, None, None]:
+        self._close_left_phase()
         state = self._state
         name = f"run.{clock.name.lower()}()"
         if count is None:
@@ -286,14 +335,19 @@ class Course:
                 length = int(count) if finishes else OPEN_END
                 self._start(Length(length) if clock is Clock.EPOCHS else Length(steps=length))
             if self._phase > state.phase:
-                self._begin_phase()
+                if state.is_within_epoch:  # after a `break`, or a plain range
+                    self._end_epoch(END_PHASE, is_resumable=False)
+                state.begin_phase(self._phase)
+            self._phase_clock = clock
             if self._phase == state.phase:  # else the checkpoint is from a later one
                 iterate = self._iterate_epochs if clock is Clock.EPOCHS else self._iterate_steps
                 yield from iterate(int(count), finishes)
+            self._driver.repeat_swallowed_error()
             if finishes:
                 self.finish()
         except GeneratorExit:
-            self._note_trained_weights()
+            if self._trained_sums is None:
+                self._note_trained_weights()
             state.step += clock is Clock.STEPS
             raise
         finally:
@@ -301,16 +355,9 @@ class Course:
             self._meetings.step = None
             self._phase += 1
 
-    def _begin_phase(self) -> None:
-        state = self._state
-        if state.is_within_epoch:  # the script has left the last phase by `break`
-            self._end_epoch(END_PHASE, is_resumable=False)
-        state.phase = self._phase
-        state.phase_start = state.epoch if self.clock is Clock.EPOCHS else state.step
-
     def _iterate_epochs(self, count: int, finishes: bool) -> Iterator[int]:
         state = self._state
-        stop = state.phase_start + count
+        stop = state.first_epoch + count
         if not state.is_within_epoch:
             self.reload()
         while self._handover.stage is not Stage.DONE and state.epoch < stop:
@@ -319,7 +366,7 @@ class Course:
             for source in list(state.passes.sources.values()):
                 if source.trains:
                     source.set_epoch(state.epoch)
-            yield state.epoch - state.phase_start
+            yield state.epoch - state.first_epoch
             if not (state.is_within_epoch or self.is_halted):
                 self._meetings.warn("an epoch has trained nothing: call run.backward(loss) in it")
             state.is_within_epoch = True
@@ -327,16 +374,17 @@ class Course:
 
     def _iterate_steps(self, count: int, finishes: bool) -> Iterator[int]:
         state = self._state
-        stop = state.phase_start + count
+        stop = state.first_step + count
         self.reload()
         while not self.is_halted and state.step < stop:
             self._meetings.step = state.step
             state.passes.forget_reading()
-            yield state.step - state.phase_start
+            yield state.step - state.first_step
             has_validated = self._has_any_validated()
             state.step += 1
             if state.step < stop and has_validated:
                 self._end_epoch(END_EPOCH)
+                self.leave_sync_point()
             elif state.step < stop:
                 self.leave_sync_point()
                 self.pause_if_wanted()
@@ -349,7 +397,7 @@ class Course:
     def _has_any_validated(self) -> bool:
         """At the end of a step, whether any worker is known to have logged a validation."""
         self._meetings.end_turn()
-        has_validated = any(name.startswith(VALIDATION_PREFIX) for name in self._state.logs)
+        has_validated = self._state.has_validated
         while (worker := self._driver.allreduce) and not self.is_halted:
             if rows := self._driver.ask(partial(worker.collectives.call, Call.NEXT_STEP, record=[has_validated])):
                 return any(row[RECORD] for row in rows)
@@ -357,7 +405,15 @@ class Course:
         group = self._driver.group
         if self._handover.stage is Stage.SYNC_POINT and not (has_validated or self.is_halted):
             return any(answer.call == END_EPOCH for answer in self._meetings.meet(FOLLOW))
-        return has_validated or (group is not None and not self.is_halted and group.is_awaited(self._state.step + 1))
+        if has_validated or group is None or self.is_halted or not group.is_awaited(self._state.step + 1):
+            return has_validated
+        if self._driver.roles.claims is None and self._driver.place.worker == 1:
+            self._meetings.warn(
+                "the first worker evaluates alone, and the step in which the others notice that depends on timing: for "
+                "a repeatable run, call run.barrier() on all workers before the evaluation",
+                everywhere=True,
+            )
+        return True
 
     def _end_epoch(self, call: str, finishes: bool = False, is_resumable: bool = True, one: Pass | None = None) -> None:
         """End the epoch together with all workers. With END_PHASE, wait until all are done with theirs."""
@@ -385,6 +441,7 @@ class Course:
         report = Report(
             is_resumable, state.logs.read() if is_used else None, is_complete or FINISH in calls, is_complete
         )
+        report.is_remainder = self._phase_clock is Clock.STEPS and calls.count(END_EPOCH) < len(calls)
         state.epoch += is_used
         self._begin_epoch()
         self._meetings.leave(report)
@@ -434,6 +491,7 @@ class Course:
     def finish(self) -> None:
         """End the training, on all workers. Weights that the script has loaded after its loop stay."""
         objects = self._state.objects
+        self._close_left_phase()
         if self._handover.stage is Stage.SETUP:
             self._start(None)
         objects.load_late_objects()
@@ -453,5 +511,6 @@ def _check_same_weights(answers: list[Answer]) -> None:
             if abs(other - first) > _TOLERANCE * magnitude:
                 raise TrainingError(
                     f"workers 0 and {worker} have different weights: in --mode allreduce, change weights, gradients "
-                    "and learning rates alike on all workers, or choose --mode local"
+                    "and learning rates alike on all workers, which draw different random numbers unless these go "
+                    "through run.broadcast(), or choose --mode local"
                 )

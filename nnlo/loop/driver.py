@@ -13,7 +13,7 @@ from torch import nn
 
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, World
-from nnlo.errors import Finished, NnloError, Preempted
+from nnlo.errors import Finished, NnloError, Preempted, TrainingError
 from nnlo.logs import LOG
 from nnlo.loop.data.deals import Place
 from nnlo.loop.group import ServerLink, WorkerGroup
@@ -77,6 +77,7 @@ class RoleDriver:
         self._build_manager = build_manager
         self._session: Session | None = None
         self._wanted: tuple[Length, int] | None = None
+        self._swallowed: BaseException | None = None
         self.handover = handover
         self.at_end = ExitStack()
         self.device = torch.device("cpu")
@@ -154,6 +155,11 @@ class RoleDriver:
                 self._coroutines.throw(error)
             self._release(error)
 
+    def repeat_swallowed_error(self) -> None:
+        """Raise the error or the stop that has ended the job, if the script has gone on, as after a bare `except`."""
+        if self._swallowed is not None:
+            raise self._swallowed
+
     def _send(self, request: Request | None) -> None:
         self.is_running = True
         try:
@@ -163,7 +169,9 @@ class RoleDriver:
         except BaseException as error:
             self._release(error)
             if not isinstance(error, Preempted):
+                self._swallowed = TrainingError(f"the loop goes on after its training has failed: {error}")
                 raise
+            self._swallowed = SystemExit(error.exit_code)
             if self.place.worker == 0:
                 LOG.warning("%s", error)
             sys.exit(error.exit_code)

@@ -83,12 +83,14 @@ class Report:
         logs: What this worker has logged in the epoch that ends here; None if none ends.
         stops: Whether training ends.
         is_complete: Whether it has all epochs or steps that were asked for.
+        is_remainder: Whether the epoch is what `Run.steps` has left after its last validation.
     """
 
     is_resumable: bool = False
     logs: dict[str, list[float]] | None = None
     stops: bool = False
     is_complete: bool = False
+    is_remainder: bool = False
 
 
 @dataclass(eq=False)

@@ -85,6 +85,9 @@ class Joins:
 
     def _join(self, call: str, value: Tree) -> list[Answer]:
         answers = self.exchange(call, value)
+        joined = self.fetcher.find_reading() or self.meetings.unjoined
+        if joined and not joined.source.trains and joined.deal.place.workers > self.driver.place.workers:
+            self.meetings.warn(f"an evaluation in step {self.state.step} lacks samples that a lost worker had")
         self.meetings.unjoined = None
         if one := self.fetcher.find_reading():
             one.is_joined = True
@@ -147,7 +150,7 @@ class Joins:
         counts = [answer.counts for answer in answers]
         one = self.fetcher.find_reading()
         needs_gradient = tensor.requires_grad and torch.is_grad_enabled()
-        if one is not None and not (one.is_trained or (needs_gradient and one.source.trains)):
+        if one is not None and not (one.is_trained or (needs_gradient and one.source.trains and one.fetched == 1)):
             parts = [part if is_counted else part[:0] for part, is_counted in zip(parts, counts, strict=True)]
         if not needs_gradient:
             return join_rows(parts, index, counts).to(tensor.device)

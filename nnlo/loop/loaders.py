@@ -108,6 +108,7 @@ class Fetcher:
         self._prepared: Counter[str] = Counter()
         self._unbegun: WeakSet[Pass] = WeakSet()
         self._open: dict[Pass, None] = {}
+        self._resuming: dict[LoaderSource, WeakSet[Pass]] = {}  # the only passes that may go on from a checkpoint
         self._knows_fillers = False
         self._has_trained = False  # since the last fetch
         self.first: LoaderSource | None = None
@@ -207,7 +208,7 @@ class Fetcher:
     def _find_saved(self, one: Pass, partners: int) -> Tree | None:
         """The position in a checkpoint from which this pass goes on, if there is one."""
         states = self._passes.resumed.get(one.source.key, [])
-        if partners >= len(states):
+        if partners >= len(states) or one not in self._resuming.get(one.source, [one]):
             return None
         saved = states[partners]
         if saved["spans_epochs"] or (self._state.is_within_epoch and one.earlier_reads >= saved["earlier_reads"]):
@@ -242,7 +243,8 @@ class Fetcher:
                 self._course.reload()
                 self._meetings.warn(
                     f"--restore: the epoch goes on with batch {one.fetched}, as run.batch_index does; enumerate() and "
-                    "sums of your own start over"
+                    "sums of your own start over. An inner loop over range(n) takes all n steps again, unless it is "
+                    "range(run.step, (epoch + 1) * n)"
                 )
 
     def _follow_start(self, _: object) -> None:
@@ -331,6 +333,8 @@ class Fetcher:
         if one.is_resumed and not (one.is_trained or one.samples):
             passes.begin_training(one)
             self._course.opening_passes.append(one)
+            for other in (*self._open, *self._unbegun):  # zip() drops these, and their positions with them
+                self._resuming.setdefault(other.source, WeakSet()).add(other)
         if one is passes.lead and not (one.pending or one.is_threaded):
             self.before_end()
             if self._course.end_pass(one):

@@ -108,7 +108,8 @@ class Meetings:
             one: The pass whose batch the script has.
 
         Returns:
-            The answers of all workers; none for a call about a training that has ended meanwhile.
+            The answers of all workers; none for a call about a training that has ended meanwhile, and for the end
+            of an epoch that is put off.
 
         Raises:
             TrainingError: If the calls of the workers do not fit together.
@@ -127,11 +128,20 @@ class Meetings:
                 self.leave(Report(all(answer.is_resumable for answer in answers)))
             elif END_PASS in calls:
                 first = {END_PASS}
+            elif self._is_epoch_put_off(calls):
+                if call == END_EPOCH:
+                    return []
+                continue
             else:
                 _check_calls([] if calls <= _ENDINGS else answers)
                 first = calls
             if call in first:
                 return answers
+
+    def _is_epoch_put_off(self, calls: set[str]) -> bool:
+        """Whether a worker that has validated alone must first catch up with a common call in a later step."""
+        may_drift = self.step is not None and self._handover.stepping is not Stepping.AVERAGED
+        return may_drift and END_EPOCH in calls and not calls <= _ENDINGS
 
     def exchange(self, call: str, value: Tree = None, one: Pass | None = None) -> list[Answer]:
         """Make a call that needs no sync point in `allreduce`. In a void turn, a worker gets only its own answer."""
@@ -147,7 +157,9 @@ class Meetings:
             self._compare_reading(answers)
             _check_calls(answers)
             return answers
-        if self._handover.turn is not None or (one is not None and one.source.trains):
+        turn = self._handover.turn
+        is_within_turn = turn is not None and not (turn.steps and worker.collectives.lost)
+        if is_within_turn or (one is not None and one.source.trains):
             return [own]
         if worker.collectives.is_cut_short:
             return self.meet(call, value, one=one)
@@ -175,6 +187,7 @@ class Meetings:
         answers = [own]
         if group is not None and len(group.peers) > 1:
             if not self._driver.is_open:
+                self._driver.repeat_swallowed_error()
                 raise OptionsError(f"a worker {own.call} after the job has ended: call it before the next nnlo.init()")
             answers = self._driver.ask(partial(group.exchange, own))
             self._compare_reading(answers)

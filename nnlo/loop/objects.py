@@ -114,8 +114,8 @@ class LoopObjects:
                 saved[place] = tensor.detach().clone()
 
         def restore() -> None:
-            for place, values in saved.items():
-                if (tensor := getattr(*place)) is not None and tensor.shape == values.shape:
+            for (module, name), values in saved.items():
+                if (tensor := getattr(module, name)) is not None and tensor.shape == values.shape:
                     tensor.data.copy_(values)
 
         return restore

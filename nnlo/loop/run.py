@@ -12,7 +12,7 @@ from typing import Any, Self, TypeVar, overload
 from torch import Tensor
 
 from nnlo.algos import MODES, Pattern
-from nnlo.comm import world_comm
+from nnlo.comm import choose_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.compatibility import IDLE_RANK, VIRTUAL_LOOP, refuse
 from nnlo.logs import configure_logging
@@ -36,7 +36,7 @@ from nnlo.manager.devices import options_for_algorithm
 from nnlo.options import build_options
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import make_algo, training_options
-from nnlo.runtime.launcher import is_launched, launched_rank
+from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.structure import map_leaves
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import ModelArguments, OutputArguments, TrainingArguments
@@ -93,9 +93,7 @@ def init(*, callbacks: Sequence[Callback] = (), verbose: bool = True, comm: Any 
             earlier._disconnect()
     if "seed" in options:
         seed_everything(derive_seed(options["seed"], SeedPurpose.MODEL))
-    if comm is None and is_launched():
-        comm = world_comm()
-    return Run(comm, options, {"callbacks": callbacks, "verbose": verbose})
+    return Run(choose_comm(comm), options, {"callbacks": callbacks, "verbose": verbose})
 
 
 class Run:

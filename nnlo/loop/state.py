@@ -6,11 +6,11 @@ import copy
 from dataclasses import dataclass, field
 
 from nnlo.loop.data.passes import Passes
-from nnlo.loop.logs import Means
+from nnlo.loop.logs import VALIDATION_PREFIX, Means
 from nnlo.loop.objects import LoopObjects
 from nnlo.storage.checkpoint.serialize import Tree
 
-_POSITION = ("step", "phase", "phase_start", "is_within_epoch")
+_POSITION = ("step", "phase", "first_epoch", "first_step", "is_within_epoch")
 
 
 @dataclass(eq=False)
@@ -25,8 +25,9 @@ class LoopState:
         epoch: The current epoch, from 0.
         step: See `Run.step`.
         has_stepped: Whether there has been a step that `step` does not count yet.
-        phase: The number of the script's current call of `Run.epochs` or `Run.steps`, from 0.
-        phase_start: The epoch or the step at which that has begun.
+        phase: The number of the current phase, from 0: a call of `Run.epochs` or `Run.steps`, or training outside them.
+        first_epoch: The epoch at which the phase has begun.
+        first_step: The step at which the phase has begun.
         is_within_epoch: Whether the script has trained in this epoch.
         has_pending_gradients: Whether there has been a backward pass since the last step.
     """
@@ -39,14 +40,25 @@ class LoopState:
     step: int = 0
     has_stepped: bool = False
     phase: int = 0
-    phase_start: int = 0
+    first_epoch: int = 0
+    first_step: int = 0
     is_within_epoch: bool = False
     has_pending_gradients: bool = False
+
+    @property
+    def has_validated(self) -> bool:
+        """Whether the script has logged a validation in this epoch."""
+        return any(name.startswith(VALIDATION_PREFIX) for name in self.logs)
 
     def count_step(self) -> None:
         """The script is done with a batch: count its step, if it has taken one."""
         self.step += self.has_stepped
         self.has_stepped = False
+
+    def begin_phase(self, number: int) -> None:
+        self.phase = number
+        self.first_epoch = self.epoch
+        self.first_step = self.step
 
     def state_dict(self, with_large: bool) -> Tree:
         """The keys are part of the file format; `with_large` is that of `LoopObjects.state_dict`."""

@@ -62,6 +62,7 @@ class Steps:
         self._course = course
         self._fetcher = fetcher
         self._mode = options["mode"]
+        self._keeps_best = bool(options.get("save_best") or options.get("keep_best"))
         self._stepping = driver.handover.stepping
         self._takes_new_parameters = self._stepping is Stepping.AVERAGED and not options.get("compress")
         self._watches_weights = self._stepping is Stepping.SENT and not options.get("hogwild")
@@ -152,9 +153,11 @@ class Steps:
         state = self._state
         if self._course.is_finished:
             refuse(terms.ENDED, call="run.backward()")
+        self._driver.repeat_swallowed_error()
         if samples is not None and not samples >= 0:
             raise OptionsError(f"run.backward(): samples must be 0 or more, not {samples}")
         self._check_lost_changes()
+        self._check_validated_weights()
         sources = state.passes.find_sources()
         if sources or not any(one.is_open or one is state.passes.last_tail for one in self._batches):
             self._batches = sources
@@ -353,6 +356,13 @@ class Steps:
             self._meetings.warn(
                 f"the loop changes weights after optimizer.step(), which --mode {self._mode} loses: choose allreduce, "
                 "local or easgd"
+            )
+
+    def _check_validated_weights(self) -> None:
+        if self._keeps_best and self._course.clock is Clock.STEPS and self._state.has_validated:
+            self._meetings.warn(
+                "the loop trains between a validation and the end of its step, so the weights that are kept as the "
+                "best are one step past the validated ones: validate after optimizer.step()"
             )
 
     def _check_step(self, optimizer: Optimizer, has_closure: bool) -> None:

@@ -266,3 +266,17 @@ def body_what_would_go_wrong_in_silence_is_warned_of(comm, text):
             WARNINGS[text](run, *objects)
     if comm.rank == 0:
         assert [text in warning for warning in warnings] == [True] * bool(text), warnings
+
+
+@pytest.mark.parametrize("mode", ["local", "downpour"])
+def body_a_slow_validation_of_the_first_worker_fits_between_common_calls(comm, mode):
+    with running(comm, mode=mode) as run:
+        model, optimizer = prepare(run)
+        for step in run.steps(6):
+            take_step(run, model, optimizer, draw_batch())
+            if step % 3 == 2:
+                assert run.mean(step) == step
+            if step % 3 == 0 and run.is_main:
+                time.sleep(0.1)
+                run.log(val_loss=step)
+        assert [entry["val_loss"] for entry in run.finish()["validations"]] == [0, 3]

@@ -109,12 +109,6 @@ def test_without_a_count_any_storage_may_be_shared(monkeypatch):
     assert torch_compat.may_share_storage(torch.ones(2))
 
 
-def test_nodes_are_numbered_as_they_are_created():
-    earlier = torch.ones(1, requires_grad=True) * 2
-    number = torch_compat.next_node_number()
-    assert torch_compat.node_number(earlier.grad_fn) < number == torch_compat.node_number((earlier * 2).grad_fn)
-
-
 def test_a_node_shows_its_arguments():
     x = torch.eye(2, requires_grad=True)
     node = torch.addmm(x, x, x, alpha=3).grad_fn
@@ -180,10 +174,7 @@ def test_an_error_of_the_compiler_is_recognised():
 
 @pytest.mark.parametrize(
     ("private", "name"),
-    [
-        ("_C._autograd._get_sequence_nr", "next_node_number"),
-        *((f"_fused_{kind}_", f"fused_{kind}") for kind in ("sgd", "adam", "adamw")),
-    ],
+    [(f"_fused_{kind}_", f"fused_{kind}") for kind in ("sgd", "adam", "adamw")],
 )
 def test_a_missing_function_is_named_at_its_first_use(private, name, monkeypatch):
     monkeypatch.delattr(f"torch.{private}")

@@ -23,6 +23,8 @@ from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
 #: In shared memory, gradients are averaged in buckets of this size, which all take their turn in the same memory.
 _SHARED_BUCKET_BYTES = 2 << 20
+#: MPI takes a buffer of its own for each sum that is under way.
+_MOST_OPEN_SUMS = 4
 
 
 class GradientMean(Exchange):
@@ -176,12 +178,15 @@ class GradientMean(Exchange):
         if self._collectives.lost:
             return
         try:
-            while self._started < len(self._buckets) and tracker.is_complete(self._started):
+            while self._started < len(self._buckets) and tracker.is_complete(self._started) and self._has_room():
                 self._start_bucket()
             if self._started and not self._link:
                 self._transport.progress()
         except PeerLost as lost:
             self._collectives.lost = lost
+
+    def _has_room(self) -> bool:
+        return len(self._sums) < _MOST_OPEN_SUMS or self._sums[-_MOST_OPEN_SUMS].ready
 
     def _start_bucket(self) -> None:
         bucket = self._buckets[self._started]
@@ -192,6 +197,8 @@ class GradientMean(Exchange):
     async def _sum_buckets(self) -> bool:
         """Returns False if a worker's backward pass has added to a bucket that had left, so that all leave again."""
         while self._started < len(self._buckets):
+            if not self._has_room():
+                await self._collectives.wait([self._sums[-_MOST_OPEN_SUMS]])
             self._start_bucket()
         outdated = torch.tensor([float(self._is_outdated)])
         self._is_outdated = False

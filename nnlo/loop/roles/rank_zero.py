@@ -12,6 +12,7 @@ import torch
 from nnlo.comm.base import Transport, Waitable
 from nnlo.data.scheduler import UNBOUNDED, BatchScheduler
 from nnlo.errors import TrainingError
+from nnlo.logs import LOG
 from nnlo.loop.logs import LOOP_SUMS, VALIDATION_PREFIX, merge_logs
 from nnlo.loop.roles.dealer import Dealer
 from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints
@@ -189,7 +190,6 @@ class ScriptLinks:
         sync_points: When to announce a sync point.
         clock: Where in the epochs the run is.
         monitored: The names that callbacks and options follow.
-        counts_steps: Whether the scripts go by `Run.steps`.
         arrived: The samples of each worker that have arrived since the last sync point.
     """
 
@@ -198,7 +198,6 @@ class ScriptLinks:
     sync_points: IdleSyncPoints
     clock: EpochClock
     monitored: list[str]
-    counts_steps: bool
     arrived: Counter[int] = field(default_factory=Counter)
 
 
@@ -264,12 +263,12 @@ class LoopValidation(ValidationScheduler):
         entry = self._recorder.close_epoch(number, progress.samples_done, reports[0]["lr"], seconds)
         entry |= self._algorithm_report | merge_logs(report["logs"] for report in reports)
         results = {name: value for name, value in entry.items() if name.startswith(VALIDATION_PREFIX)}
-        unlogged = [name for name in self._links.monitored if name not in entry]
-        if unlogged and not (is_last and self._links.counts_steps and number > 1):
-            raise TrainingError(
-                f"an option or a callback follows '{unlogged[0]}', which the loop has not logged in epoch {number}: "
-                f"call run.log({unlogged[0]}=...) in every epoch"
-            )
+        if unlogged := [name for name in self._links.monitored if name not in entry]:
+            fault = f"an option or a callback follows '{unlogged[0]}', which the loop has not logged"
+            if not reports[0]["is_remainder"]:
+                raise TrainingError(f"{fault} in epoch {number}: call run.log({unlogged[0]}=...) in every epoch")
+            if number == 1:
+                LOG.warning("%s: call run.log(%s=...)", fault, unlogged[0])
         if self._callbacks.callbacks:
             self.model.copy_from(progress.arena)
         before = self._describe_training()

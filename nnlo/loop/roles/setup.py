@@ -199,7 +199,7 @@ class LoopRoles(OwnLoop):
             sync_points.step = context.restored.master["marks"].get("step", 0)
             for entry in context.restored.history["epochs"]:
                 clock.close_epoch(entry["samples"])
-        links = ScriptLinks(announcer, dealer, sync_points, clock, self.monitored, self.length.steps is not None)
+        links = ScriptLinks(announcer, dealer, sync_points, clock, self.monitored)
 
         def count_steps() -> int:
             return max(sync_points.step, self.state.step)

@@ -1,5 +1,7 @@
 """Steps, phases, stops and the end of a loop in one process."""
 
+import contextlib
+import copy
 import json
 import os
 import signal
@@ -44,6 +46,114 @@ def test_phases_resume(stop, tmp_path):
     with running(checkpoint=tmp_path, restore="auto") as run:
         state = train_in_phases(run)
     assert_same(state, train_in_phases(Alone()))
+
+
+def prepare_steps(run):
+    """The model, and a function that takes one step with it."""
+    model = network()
+    model, optimizer = run.prepare(model, loops.momentum_sgd(model))
+    return model, lambda: take_step(run, model, optimizer, loops.dataset()[:])
+
+
+@pytest.mark.parametrize("clock", ["epochs", "steps"])
+def test_a_plain_warm_up_is_not_counted_in_the_next_phase(clock):
+    with running() as run:
+        _, step = prepare_steps(run)
+        step()
+        step()
+        assert [step() or number for number in getattr(run, clock)(3)] == [0, 1, 2]
+        assert run.step == 5
+
+
+def test_a_plain_phase_is_not_trained_twice(tmp_path):
+    def script(second_phase):
+        with running(checkpoint=tmp_path, restore="auto") as run:
+            _, step = prepare_steps(run)
+            for _ in run.steps(3, finish=False):
+                step()
+            return [step() or number for number in second_phase(run)]
+
+    script(lambda run: range(2))
+    with pytest.raises(OptionsError, match="to resume, write"):
+        script(lambda run: range(2))
+    assert script(lambda run: run.steps(4)) == [2, 3]
+
+
+def test_a_break_shows_while_the_script_holds_the_iterator():
+    with running(mode="easgd") as run:
+        model, step = prepare_steps(run)
+        best = copy.deepcopy(model.state_dict())
+        phases = [run.steps(9, finish=False), run.steps(9)]
+        seen = []
+        for phase in (phases[0], phases[0], phases[1]):
+            for number in phase:
+                step()
+                seen.append(number)
+                break
+        model.load_state_dict(best)
+    assert seen == [0, 1, 0]
+    assert_same(model.state_dict(), best)
+
+
+def train_with_bare_except(run, stop=None):
+    model = network()
+    model, optimizer, loader = run.prepare(model, loops.momentum_sgd(model), batches(5))
+    for epoch in run.epochs(2):
+        iterator = iter(loader)
+        for step in range(run.step, (epoch + 1) * 4):
+            with contextlib.suppress(BaseException):
+                batch = next(iterator)
+            take_step(run, model, optimizer, batch)
+            if step == stop:
+                signal.raise_signal(signal.SIGUSR1)
+    return model.state_dict()
+
+
+def test_a_bare_except_does_not_swallow_a_stop(tmp_path):
+    with running(checkpoint=tmp_path) as run, pytest.raises(SystemExit, match="85"):
+        train_with_bare_except(run, stop=4)
+    with running(checkpoint=tmp_path, restore="auto") as run:
+        resumed = train_with_bare_except(run)
+    with running() as run:
+        assert_same(resumed, train_with_bare_except(run))
+
+
+def test_the_last_steps_of_a_phase_need_no_validation(tmp_path):
+    with running(early_stopping="val_loss,<,9", output=tmp_path, save_best="val_loss") as run:
+        _, step = prepare_steps(run)
+        for is_last in (False, True):
+            for number in run.steps(3, finish=is_last):
+                step()
+                if number == 1:
+                    run.log(val_loss=1)
+        assert [entry.get("val_loss") for entry in run.finish()["epochs"]] == [1, None, 1, None]
+
+
+def test_best_weights_that_are_not_the_validated_ones_get_a_warning(tmp_path):
+    with loops.warnings_of_nnlo() as warnings, running(output=tmp_path, save_best="val_loss") as run:
+        _, step = prepare_steps(run)
+        for _ in run.steps(2):
+            run.log(val_loss=1)
+            step()
+    assert sum("validate after optimizer.step()" in warning for warning in warnings) == 1
+
+
+@pytest.mark.parametrize("sizes", [(9, 15), (15, 9), (15, 15)])
+@pytest.mark.parametrize("stop", [1, 2])
+def test_steps_resume_at_the_end_of_zipped_loaders(sizes, stop, tmp_path):
+    def script(stop=None, **options):
+        with running(**options) as run:
+            model = network()
+            model, optimizer, *loaders = run.prepare(model, loops.momentum_sgd(model), *map(batches, sizes))
+            pairs = (pair for _ in range(9) for pair in zip(*loaders, strict=False))
+            for step in run.steps(7):
+                take_step(run, model, optimizer, list(map(torch.cat, zip(*next(pairs), strict=True))))
+                if step == stop:
+                    signal.raise_signal(signal.SIGUSR1)
+        return model.state_dict()
+
+    script(stop, checkpoint=tmp_path)
+    assert_same(script(checkpoint=tmp_path, restore="auto"), script())
 
 
 def test_training_after_the_end_names_the_fix():
