@@ -90,7 +90,7 @@ class Joins:
             self.meetings.warn(f"an evaluation in step {self.state.step} lacks samples that a lost worker had")
         self.meetings.unjoined = None
         if one := self.fetcher.find_reading():
-            one.is_joined = True
+            one.note_join()
         return answers
 
     def tell_servers(self, call: str, value: Tree = None) -> Tree:
@@ -213,7 +213,7 @@ class Joins:
             one = None if is_validation else self.fetcher.find_training()
         weight = 1 if is_validation else state.passes.kept_batch_size or 1
         if one is not None:
-            one.is_joined = True
+            one.note_join()
             weight = one.current.samples
         elif is_validation and self.meetings.unjoined is not None:
             weight = self.meetings.unjoined.samples

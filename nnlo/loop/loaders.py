@@ -383,7 +383,7 @@ class Fetcher:
         """The first backward pass on a loader shows how far the script fetches ahead."""
         if one.source.ahead is not None or one.is_threaded:
             return
-        one.source.ahead = one.ahead
+        one.source.ahead = one.observe_ahead()
         if len(one.pending) > 1 and (one.deal.place.workers > 1 or self._sharing.has_checkpoints):
             self._meetings.warn(
                 f"the loop has taken {len(one.pending)} batches before its first run.backward(), and nnlo assumes that "

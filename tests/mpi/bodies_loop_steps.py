@@ -280,3 +280,19 @@ def body_a_slow_validation_of_the_first_worker_fits_between_common_calls(comm, m
                 time.sleep(0.1)
                 run.log(val_loss=step)
         assert [entry["val_loss"] for entry in run.finish()["validations"]] == [0, 3]
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "easgd"])
+def body_an_evaluation_may_keep_its_batches(comm, mode):
+    with running(comm, mode=mode) as run:
+        model, optimizer, loader = prepare(run, DataLoader(torch.arange(13.0), 2), train=False)
+        for _ in run.steps(1):
+            take_step(run, model, optimizer, draw_batch())
+            kept = []
+            rows = []
+            for values in loader:
+                kept.append(values)
+                rows += run.gather(values).tolist()
+                run.log(val_mean=values.mean())
+        assert rows == list(range(13))
+        assert run.finish()["epochs"][0]["val_mean"] == pytest.approx(6)

@@ -153,7 +153,10 @@ class LoaderOrders:
                 for worker, part in enumerate(self._split_rows(rows, seed, split, workers))
             ]
         if not all(part.batches for part in parts):
-            raise DataError(f"the loader has no batch for one of {workers} workers: lower batch_size, or start fewer")
+            raise DataError(
+                f"the loader has no batch for one of {workers} workers: lower batch_size, or start fewer; if it is "
+                "only for validation, write run.prepare(loader, train=False)"
+            )
         return parts
 
     def _split_rows(self, rows: Rows, seed: int, split: DataSplit, workers: int) -> list[Rows]:

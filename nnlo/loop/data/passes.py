@@ -39,7 +39,6 @@ class Pass:
         is_fresh: Whether the next backward pass belongs to a new batch.
         is_in_step: Whether the workers make a common call for each batch, so that each needs one in every step.
         is_threaded: Whether another thread than the script's fetches.
-        is_joined: Whether the script has joined or logged the results of its batches.
         is_uneven: Whether the workers have got batches of different sizes in a step.
         earlier_reads: The passes over the same loader that have begun before it in its epoch.
     """
@@ -58,7 +57,7 @@ class Pass:
     is_fresh = False
     is_in_step = False
     is_threaded = False
-    is_joined = False
+    _ahead_when_joined: int | None = None
     is_uneven = False
 
     def __init__(self, source: LoaderSource, epoch: int | None) -> None:
@@ -80,14 +79,23 @@ class Pass:
         self.fetched += 1
         self.samples += ticket.samples
 
+    def note_join(self) -> None:
+        """The script joins or logs a result of the current batch; the first one shows how far it fetches ahead."""
+        self._ahead_when_joined = self.ahead
+
+    @property
+    def is_joined(self) -> bool:
+        return self._ahead_when_joined is not None
+
     @property
     def ahead(self) -> int:
-        """The batches that the script has fetched before it needs them.
-
-        Unless it has said so, these are all that follow the oldest batch that it still holds.
-        """
+        """The batches that the script has fetched before it needs them."""
         if self.source.ahead is not None:
             return self.source.ahead
+        return self.observe_ahead() if self._ahead_when_joined is None else self._ahead_when_joined
+
+    def observe_ahead(self) -> int:
+        """The batches that follow the oldest batch that the script still holds."""
         if not 1 < len(self.pending) <= len(self._memory):
             return 0
         parts = None if self.source.trains else 1  # an evaluation may collect its labels

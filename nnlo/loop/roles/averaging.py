@@ -24,7 +24,7 @@ from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 #: In shared memory, gradients are averaged in buckets of this size, which all take their turn in the same memory.
 _SHARED_BUCKET_BYTES = 2 << 20
 #: MPI takes a buffer of its own for each sum that is under way.
-_MOST_OPEN_SUMS = 4
+_MOST_OPEN_SUMS = 8
 
 
 class GradientMean(Exchange):

@@ -11,7 +11,8 @@ class ValidationBySums(Script):
 
     def before_training(self):
         self.val_points = Points(self.case.val_samples, seed=1)
-        self.val_loader = self.run.prepare(DataLoader(self.val_points, self.batch_size))
+        train = False if self.loader is None else None  # the first loader counts as one to train on
+        self.val_loader = self.run.prepare(DataLoader(self.val_points, self.batch_size), train=train)
         super().before_training()
 
     def end_epoch(self):
