@@ -190,6 +190,9 @@ class Course:
             self._begin_plain_phase()
         if handover.stage in (Stage.SETUP, Stage.SYNC_POINT):
             self._go_on(one)
+        elif handover.stage is Stage.DONE and self._before_pass is not None:
+            _, restore_buffers = self._before_pass  # the forward pass came after the end of the training
+            restore_buffers()
         if self.is_halted:
             return None
         state = self._state
@@ -255,7 +258,7 @@ class Course:
     def begin_pass(self) -> None:
         """A pass begins. In a plain range, an epoch will have ended here if the script trains on it."""
         self.settle()
-        if self.clock is Clock.PASSES and self._has_ended_pass and not self.is_halted:
+        if self.clock is Clock.PASSES and (self._has_ended_pass or self.is_halted) and not self.is_finished:
             self._before_pass = Means(self._state.logs), self._state.objects.save_tensors(with_parameters=False)
 
     def settle(self) -> None:

@@ -265,3 +265,18 @@ def test_a_new_iterator_for_each_step_gives_new_batches():
             take_step(run, model, optimizer, batch)
             seen.add(tuple(batch[2].tolist()))
         assert (len(seen), run.finish()["epochs"][0]["samples"]) == (4, 36)
+
+
+def test_passes_after_the_last_round_leave_the_buffers_alone():
+    def script(passes):
+        with running(rounds=3) as run:
+            model = nn.BatchNorm1d(1)
+            loader = DataLoader(torch.arange(20.0)[:, None], 4)
+            model, optimizer, loader = run.prepare(model, loops.momentum_sgd(model), loader)
+            for _ in range(passes):
+                for x in loader:
+                    run.backward(model(x).mean())
+                    optimizer.step()
+        return model.state_dict()
+
+    assert_same(script(3), script(1))
