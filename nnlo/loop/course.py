@@ -155,6 +155,7 @@ class Course:
         elif saved is not None:
             self._reload = ExitStack()
             self._reload.enter_context(keep_random_state())
+            self._reload.callback(self._state.objects.load_late_objects)
             self._reload.callback(self._state.objects.load_trainable, saved["objects"])
             self._reload.callback(self._state.load_state_dict, saved)
             self._reload.callback(self._state.objects.save_tensors(with_parameters=True))
@@ -198,7 +199,7 @@ class Course:
         state = self._state
         if not self.turns:
             self._reload = None
-            for warning in state.objects.load_late_objects():
+            for warning in state.objects.end_restoring():
                 self._meetings.warn(f"--restore: {warning}")
         self.turns += 1
         self._trained_sums = None
@@ -392,8 +393,6 @@ class Course:
                 self.leave_sync_point()
                 self.pause_if_wanted()
         self._meetings.step = None
-        if finishes:
-            state.objects.load_late_objects()
         if self._handover.stage is not Stage.SETUP:
             self._end_epoch(END_PHASE, finishes)
 
@@ -498,6 +497,7 @@ class Course:
         if self._handover.stage is Stage.SETUP:
             self._start(None)
         objects.load_late_objects()
+        objects.end_restoring()
         if self._handover.stage is not Stage.DONE:
             with ExitStack() as afterwards:
                 if self._trained_sums is not None and self._trained_sums != objects.sum_weights():
@@ -515,5 +515,5 @@ def _check_same_weights(answers: list[Answer]) -> None:
                 raise TrainingError(
                     f"workers 0 and {worker} have different weights: in --mode allreduce, change weights, gradients "
                     "and learning rates alike on all workers, which draw different random numbers unless these go "
-                    "through run.broadcast(), or choose --mode local"
+                    "through run.broadcast(); initialise layers from data before run.prepare(); or choose --mode local"
                 )

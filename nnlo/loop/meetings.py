@@ -128,7 +128,7 @@ class Meetings:
                 self.leave(Report(all(answer.is_resumable for answer in answers)))
             elif END_PASS in calls:
                 first = {END_PASS}
-            elif self._is_epoch_put_off(calls):
+            elif self._is_epoch_put_off(answers):
                 if call == END_EPOCH:
                     return []
                 continue
@@ -138,10 +138,10 @@ class Meetings:
             if call in first:
                 return answers
 
-    def _is_epoch_put_off(self, calls: set[str]) -> bool:
-        """Whether a worker that has validated alone must first catch up with a common call in a later step."""
+    def _is_epoch_put_off(self, answers: list[Answer]) -> bool:
+        """Whether the first worker has validated alone, and must catch up with a common call in a later step."""
         may_drift = self.step is not None and self._handover.stepping is not Stepping.AVERAGED
-        return may_drift and END_EPOCH in calls and not calls <= _ENDINGS
+        return may_drift and answers[0].call == END_EPOCH and any(answer.call not in _ENDINGS for answer in answers)
 
     def exchange(self, call: str, value: Tree = None, one: Pass | None = None) -> list[Answer]:
         """Make a call that needs no sync point in `allreduce`. In a void turn, a worker gets only its own answer."""

@@ -167,21 +167,39 @@ class LoopObjects:
                 refuse(OTHER_GROUPS)
             optimizer.add_param_group({"params": [find_parameter(self.module, name) for name in names]})
 
-    def load_late_objects(self) -> list[str]:
-        """Restore what the script had prepared during the training, and has prepared again; returns warnings."""
-        warnings = []
-        while self._saved_late:
-            name, (saved, is_renewed) = self._saved_late.popitem()
-            moments = self._late.get(name, {})
-            last = next(reversed(saved))
-            if not moments:
-                warnings.append(f"the {name} that the loop had prepared in {last} is missing: prepare it again")
-            elif last not in moments and not is_renewed:
-                warnings.append(f"a new {name} gets the state of the one that the loop had prepared in {last}")
-                moments[last] = moments.pop(next(reversed(moments)))
+    def load_late_objects(self) -> None:
+        """Restore what the script had prepared during the training, as far as it has prepared that again."""
+        for name, (saved, _) in self._saved_late.items():
+            moments = self._match_moments(name)
             for moment, states in saved.items():
                 for one, state in zip(moments.get(moment, ()), states, strict=False):
                     self._load(one, state)
+
+    def _match_moments(self, name: str) -> dict[str, list[Any]]:
+        """The objects of a class by their saved moments: a new object stands for one that the loop prepares once."""
+        saved, is_renewed = self._saved_late[name]
+        moments = dict(self._late.get(name, {}))
+        last = next(reversed(saved))
+        new = [moment for moment in moments if moment not in saved]
+        if new and last not in moments and not is_renewed:
+            moments[last] = moments.pop(new[-1])
+        return moments
+
+    def end_restoring(self) -> list[str]:
+        """The training goes on, so objects that are prepared from now on are new; returns warnings."""
+        warnings = []
+        for name, (saved, is_renewed) in self._saved_late.items():
+            moments = self._match_moments(name)
+            last = next(reversed(saved))
+            if last not in moments and not (moments and is_renewed):
+                warnings.append(
+                    f"the {name} that the loop had prepared in {last} is missing: prepare it again, before the first "
+                    "run.backward() of the resumed run"
+                )
+            elif last in moments and last not in self._late[name]:
+                warnings.append(f"a new {name} gets the state of the one that the loop had prepared in {last}")
+                self._late[name] = moments
+        self._saved_late = {}
         return warnings
 
     def _load(self, one: Any, saved: Tree) -> None:

@@ -211,6 +211,8 @@ class Run:
             >>> model, optimizer, loader, val_loader = run.prepare(model, optimizer, loader, val_loader)
         """
         prepared = self._preparation.prepare(objects, train, ahead)
+        if any(one in self._state.objects for one in objects):
+            self._state.objects.load_late_objects()
         return prepared[0] if len(prepared) == 1 else tuple(prepared)
 
     # The loop.

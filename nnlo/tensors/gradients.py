@@ -74,7 +74,7 @@ class GradientVector:
             if index in missing:
                 parameter.grad = None
             elif index in self._sparse:
-                parameter.grad = self._views[index].to(parameter.dtype).to_sparse(self._sparse[index])
+                parameter.grad = _to_sparse(self._views[index].to(parameter.dtype), self._sparse[index])
             else:
                 gradient = parameter.grad
                 if gradient is None:
@@ -82,6 +82,13 @@ class GradientVector:
                 views.append(self._views[index])
                 gradients.append(as_real(gradient) if self._has_complex else gradient)
         _copy_all(gradients, views)
+
+
+def _to_sparse(dense: Tensor, sparse_dim: int) -> Tensor:
+    """As `Tensor.to_sparse`, which takes far longer, since it sorts an index for each element and not for each row."""
+    is_present = dense.reshape(*dense.shape[:sparse_dim], -1).any(-1)
+    indices = is_present.nonzero().T.contiguous()
+    return torch.sparse_coo_tensor(indices, dense[is_present], dense.shape, is_coalesced=True, check_invariants=False)
 
 
 def _copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:

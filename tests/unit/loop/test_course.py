@@ -280,3 +280,24 @@ def test_passes_after_the_last_round_leave_the_buffers_alone():
         return model.state_dict()
 
     assert_same(script(3), script(1))
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_a_scheduler_of_one_epoch_may_step_before_the_first_resumed_backward(tmp_path):
+    def script(run, stop=None):
+        model, loader = run.prepare(network(), batches(9))
+        for _ in run.epochs(3):
+            optimizer = run.prepare(loops.adamw(model))
+            scheduler = run.prepare(torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 5))
+            for batch in loader:
+                scheduler.step()
+                take_step(run, model, optimizer, batch)
+                if stop is not None and run.step == stop:
+                    signal.raise_signal(signal.SIGUSR1)
+        return model.state_dict()
+
+    with running(checkpoint=tmp_path) as run:
+        script(run, stop=5)
+    assert 5 < run.step < 10
+    with running(checkpoint=tmp_path, restore="auto") as run:
+        assert_same(script(run), script(Alone()))
