@@ -478,6 +478,7 @@ class Course:
                         "dealing its batches out loses samples: seed what makes, splits or shuffles them alike on all "
                         "workers; if each worker has data of its own, do not prepare the loader"
                     )
+                    return
 
     # The end.
 
