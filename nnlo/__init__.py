@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm import excepthook
@@ -65,6 +66,8 @@ record_exit_codes()  # only under `mpirun --with-ft ulfm`
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _MODULES:
-        raise AttributeError(f"module 'nnlo' has no attribute {name!r}")
-    return getattr(import_module(_MODULES[name]), name)
+    if name in _MODULES:
+        return getattr(import_module(_MODULES[name]), name)
+    if name.isidentifier() and not name.startswith("_") and find_spec(f"nnlo.{name}"):
+        return import_module(f"nnlo.{name}")
+    raise AttributeError(f"module 'nnlo' has no attribute {name!r}")

@@ -161,9 +161,12 @@ class Predictor:
                 kept = {name: tensor for name, tensor in outputs.items() if name not in self._left_out}
                 if not kept:
                     shapes = ", ".join(str(tuple(tensor.shape)) for tensor in outputs.values()) or "none"
+                    others = "".join(f"; {name}" for name in sorted(self._left_out - outputs.keys()))
                     raise OptionsError(
                         f"the output of the model has no tensor with a row for each sample (shapes for {samples} "
-                        f"samples: {shapes}): return the samples along axis 0"
+                        f"samples: {shapes}{others}): return the samples along axis 0. A step= of nnlo.predict() "
+                        "may return a tuple of such tensors, or a list with an item for each sample, such as "
+                        "list(output.split(sizes))"
                     )
                 parts.append(kept)
         return _concatenate(parts) if parts else {}
@@ -218,14 +221,16 @@ class Predictor:
     def _take_tensors(self, output: Any) -> Outputs:
         """The tensors, arrays and lists in an output, on the CPU. Notes what else it has, but for single values."""
         outputs: Outputs = {}
-        for name, part in _name_parts(output, PREDICTIONS):
+        for name, part in _name_parts(output, PREDICTIONS, splits_lists=self.step is None):
             if name in outputs:
                 raise OptionsError(f"the output of the model has two tensors at {name}: rename the key with a slash")
             if isinstance(part, Tensor):
                 outputs[name] = part.cpu()
             elif isinstance(part, np.ndarray) and part.dtype.kind in "biufc":
                 outputs[name] = torch.from_numpy(part.copy())
-            elif self._keeps_lists and isinstance(part, (list, tuple, np.ndarray)):
+            elif self._keeps_lists and isinstance(part, list):
+                outputs[name] = np.fromiter(to_device(part, "cpu"), dtype=object)
+            elif self._keeps_lists and isinstance(part, (tuple, np.ndarray)):
                 outputs[name] = np.array(part, dtype=object)
             elif not isinstance(part, _SINGLE_VALUES):
                 self._left_out.add(f"{name} (a {type(part).__name__}, not a tensor)")
@@ -240,15 +245,16 @@ class Predictor:
             next(self._run(device, source, 0, samples + 1, samples + 1))
 
 
-def _name_parts(output: Any, name: str) -> Iterator[tuple[str, Any]]:
+def _name_parts(output: Any, name: str, splits_lists: bool) -> Iterator[tuple[str, Any]]:
     """The innermost parts of an output of any structure, with their paths. A list of numbers or texts is one part."""
     if dataclasses.is_dataclass(output) and not isinstance(output, Mapping):
         output = {field.name: getattr(output, field.name) for field in dataclasses.fields(output)}
-    if isinstance(output, (tuple, list)) and not all(isinstance(item, _SINGLE_VALUES) for item in output):
+    has_parts = isinstance(output, tuple) or (splits_lists and isinstance(output, list))
+    if has_parts and not all(isinstance(item, _SINGLE_VALUES) for item in output):
         output = dict(zip(getattr(output, "_fields", range(len(output))), output, strict=True))
     if isinstance(output, Mapping):
         for key, item in output.items():
-            yield from _name_parts(item, f"{name}/{key}")
+            yield from _name_parts(item, f"{name}/{key}", splits_lists)
     else:
         yield name, output
 

@@ -212,3 +212,8 @@ def test_training_loads_no_compiler(tmp_path: Path) -> None:
         "sys.exit('torch._dynamo' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=60).returncode == 0
+
+
+def test_a_module_of_the_package_is_imported_on_first_use():
+    code = "import nnlo; print(nnlo.topology.__name__, hasattr(nnlo, 'nothing'))"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60) == "nnlo.topology False\n"

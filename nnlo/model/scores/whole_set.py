@@ -22,11 +22,13 @@ class WholeSetMetric:
 
     Args:
         function: Returns one number.
-        higher_is_better: Tells stopping rules, searches and reports the direction; None if there is none.
+        higher_is_better: Tells stopping rules, searches and reports the direction; by default the function's attribute.
     """
 
     def __init__(self, function: Callable[[Tensor, Tensor], Any], higher_is_better: bool | None = None) -> None:
         self.function = function
+        if higher_is_better is None:
+            higher_is_better = getattr(function, "higher_is_better", None)
         self.higher_is_better = higher_is_better
         self.reset()
 

@@ -252,3 +252,18 @@ def test_no_part_of_an_output_is_dropped_in_silence(caplog):
     assert "none" not in caplog.text
     with pytest.raises(OptionsError, match="two tensors at predictions/a/b"):
         nnlo.predict(Returning(lambda x: {"a": {"b": x}, "a/b": -x}), X)
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_a_step_may_return_outputs_of_different_sizes(ranks):
+    def step(model, batch):
+        return [row[: size + 1] for row, size in zip(model(batch[0]), batch[1], strict=True)]
+
+    model = nn.Linear(5, 5)
+    rows = nnlo.predict(model, (X, Y), step=step, batch=2, comm=VirtualWorld(ranks))
+    torch.testing.assert_close(rows, step(model, (X, Y)))
+
+
+def test_an_output_without_tensors_is_named():
+    with pytest.raises(OptionsError, match=r"a Normal, not a tensor.*step="):
+        nnlo.predict(nn.Linear(5, 1), X, step=lambda model, x: torch.distributions.Normal(model(x), 1))

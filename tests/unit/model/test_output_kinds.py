@@ -201,3 +201,12 @@ def test_a_doubtful_default_is_warned_of_once(labels, options, said, caplog):
 def test_an_own_metric_may_have_another_direction_than_its_namesake():
     entry = measure(make_model(3), ONE_HOT, metrics={"f1": F.l1_loss}, early_stopping="val_f1,<,2")
     assert entry["val_f1"] == pytest.approx(float(F.l1_loss(X, ONE_HOT)))
+
+
+def test_a_metric_of_the_whole_set_has_the_direction_of_its_function():
+    def score(output, labels):
+        return (output * labels).sum()
+
+    score.higher_is_better = True
+    assert WholeSetMetric(score).higher_is_better is True
+    assert WholeSetMetric(score, False).higher_is_better is False
