@@ -66,6 +66,7 @@ class KerasCallbacks(Callback):
 
     def __init__(self, callbacks: Sequence[Any]) -> None:
         self._callbacks = callbacks
+        self._names = {"loss"}
         self._first_batch: int | None = None
         for callback in callbacks:
             name = type(callback).__name__
@@ -77,6 +78,7 @@ class KerasCallbacks(Callback):
                 raise OptionsError(f"callback {name}: rank 0 has the weights after each epoch: give save_freq='epoch'")
 
     def check(self, measured: Collection[str]) -> None:
+        self._names |= {name.removeprefix("val_") for name in measured}
         modes = {alias: known_mode(name, measured) for name in measured for alias in _list_names(name)}
         for callback in self._callbacks:
             if getattr(callback, "mode", None) == "auto":  # Keras would ask the metrics of compile()
@@ -137,9 +139,7 @@ class KerasCallbacks(Callback):
 
     def _select(self, logs: Logs) -> Logs:
         """The loss and the metrics of an entry in the history, also under Keras' names."""
-        job = self.manager.job
-        names = {*job.metric_names, *job.validation_names}
-        selected = {key: value for key, value in logs.items() if key.startswith("val_") or key in names}
+        selected = {key: value for key, value in logs.items() if key.startswith("val_") or key in self._names}
         return {alias: value for key, value in selected.items() for alias in _list_names(key)} | selected
 
     def _call(self, hook: str, *arguments: Any) -> None:

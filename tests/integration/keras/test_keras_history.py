@@ -58,3 +58,18 @@ def test_a_compiled_loss_shows_where_the_classes_part(loss, boundary):
     model.compile(keras.optimizers.SGD(1e-9), loss)
     data = (X[:, :1], (X[:, :1] > boundary).astype("float32"))
     assert nnlo.fit(model, data, data, metrics=["acc"], epochs=1, verbose=False)["epochs"][0]["val_acc"] == 1
+
+
+def test_callbacks_get_the_training_figures_of_each_output():
+    def train(fit):
+        keras.utils.set_random_seed(0)
+        inputs = keras.Input((3,))
+        model = keras.Model(inputs, [keras.layers.Dense(3, name=name)(inputs) for name in "ab"])
+        model.compile("sgd", ["mse"] * 2, metrics=[["mae"]] * 2)
+        recorder = keras.callbacks.History()
+        fit(model, epochs=1, callbacks=[recorder], verbose=False)
+        return {name: values[0] for name, values in recorder.history.items()}
+
+    expected = train(lambda model, **options: model.fit(X, [X, -X], **options))
+    expected["mae"] = expected["a_mae"]  # nnlo's own name, which a callback may monitor too
+    assert train(lambda model, **options: nnlo.fit(model, (X, [X, -X]), **options)) == pytest.approx(expected, rel=1e-5)
