@@ -114,7 +114,7 @@ def test_rules_know_the_figures_and_the_run_draws():
     flags = "--model gan --epochs 3 --trial-name t --save-best val_modes --target-metric val_sliced_wasserstein,<,9"
     history = manager_of(flags).train()
     assert history["outcome"] == "stopped"
-    assert history["arguments"]["metric_modes"] == {"modes": "max", "sliced_wasserstein": "min"}
+    assert history["arguments"]["metric_modes"] == {"modes": "max", "sliced_wasserstein": "min", "d_loss": None}
     assert Path("gan_t_samples.png").exists() and Path("gan_t_best.pt").exists()
     with pytest.raises(OptionsError, match="better when it is larger"):
         manager_of("--model gan --early-stopping val_modes,<,2").train()

@@ -96,7 +96,7 @@ def test_a_terminal_has_a_bar_and_a_line_that_stays() -> None:
 
 def test_metrics_are_formatted_as_in_a_training() -> None:
     lines = [shown((1, TrialCounts(1, 0, best=(0, value))))[0] for value in (1.2e-5, 123.456, -2.0, math.inf)]
-    assert [line.split("best ")[1].split(" (")[0] for line in lines] == ["1.2e-05", "123.46", "-2.0000", "inf"]
+    assert [line.split("best ")[1].split(" (")[0] for line in lines] == ["1.20e-05", "123.46", "-2.0000", "inf"]
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(0.4, "0:00:00"), (59.6, "0:01:00"), (3723, "1:02:03")])
