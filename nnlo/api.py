@@ -228,7 +228,7 @@ def predict(
     Returns:
         On every rank, a tensor on the CPU with the rows in the order of the data. If the output is not one tensor, a
         dict with its tensors by name or position: {"logits": ...}, {"0": ..., "1": ...}. Those without a row
-        for each sample along axis 0 are left out, with a warning. A list of single values, such as ids, stays a list.
+        for each sample along axis 0 are left out, with a warning. A list of ids, or one from `step`, stays a list.
 
     Raises:
         OptionsError: If the model does not fit the data.

@@ -46,7 +46,7 @@ from nnlo.training.config.devices import DeviceArguments
 
 PREDICTIONS = "predictions"
 #: The tensors in a model's output, by their paths in a file: "predictions", or "predictions/logits" and so on.
-#: A list of single values, such as ids, is a numpy array of objects.
+#: A list with an item for each sample is a numpy array of objects.
 Outputs: TypeAlias = dict[str, Any]
 _SINGLE_VALUES = (int, float, str, np.generic, type(None))
 
@@ -246,7 +246,7 @@ class Predictor:
 
 
 def _name_parts(output: Any, name: str, splits_lists: bool) -> Iterator[tuple[str, Any]]:
-    """The innermost parts of an output of any structure, with their paths. A list of numbers or texts is one part."""
+    """The innermost parts of an output, with their paths. A list of arrays has parts only if `splits_lists`."""
     if dataclasses.is_dataclass(output) and not isinstance(output, Mapping):
         output = {field.name: getattr(output, field.name) for field in dataclasses.fields(output)}
     has_parts = isinstance(output, tuple) or (splits_lists and isinstance(output, list))
