@@ -11,25 +11,21 @@ from functools import partial
 import numpy as np
 
 from nnlo.compatibility import ENDED, RANGE_RESUME, refuse
-from nnlo.errors import OptionsError, TrainingError
+from nnlo.errors import OptionsError
+from nnlo.loop.comparison import Comparison
 from nnlo.loop.data.deals import SharedDeal
 from nnlo.loop.data.passes import Pass
 from nnlo.loop.driver import RoleDriver
-from nnlo.loop.group import Answer
 from nnlo.loop.handover import OPEN_END, Report, Stage, Stepping, Turn
 from nnlo.loop.logs import Means
 from nnlo.loop.meetings import END_EPOCH, END_PASS, END_PHASE, FINISH, FOLLOW, PAUSE, START, TRAIN, Meetings
 from nnlo.loop.objects import OUTSIDE_LOOP
 from nnlo.loop.roles.collectives import RECORD, Call
 from nnlo.loop.roles.setup import Length
-from nnlo.loop.seeding import Seeding
+from nnlo.loop.seeding import Seeding, load_generators, save_generators
 from nnlo.loop.state import LoopState
 from nnlo.training.seeds import keep_random_state
 
-#: The sums of two workers' weights may differ by this share of the sum of their magnitudes, for rounding.
-_TOLERANCE = 1e-5
-#: The workers compare so many of the passes of an epoch.
-_COMPARED_PASSES = 8
 #: A checkpoint waits for the step that ends an accumulation of gradients, but at most this many batches.
 _MOST_DEFERRED_BATCHES = 256
 
@@ -84,6 +80,7 @@ class Course:
         at_finish: Is closed when the script ends the training.
         turns: The turns of this epoch.
         opening_passes: The passes that began with its first turn: the script's inner loop, within which it can resume.
+        comparison: Compares the workers when the epoch ends.
         is_finished: Whether the script has ended the training.
     """
 
@@ -109,7 +106,7 @@ class Course:
         self.at_finish = ExitStack()
         self.turns = 0
         self.opening_passes: list[Pass] = []
-        self._orders: dict[str, list[float]] = {}
+        self.comparison = Comparison(state.objects, meetings)
         self.is_finished = False
 
     @property
@@ -364,7 +361,10 @@ class Course:
         stop = state.first_epoch + count
         if not state.is_within_epoch:
             self.reload()
+        elif state.epoch_random and state.passes.resumes_inner_loop:
+            load_generators(state.epoch_random)
         while self._handover.stage is not Stage.DONE and state.epoch < stop:
+            state.epoch_random = save_generators()
             state.passes.forget_reading(keeps_training_loaders=False)
             state.passes.reads.clear()
             for source in list(state.passes.sources.values()):
@@ -392,6 +392,8 @@ class Course:
             elif state.step < stop:
                 self.leave_sync_point()
                 self.pause_if_wanted()
+            if self._handover.stage is Stage.TRAINING:
+                self._driver.engine.restart_timer()
         self._meetings.step = None
         if self._handover.stage is not Stage.SETUP:
             self._end_epoch(END_PHASE, finishes)
@@ -425,8 +427,8 @@ class Course:
         if self._handover.stage is Stage.DONE:
             return
         is_averaged = self._handover.stepping is Stepping.AVERAGED
-        sums = state.objects.sum_weights() if is_averaged and self._driver.place.workers > 1 else []
-        value = {"sums": sums, "orders": self._orders, "is_used": state.is_within_epoch or bool(state.logs)}
+        value = self.comparison.describe(with_weights=is_averaged and self._driver.place.workers > 1)
+        value["is_used"] = state.is_within_epoch or bool(state.logs)
         answers = self._meetings.meet(call, value, call == END_PHASE and self.clock is Clock.STEPS, one)
         if not answers:
             return
@@ -436,8 +438,8 @@ class Course:
         if FINISH in calls and call != FINISH:
             self._meetings.warn(f"worker {calls.index(FINISH)} has left its loop, so training ends", everywhere=True)
         if are_alike and call != FINISH:
-            _check_same_weights(answers)
-        self._check_same_orders(answers)
+            self.comparison.check_weights([answer.value for answer in answers])
+        self.comparison.warn_of_differences([answer.value for answer in answers])
         is_complete = are_alike and call == END_PHASE and finishes
         is_used = any(answer.value["is_used"] for answer in answers)
         report = Report(
@@ -454,31 +456,14 @@ class Course:
         state = self._state
         state.logs = Means()
         state.is_within_epoch = False
+        state.epoch_random = None
         if self.clock is not Clock.STEPS:
             state.passes.end_epoch()
         self._has_ended_pass = False
         self._before_pass = None
         self.turns = 0
         self.opening_passes = []
-        self._orders = {}
-
-    def note_order(self, one: Pass) -> None:
-        """Keep what a pass deals out, to compare the workers by when the epoch ends."""
-        if len(self._orders) < _COMPARED_PASSES:
-            self._orders[f"{one.source.key}: {one.number}"] = one.deal.describe_order() + one.source.describe_samples()
-
-    def _check_same_orders(self, answers: list[Answer]) -> None:
-        first = answers[0].value["orders"]
-        for worker, answer in enumerate(answers):
-            for key, numbers in answer.value["orders"].items():
-                expected = first.get(key, numbers)
-                if len(numbers) != len(expected) or not np.allclose(numbers, expected, rtol=1e-4):
-                    self._meetings.warn(
-                        f"a prepared loader has other samples or another order on worker {worker} than on worker 0, so "
-                        "dealing its batches out loses samples: seed what makes, splits or shuffles them alike on all "
-                        "workers; if each worker has data of its own, do not prepare the loader"
-                    )
-                    return
+        self.comparison.begin_epoch()
 
     # The end.
 
@@ -506,15 +491,3 @@ class Course:
                 self._end_epoch(FINISH)
         self.is_finished = True
         self.at_finish.close()
-
-
-def _check_same_weights(answers: list[Answer]) -> None:
-    """Raises TrainingError if the workers differ in the sums of a parameter."""
-    for worker, answer in enumerate(answers):
-        for (first, magnitude), (other, _) in zip(answers[0].value["sums"], answer.value["sums"], strict=False):
-            if abs(other - first) > _TOLERANCE * magnitude:
-                raise TrainingError(
-                    f"workers 0 and {worker} have different weights: in --mode allreduce, change weights, gradients "
-                    "and learning rates alike on all workers, which draw different random numbers unless these go "
-                    "through run.broadcast(); initialise layers from data before run.prepare(); or choose --mode local"
-                )

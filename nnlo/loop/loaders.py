@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.compatibility import OTHER_SPLIT, refuse
 from nnlo.loop.course import Clock, Course
+from nnlo.loop.data.contents import find_differences
 from nnlo.loop.data.deals import SharedDeal
 from nnlo.loop.data.orders import find_rows
 from nnlo.loop.data.passes import Pass
@@ -188,8 +189,7 @@ class Fetcher:
                 yield batches.pop()
         finally:
             del self._open[one]
-            one.is_open = False
-            one.deal.close()
+            one.close()
             if may_begin_training and self._handover.stage is Stage.SETUP:
                 self._seeding.use_scripts()
 
@@ -245,6 +245,12 @@ class Fetcher:
                     f"--restore: the epoch goes on with batch {one.fetched}, as run.batch_index does; enumerate() and "
                     "sums of your own start over. An inner loop over range(n) takes all n steps again, unless it is "
                     "range(run.step, (epoch + 1) * n)"
+                )
+            one.note_contents()
+            for name in find_differences(saved.get("contents", {}), one.list_steady_contents())[:1]:
+                self._meetings.warn(
+                    f"--restore: {name} is not as it was at the checkpoint, so this pass may repeat some samples and "
+                    "miss others: make it depend on the epoch alone, as by sorting it before each shuffle"
                 )
 
     def _follow_start(self, _: object) -> None:
@@ -394,10 +400,10 @@ class Fetcher:
         source = one.source
         deal = one.deal
         roles = self._driver.roles
+        if not one.is_resumed and (deal.place.workers > 1 or self._sharing.has_checkpoints):
+            self._course.comparison.note_pass(one)
         if deal.place.workers == 1:
             return
-        if not one.is_resumed:
-            self._course.note_order(one)
         if self._handover.stepping is Stepping.AVERAGED:
             self.keep_in_step(one)
         if one is not self._passes.lead:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -100,10 +100,21 @@ class LoopObjects:
 
     def sum_weights(self) -> list[list[float]]:
         """The sum and the norm of each parameter that an optimizer trains."""
-        parameters = [parameter for parameter in self.list_optimized() if parameter.requires_grad]
-        weights = (as_real(parameter.detach()).float() for parameter in parameters)
-        sums = [torch.stack([part.sum(), part.norm(1)]) for part in weights]
-        return torch.stack(sums).nan_to_num().tolist() if sums else []
+        return sum_tensors(parameter for parameter in self.list_optimized() if parameter.requires_grad)
+
+    def name(self, parameter: nn.Parameter) -> str:
+        """A parameter in words."""
+        names = (name for module in self.modules for name, one in module.named_parameters() if one is parameter)
+        return next((f"'{name}'" for name in names), f"a parameter of the shape {tuple(parameter.shape)}")
+
+    def list_attached(self) -> dict[str, Tensor]:
+        """Further values of the parameters that the script keeps in their attributes, as `weight.org`."""
+        return {
+            f"{name}.{key}": value
+            for name, parameter in self.module.named_parameters()
+            for key, value in vars(parameter).items()
+            if type(value) is Tensor and value.shape == parameter.shape and value.layout is torch.strided
+        }
 
     def save_tensors(self, with_parameters: bool) -> Callable[[], None]:
         """Copy the buffers of the trained models; the result puts the values back, unnoticed by autograd."""
@@ -132,6 +143,7 @@ class LoopObjects:
             state[kind] = [[type(one).__name__, one.state_dict()] for one in self._at_start[kind]]
         if with_large:
             state["late"] = {name: _describe_late(moments) for name, moments in self._late.items()}
+            state["attached"] = self.list_attached()
             state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
             names = {parameter: name for name, parameter in self.module.named_parameters()}
             state["groups"] = [
@@ -154,6 +166,10 @@ class LoopObjects:
             for one, (_, saved) in zip(objects, state[kind], strict=True):
                 self._load(one, saved)
         self._saved_late = dict(state.get("late", {}))
+        for path, value in state.get("attached", {}).items():
+            name, _, key = path.rpartition(".")
+            parameter = find_parameter(self.module, name)
+            setattr(parameter, key, value.to(parameter.device, copy=True))
 
     def load_trainable(self, state: Tree) -> None:
         """Freeze and unfreeze the parameters as the script had done."""
@@ -209,6 +225,13 @@ class LoopObjects:
         else:
             load_object_state(one, saved)
         self.is_internal = False
+
+
+def sum_tensors(tensors: Iterable[Tensor]) -> list[list[float]]:
+    """The sum and the norm of each tensor."""
+    parts = (as_real(tensor.detach()).float() for tensor in tensors)
+    sums = [torch.stack([part.sum(), part.norm(1)]) for part in parts]
+    return torch.stack(sums).nan_to_num().tolist() if sums else []
 
 
 def _describe_late(moments: dict[str, list[Any]]) -> Tree:

@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from nnlo.training.seeds import SeedPurpose, derive_seed, keep_random_state, read_script_seed, seed_everything
+from nnlo.runtime.accelerator import global_generators
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.training.seeds import (
+    SeedPurpose,
+    derive_seed,
+    get_random_state,
+    keep_random_state,
+    read_script_seed,
+    seed_everything,
+    set_random_state,
+)
 
 
 class Seeding:
@@ -56,3 +66,14 @@ class Seeding:
         """Go on with the script's random state."""
         self.is_workers = False
         self._script_state.close()
+
+
+def save_generators() -> Tree:
+    """The states of the global generators, also those of devices. The keys are part of the file format."""
+    return get_random_state() | {"devices": [generator.get_state() for generator in global_generators()[1:]]}
+
+
+def load_generators(state: Tree) -> None:
+    set_random_state(state)
+    for generator, saved in zip(global_generators()[1:], state["devices"], strict=False):
+        generator.set_state(saved)

@@ -29,6 +29,7 @@ class LoopState:
         first_epoch: The epoch at which the phase has begun.
         first_step: The step at which the phase has begun.
         is_within_epoch: Whether the script has trained in this epoch.
+        epoch_random: The random state with which this epoch of `Run.epochs` has begun, for its first lines to repeat.
         has_pending_gradients: Whether there has been a backward pass since the last step.
     """
 
@@ -43,6 +44,7 @@ class LoopState:
     first_epoch: int = 0
     first_step: int = 0
     is_within_epoch: bool = False
+    epoch_random: Tree = None
     has_pending_gradients: bool = False
 
     @property
@@ -66,6 +68,7 @@ class LoopState:
             "objects": self.objects.state_dict(with_large),
             "logs": self.logs.read(),
             "recent_logs": self.recent_logs.read(),
+            "epoch_random": self.epoch_random,
             "position": {name: getattr(self, name) for name in _POSITION} | self.passes.state_dict(),
         }
         if self.has_pending_gradients:
@@ -78,6 +81,7 @@ class LoopState:
         self.objects.load_state_dict(state["objects"])
         self.logs = Means(copy.deepcopy(state["logs"]))
         self.recent_logs = Means(copy.deepcopy(state.get("recent_logs", {})))
+        self.epoch_random = state.get("epoch_random")
         for name in _POSITION:
             setattr(self, name, state["position"].get(name, 0))
         self.has_pending_gradients = "gradients" in state

@@ -180,11 +180,12 @@ class Steps:
             return
         self._meetings.warn_of_unjoined()
         self._has_foreign_gradients = False
+        is_evaluated_again = self._is_in_step and state.has_pending_gradients  # by a closure
         state.has_pending_gradients = True
         if turn.loss is None:
             turn.loss = self._unscale(loss.detach())
             turn.weight = weight
-        elif not self._is_in_step and weight:  # a closure computes the same loss again
+        elif weight and not is_evaluated_again:
             turn.loss = turn.loss + self._unscale(loss.detach())
         if not state.objects.optimizers and self.syncs:
             self._end_step(turn, None)

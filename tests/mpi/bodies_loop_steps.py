@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import queue
+import random
 import signal
 import threading
 import time
@@ -16,6 +17,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset
 
 from nnlo.errors import OptionsError, TrainingError
+from nnlo.training.callbacks import Callback
 from tests.support import loops
 from tests.support.loops import (
     Alone,
@@ -296,3 +298,53 @@ def body_an_evaluation_may_keep_its_batches(comm, mode):
                 run.log(val_mean=values.mean())
         assert rows == list(range(13))
         assert run.finish()["epochs"][0]["val_mean"] == pytest.approx(6)
+
+
+class CachedSamples:
+    def __init__(self):
+        self.rows = list(range(45))
+        self.cache = [None] * 45
+
+    def __len__(self):
+        return 45
+
+    def __getitem__(self, index):
+        self.cache[index] = loops.dataset()[self.rows[index]]
+        return self.cache[index]
+
+
+@pytest.mark.parametrize("is_seeded", [True, False])
+def body_a_shuffle_that_differs_between_workers_is_named(comm, is_seeded):
+    data = CachedSamples()
+    with warnings_of_nnlo() as texts, running(comm) as run:
+        model, optimizer, loader = prepare(run, DataLoader(data, 5))
+        for epoch in run.epochs(2):
+            for batch in loader:
+                take_step(run, model, optimizer, batch)
+            (random.Random(epoch) if is_seeded else random).shuffle(data.rows)
+    assert ["dataset.rows differs" in text for text in texts] == [True] * (run.is_main and not is_seeded)
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "local"])
+def body_attached_tensors_that_differ_are_named(comm, mode):
+    with warnings_of_nnlo() as texts, running(comm, mode=mode) as run:
+        model, optimizer = prepare(run)
+        for _ in run.steps(2):
+            take_step(run, model, optimizer, draw_batch())
+            model[0].weight.last = model[0].weight.grad.clone()
+    assert any("'0.weight.last' differs" in text for text in texts) == (run.is_main and mode == "local")
+
+
+class StopSoon(Callback):
+    def on_train_batch_end(self, batch, logs):
+        self.manager.stop_training |= batch >= 3
+
+
+@pytest.mark.parametrize("mode", MODES)
+def body_a_callback_stops_steps_that_never_validate(comm, mode):
+    with running(comm, mode=mode, callbacks=[StopSoon()]) as run:
+        model, optimizer = prepare(run)
+        for step in run.steps():
+            take_step(run, model, optimizer, draw_batch())
+            assert step < 1000
+        assert run.finish()["stop_reason"] == "a callback"

@@ -32,7 +32,7 @@ def read_result(folder):
     [
         ("raise", "a fault of the script"),
         ("mean", "on all workers"),
-        ("diverge", "workers 0 and 1 have different weights"),
+        ("diverge", "workers 0 and 1 have different weights, first in '0.bias'"),
     ],
 )
 def test_a_fault_of_one_worker_ends_the_job(tmp_path, event, text):
@@ -64,6 +64,12 @@ def test_the_others_take_over_from_a_lost_worker(tmp_path, mode, worker):
     assert result.code == 0, result
     assert [epoch["val_workers"] for epoch in read_result(tmp_path)["epochs"]] == [1 if mode == "downpour" else 2] * 3
     assert [epoch["samples"] for epoch in read_result(tmp_path)["epochs"]] == [72, 144, 216]
+
+
+@pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
+def test_an_evaluation_that_loses_a_worker_is_named(tmp_path):
+    result = run_script(tmp_path, "allreduce", 1, "evaluation", 3, mpi="openmpi", flags=("--with-ft", "ulfm"))
+    assert result.code == 0 and result.stderr.count("lacks samples that a lost worker had") == 1, result
 
 
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from nnlo.loop.data.contents import Contents, describe_contents, find_differences
 from nnlo.loop.data.deals import Deal
 from nnlo.loop.data.reading import Ticket
 from nnlo.loop.data.source import LoaderSource
@@ -66,6 +67,26 @@ class Pass:
         self.pending: deque[Ticket] = deque(maxlen=_MOST_PENDING)
         self._trained_ticket = Ticket(0, 0)
         self._memory: list[list[weakref.ref[Any]]] = []
+        self._contents: Contents = {}
+
+    def note_contents(self) -> None:
+        """Keep a description of the dataset, for comparisons with other workers and with a resumed run."""
+        if not self.source.is_stream:
+            self._contents = describe_contents(self.source.loader.dataset)
+
+    def list_steady_contents(self) -> Contents:
+        """The description of the dataset, without the tables that reading changes."""
+        self._find_caches()
+        return {name: numbers for name, numbers in self._contents.items() if name not in self.source.caches}
+
+    def _find_caches(self) -> None:
+        if self._contents and self.is_open:
+            self.source.caches.update(find_differences(self._contents, describe_contents(self.source.loader.dataset)))
+
+    def close(self) -> None:
+        self._find_caches()
+        self.is_open = False
+        self.deal.close()
 
     def add(self, batch: Any, ticket: Ticket) -> None:
         """The script gets this batch."""
@@ -152,6 +173,7 @@ class Pass:
             "number": self.number,
             "index": self.fetched - len(self.pending),
             "earlier_reads": self.earlier_reads,
+            "contents": self.list_steady_contents(),
             "spans_epochs": self.epoch is None or self.source.spans_epochs,
             **self.deal.state_dict(max(0, self.deal.position - len(self.pending))),
         }
@@ -227,6 +249,11 @@ class Passes:
     def kept_batch_size(self) -> int:
         """The size of the batches of an ended pass that the script keeps, as `itertools.cycle` does; else 0."""
         return next((one.batch_size for one in self.trained if one.is_exhausted and one.fetched > 1 and one.is_kept), 0)
+
+    @property
+    def resumes_inner_loop(self) -> bool:
+        """Whether a pass that has begun within its epoch goes on from a checkpoint."""
+        return any(not states[0]["spans_epochs"] for states in self.resumed.values())
 
     def end_epoch(self) -> None:
         self.lead = None

@@ -9,9 +9,8 @@ from functools import cache
 from itertools import count, islice
 from typing import Any
 
-import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.samplers import set_sampler_epoch
@@ -60,6 +59,7 @@ class LoaderSource:
         passes: The number of its next pass, from which the order follows. Only training on a pass raises it.
         last_samples: The samples of the last batch that it has given.
         spans_epochs: Whether the loop has carried a pass from one epoch into the next; None until that shows.
+        caches: The tables of the dataset that have changed within a pass, and so may differ between workers.
     """
 
     def __init__(self, loader: DataLoader[Any], key: str, trains: bool | None, ahead: int | None) -> None:
@@ -70,6 +70,7 @@ class LoaderSource:
         self.passes = 0
         self.last_samples = 0
         self.spans_epochs: bool | None = None
+        self.caches: set[str] = set()
         self.orders = LoaderOrders(loader)
         self._copy: tuple[DataLoader[Any], Feed] | None = None
         self._shards_itself: bool | None = getattr(loader.dataset, "shards_itself", None)
@@ -99,15 +100,6 @@ class LoaderSource:
         if self.loader.drop_last:
             return math.inf
         return 2 if has_batch_norm else 1
-
-    def describe_samples(self) -> list[float]:
-        """Numbers that differ if another worker has other samples, as far as that shows without reading any."""
-        dataset = self.loader.dataset
-        numbers = []
-        while type(dataset) is Subset:
-            numbers += fingerprint(np.asarray(dataset.indices))
-            dataset = dataset.dataset
-        return numbers + (fingerprint(dataset.tensors) if type(dataset) is TensorDataset else [])
 
     def deal(
         self, number: int, seed: int, info: WorkerInfo, sharing: Sharing, dtype: torch.dtype, may_seed: bool

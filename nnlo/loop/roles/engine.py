@@ -161,7 +161,8 @@ class LoopEngine(GradientEngine):
         self._used_turns += 1
         weight = self._accumulated_weight if stepping is Stepping.SENT else turn.weight
         self._accumulated_weight = 0.0
-        self._add_to_sums(turn.loss, weight)
+        repetitions = min(map(turn.steps.count, turn.steps), default=1)
+        self._add_to_sums(turn.loss if repetitions == 1 else turn.loss / repetitions, weight)
         if self._step_log:
             self._step_log.write(self._optimizers.last_rate, self._state.recent_logs)
         if stepping in (Stepping.OWN, Stepping.SENT):

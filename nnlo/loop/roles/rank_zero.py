@@ -81,11 +81,18 @@ class LoopRecorder(EpochRecorder):
 
 
 class LoopStepRecorder(StepRecorder):
-    """Tells callbacks the epoch by an `EpochClock`."""
+    """Tells callbacks the epoch by an `EpochClock`. If the loop `counts_steps`, their stop waits for no epoch."""
 
-    def __init__(self, clock: EpochClock, *arguments: Any) -> None:
+    def __init__(self, clock: EpochClock, counts_steps: bool, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._clock = clock
+        self._counts_steps = counts_steps
+        self._manager = next((callback.manager for callback in self._callbacks.callbacks if callback.manager), None)
+
+    def record(self, updates: Sequence[ReceivedUpdate], step: int, samples_done: int) -> None:
+        super().record(updates, step, samples_done)
+        if self._counts_steps and self._manager:
+            self._manager.stop_at_once |= self._manager.stop_training
 
     def _logs(self, updates: Sequence[ReceivedUpdate], samples_done: int) -> dict[str, Any]:
         logs = super()._logs(updates, samples_done)

@@ -206,7 +206,7 @@ class LoopRoles(OwnLoop):
 
         return {
             EpochRecorder: partial(LoopRecorder, links.arrived),
-            StepRecorder: partial(LoopStepRecorder, clock),
+            StepRecorder: partial(LoopStepRecorder, clock, self.length.steps is not None),
             StepLog: partial(LoopStepLog, transport, list(announcer.channels), clock.locate),
             FailureDetector: partial(LoopFailureDetector, links.arrived),
             ValidationScheduler: partial(LoopValidation, links),

@@ -40,6 +40,11 @@ for epoch in run.epochs(3):
         optimizer.zero_grad()
         run.backward(F.cross_entropy(model(x), y))
         optimizer.step()
+    if event == "evaluation":
+        for _ in run.prepare(torch.utils.data.DataLoader(range(9)), train=False):
+            if is_chosen:
+                os.kill(os.getpid(), signal.SIGKILL)
+        run.mean(1.0)
     if event != "exit":
         run.log(val_workers=len(run.gather(torch.ones(1))))
 history = run.finish()

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import functools
 import json
 import os
 import signal
@@ -301,3 +302,19 @@ def test_a_scheduler_of_one_epoch_may_step_before_the_first_resumed_backward(tmp
     assert 5 < run.step < 10
     with running(checkpoint=tmp_path, restore="auto") as run:
         assert_same(script(run), script(Alone()))
+
+
+@pytest.mark.parametrize("has_closure", [False, True])
+def test_several_steps_on_one_batch_record_their_mean_loss(has_closure):
+    with running() as run:
+        model = network()
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), batches(45))
+        for x, _, _ in loader:
+            for value in (1.0, 2.0, 6.0):
+                loss = model(x).sum() * 0 + value
+                if has_closure:
+                    optimizer.step(functools.partial(run.backward, loss))
+                else:
+                    run.backward(loss)
+                    optimizer.step()
+        assert run.finish()["epochs"][0]["loss"] == 3.0

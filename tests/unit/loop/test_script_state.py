@@ -1,0 +1,64 @@
+"""What a script keeps beside its prepared objects survives a resume, or is named."""
+
+import random
+import signal
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
+
+from nnlo.loop.data.contents import describe_contents, find_differences
+from tests.support import loops
+from tests.support.loops import assert_same, network, running, take_step, warnings_of_nnlo
+
+
+def train(folder, begin_epoch, stop=None):
+    model = network(torch.nn.Dropout())
+    data = list(loops.dataset(20))
+    with running(checkpoint=folder, restore="auto") as run:
+        model, optimizer, loader = run.prepare(model, loops.momentum_sgd(model), DataLoader(data, 4))
+        for _ in run.epochs(3):
+            factor = begin_epoch(model, data) or 1
+            for x, y, _ in loader:
+                take_step(run, model, optimizer, (x * factor, y))
+                if run.step == stop:
+                    signal.raise_signal(signal.SIGUSR1)
+    return model.state_dict()
+
+
+def draw_factor(model, data):
+    return random.random() + np.random.rand() + torch.rand(())
+
+
+def pull_back(model, data):
+    weight = model[0].weight
+    if not hasattr(weight, "anchor"):
+        weight.anchor = weight.data.clone()
+    weight.data.lerp_(weight.anchor, 0.5)
+
+
+@pytest.mark.parametrize("begin_epoch", [draw_factor, pull_back])
+def test_the_first_lines_of_an_epoch_have_the_same_effect_after_a_resume(begin_epoch, tmp_path):
+    train(tmp_path / "stopped", begin_epoch, stop=5)
+    assert_same(train(tmp_path / "stopped", begin_epoch), train(tmp_path / "whole", begin_epoch))
+
+
+@pytest.mark.parametrize(("stop", "warns"), [(0, False), (5, True)])
+def test_a_resume_names_the_shuffles_of_earlier_epochs(stop, warns, tmp_path):
+    train(tmp_path, lambda model, data: random.shuffle(data), stop)
+    with warnings_of_nnlo() as texts:
+        train(tmp_path, lambda model, data: random.shuffle(data))
+    assert any("dataset is not as it was" in text for text in texts) == warns
+
+
+@pytest.mark.parametrize("kind", [list, np.array, torch.tensor, pd.DataFrame, lambda rows: np.array(rows, str)])
+def test_another_order_shows_in_the_contents(kind):
+    def describe(rows):
+        dataset = Dataset()
+        dataset.table = kind(rows)
+        return describe_contents(ConcatDataset([Subset(dataset, [0])]))
+
+    assert find_differences(describe([1, 2, 3]), describe([1, 2, 3])) == []
+    assert find_differences(describe([1, 2, 3]), describe([2, 1, 3])) == ["dataset.0.dataset.table"]
