@@ -23,6 +23,7 @@ from nnlo.manager.data_setup import plan_training_data, plan_validation_data, un
 from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.setup.agree import Agreement, agree
 from nnlo.manager.setup.constants import warn_of_different_constants
+from nnlo.manager.setup.loss_mean import warn_if_loss_is_no_mean
 from nnlo.manager.setup.own_model import borrow_model, forbid_old_views, forbid_original, shape_and_place
 from nnlo.manager.setup.probe import (
     NO_FACTS,
@@ -110,6 +111,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         agreement = await agree(transport, job, plan, module, facts)
         if job.loop is None:
             await warn_of_different_constants(transport, agreement.job, module, train_data.sample)
+            await warn_if_loss_is_no_mean(transport, agreement.job, module, train_data, facts.training)
     with report_if_slow("trying the optimizer, and connecting the ranks"):
         job, context = await build_rank(transport, agreement, module, train_data, val_data, place)
     if transport.rank == 0:

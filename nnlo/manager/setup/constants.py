@@ -6,15 +6,12 @@ step, which shows whether that matters. So the code of a script whose ranks agre
 
 from __future__ import annotations
 
-import inspect
-import io
 import pickle
 import socket
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import combinations, islice
-from types import ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -28,11 +25,11 @@ from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.setup.probe import list_trial_batches
+from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable, preserve_members
 from nnlo.model.checks import run_step
-from nnlo.model.inspect.object_state import ObjectState
-from nnlo.model.inspect.settings import assign_setting, is_plain, list_settings
+from nnlo.model.inspect.settings import is_plain
 from nnlo.model.inspect.state import preserve_state
-from nnlo.model.inspect.walker import CONTAINERS, MOST_ELEMENTS, Member, walk
+from nnlo.model.inspect.walker import MOST_ELEMENTS, Member
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode, training_mode
 from nnlo.runtime.rng import has_random_draws
@@ -42,8 +39,6 @@ from nnlo.tensors.structure import is_array
 from nnlo.topology import Role
 from nnlo.training.job import Job
 
-#: Larger arrays count as data: only their first rows are compared, and they are not saved before a trial.
-_MOST_NUMBERS = 1 << 20
 #: A step is repeated to tell a constant from the noise of a generator of the user's own.
 _REPEATS = 4
 
@@ -70,7 +65,7 @@ async def warn_of_different_constants(
     """Warn if equal weights, samples and seeds give the ranks different losses or outputs. Every rank calls this."""
     if transport.is_one_process:
         return
-    members = list(walk(_list_roots(job, module), _list_constants))
+    members = list_reachable(job, module)
     suspects = await _find_differing(transport, members)
     if not suspects:
         return
@@ -96,24 +91,6 @@ async def warn_of_different_constants(
         )
 
 
-def _list_roots(job: Job, module: nn.Module) -> dict[str, Any]:
-    step = job.loss.step
-    methods = {name: item for name, item in vars(type(module)).items() if inspect.isfunction(item)}
-    return {
-        "model": module,
-        "step": getattr(step.training, "function", step.training),
-        "validation_step": step.validation,
-        "loss": job.loss.function,
-        type(module).__name__: methods,
-    }
-
-
-def _list_constants(path: str, value: Any) -> dict[Any, Any]:
-    """The settings of an object, and the numpy arrays of a class or a Python module, which are no settings."""
-    scope = vars(value) if isinstance(value, (type, ModuleType)) else {}
-    return list_settings(path, value) | {name: item for name, item in scope.items() if type(item) is np.ndarray}
-
-
 async def _find_differing(transport: Transport, members: Sequence[Member]) -> list[str]:
     """The paths of the values that differ between ranks."""
     own = {}
@@ -130,7 +107,7 @@ async def _find_differing(transport: Transport, members: Sequence[Member]) -> li
 def _digest(value: Any) -> int | None:
     """A checksum of an array, a table of pandas, a plain value or a container of plain values; else None."""
     if is_array(value) and not isinstance(value, nn.Parameter):
-        while _is_large(value):
+        while is_large(value):
             value = value[: len(value) // 2] if len(value) > 1 else value[0]
         return compute_checksum(value) if isinstance(value, Tensor) else zlib.crc32(value.tobytes())
     if isinstance(value, (list, tuple, dict)):
@@ -138,28 +115,14 @@ def _digest(value: Any) -> int | None:
     return zlib.crc32(repr(value).encode()) if is_plain(value) or hasattr(type(value), "iloc") else None
 
 
-def _is_large(value: Any) -> bool:
-    if is_array(value):
-        return bool(np.prod(value.shape) > _MOST_NUMBERS)
-    return isinstance(value, CONTAINERS) and len(value) > MOST_ELEMENTS
-
-
 def _try_step(job: Job, module: nn.Module, batch: Batch, members: Sequence[Member], repeats: int) -> _Trial | None:
     """Run the step under a fixed seed, and undo its effects; None if it is not repeatable, or cannot be undone."""
-    values = [member.value for member in members if not member.writer and not isinstance(member.value, ModuleType)]
-    if any(isinstance(value, Iterator) and not isinstance(value, io.IOBase) for value in values):
+    if has_iterator(members):
         return None
-    state = ObjectState(values, constants=[*filter(_is_large, values), *named_tensors(module).values()])
     passes: list[list[list[float]]] = []
-    try:
+    with preserve_members(members, module):
         for _ in range(repeats):
             draws = has_random_draws(lambda: passes.append(_fingerprint_steps(job, module, batch)))
-    finally:
-        state.restore()
-        for _path, owner, key, value, _writer in members:
-            is_variable = inspect.isroutine(owner) or isinstance(owner, (type, ModuleType))
-            if is_variable and list_settings("", owner).get(key, value) is not value:
-                assign_setting(owner, key, None, value)
     if not np.allclose(passes, passes[0], rtol=1e-5):
         return None
     device = device_of(module).type

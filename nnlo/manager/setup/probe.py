@@ -48,6 +48,7 @@ class StepFacts:
         needs_threshold: Whether a metric has to know what the output stands for, and the loss does not tell.
         threshold: In that case, the observed `Metric.threshold`.
         batch_dependent: The functions among the metrics that a batch of validation shows to be no means over samples.
+        gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
     """
 
     input_names: Collection[str] = ()
@@ -61,6 +62,7 @@ class StepFacts:
     needs_threshold: bool = False
     threshold: float | None = None
     batch_dependent: Collection[str] = ()
+    gives_loss: bool = False
 
 
 @dataclass(frozen=True)
@@ -263,6 +265,7 @@ def _read_result(
     step = loss.step.adapted_to(module, result, batch.samples)
     facts = StepFacts(step.input_names, step.label_name, step.weight, step.names, _count_classes(loss, result))
     facts = replace(facts, fits_default_metrics=_fits_default_metrics(job, loss, result))
+    facts = replace(facts, gives_loss=result.loss is not None)
     if result.loss is not None and type(step) is Step and not step.function(validates):
         run_again = partial(run_step, module, *batch_on_device(batch, module), loss, validates)
         weight, is_known = find_loss_weight(result, batch.samples, run_again)
@@ -281,15 +284,24 @@ def list_trial_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:
     if batch.y is None and isinstance(batch.x, Tensor):  # a step that expects (x, y) would unpack two rows
         rows = batch.x[: SAMPLE_ROWS + 1]
         return [Batch(rows, None, len(rows)), batch] if len(rows) < len(batch.x) == batch.samples else [batch]
-    arrays = list_arrays([batch.x, batch.y])
-    if batch.samples <= SAMPLE_ROWS or any(array.shape[:1] != (batch.samples,) for array in arrays):
+    if batch.samples <= SAMPLE_ROWS or not has_sample_rows(batch):
         return [batch]
+    return [take_rows(batch, 0, SAMPLE_ROWS), batch]
+
+
+def has_sample_rows(batch: Batch) -> bool:
+    """Whether every array of a batch has a row for each sample."""
+    return all(array.shape[:1] == (batch.samples,) for array in list_arrays([batch.x, batch.y]))
+
+
+def take_rows(batch: Batch, start: int, stop: int) -> Batch:
+    """The samples [start, stop) of a batch that `has_sample_rows`."""
 
     def has_rows(part: Any) -> bool:
         return is_array(part) or (isinstance(part, list) and len(part) == batch.samples and not list_arrays(part))
 
-    x, y = map_leaves((batch.x, batch.y), has_rows, lambda rows: rows[:SAMPLE_ROWS])
-    return [Batch(x, y, SAMPLE_ROWS), batch]
+    x, y = map_leaves((batch.x, batch.y), has_rows, lambda rows: rows[start:stop])
+    return Batch(x, y, stop - start)
 
 
 def _try_in_turn(attempt: Callable[[Batch], T], batches: list[Batch]) -> T:

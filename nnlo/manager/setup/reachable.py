@@ -1,0 +1,77 @@
+"""Finds the values that a model, a step and a loss can reach, and restores them after a trial."""
+
+from __future__ import annotations
+
+import inspect
+import io
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from nnlo.model.inspect.object_state import ObjectState
+from nnlo.model.inspect.settings import assign_setting, list_settings
+from nnlo.model.inspect.walker import CONTAINERS, MOST_ELEMENTS, Member, walk
+from nnlo.tensors.named import named_tensors
+from nnlo.tensors.structure import is_array
+from nnlo.training.job import Job
+
+#: Larger arrays count as data: only their first rows are compared, and they are not saved before a trial.
+_MOST_NUMBERS = 1 << 20
+
+
+def list_reachable(job: Job, module: nn.Module) -> list[Member]:
+    """The attributes of the model, the steps and the loss, and the variables that their code reads."""
+    return list(walk(_list_roots(job, module), _list_constants))
+
+
+def _list_roots(job: Job, module: nn.Module) -> dict[str, Any]:
+    step = job.loss.step
+    methods = {name: item for name, item in vars(type(module)).items() if inspect.isfunction(item)}
+    return {
+        "model": module,
+        "step": getattr(step.training, "function", step.training),
+        "validation_step": step.validation,
+        "loss": job.loss.function,
+        type(module).__name__: methods,
+    }
+
+
+def _list_constants(path: str, value: Any) -> dict[Any, Any]:
+    """The settings of an object, and the numpy arrays of a class or a Python module, which are no settings."""
+    scope = vars(value) if isinstance(value, (type, ModuleType)) else {}
+    return list_settings(path, value) | {name: item for name, item in scope.items() if type(item) is np.ndarray}
+
+
+def is_large(value: Any) -> bool:
+    """Whether an array or a container is too large for `preserve_members` to save."""
+    if is_array(value):
+        return bool(np.prod(value.shape) > _MOST_NUMBERS)
+    return isinstance(value, CONTAINERS) and len(value) > MOST_ELEMENTS
+
+
+def has_iterator(members: Sequence[Member]) -> bool:
+    """Whether a trial might advance an iterator, which cannot be undone."""
+    return any(isinstance(value, Iterator) and not isinstance(value, io.IOBase) for value in _list_values(members))
+
+
+def _list_values(members: Sequence[Member]) -> list[Any]:
+    return [member.value for member in members if not member.writer and not isinstance(member.value, ModuleType)]
+
+
+@contextmanager
+def preserve_members(members: Sequence[Member], module: nn.Module) -> Iterator[None]:
+    """Afterwards the members are as they were, apart from large values and the module's parameters and buffers."""
+    values = _list_values(members)
+    state = ObjectState(values, constants=[*filter(is_large, values), *named_tensors(module).values()])
+    try:
+        yield
+    finally:
+        state.restore()
+        for _path, owner, key, value, _writer in members:
+            is_variable = inspect.isroutine(owner) or isinstance(owner, (type, ModuleType))
+            if is_variable and list_settings("", owner).get(key, value) is not value:
+                assign_setting(owner, key, None, value)
