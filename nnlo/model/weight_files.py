@@ -7,10 +7,9 @@ import pickle
 import textwrap
 from collections import OrderedDict
 from collections.abc import Mapping, MutableMapping
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import torch
 from safetensors import safe_open
@@ -25,6 +24,7 @@ from nnlo.logs import LOG
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, join_from_safetensors, memory_key, saved_name
+from nnlo.tensors.pt_files import read_pt
 from nnlo.torch_compat import get_metadata, set_metadata
 
 #: The key of the provenance in the metadata of a file.
@@ -36,31 +36,6 @@ _SUFFIXES = (".safetensors", ".pt", ".pth", ".bin")
 _FLAGS = "--weights, --evaluate"
 _MISMATCH_ADVICE = f"give weights of this model ({_FLAGS}), or the --model-params that they were made with"
 _SAVE_ADVICE = "write it with torch.save(model.state_dict(), ...)"
-
-
-@dataclass
-class PickledEntry:
-    """An entry of a `state_dict` that `torch.load(weights_only=False)` unpickles, and `read_pt` leaves as bytes."""
-
-    content: bytes
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return pickle.loads, (self.content,)
-
-
-def read_pt(file: Path | BinaryIO, mmap: bool = False) -> Any:
-    """`torch.load(weights_only=True)` to the CPU, also for a file in which nnlo has written a `PickledEntry`."""
-    pickled = []
-
-    def keep_pickled(content: bytes) -> PickledEntry:
-        pickled.append(PickledEntry(content))
-        return pickled[-1]
-
-    with torch.serialization.safe_globals([(keep_pickled, "pickle.loads")]):
-        state = torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
-    if pickled and EXTRA_KEY not in get_metadata(state):
-        raise pickle.UnpicklingError("the file has pickled objects, and no metadata to restore them from")
-    return state
 
 
 def load_weights(model: nn.Module, path: Path) -> None:

@@ -17,6 +17,7 @@ from nnlo.optimize.objective import LAST
 from nnlo.optimize.trial import Parameters, Status
 from nnlo.storage.checkpoint.serialize import deserialize, save_to_bytes, serialize
 from nnlo.storage.io.atomic import atomic_write
+from nnlo.storage.io.pickled_entries import unpickle_entries
 from nnlo.storage.io.weights import WeightFiles, copy_state_dict, drop_tied_tensors, pack_keras, safetensors_metadata
 from nnlo.torch_compat import get_metadata
 
@@ -41,7 +42,7 @@ def pack_weights(module: nn.Module | None, state: Mapping[str, Any] | None = Non
         state = copy_weights(module)
     elif module is not None and adapter_of(module).is_keras and not only_pt:
         module.load_state_dict(state, strict=False)
-    pickled = save_to_bytes(state)
+    pickled = save_to_bytes(unpickle_entries(state))
     if only_pt:
         return serialize({"pt": _as_tensor(pickled)})
     files = {"safetensors": save(drop_tied_tensors(state), safetensors_metadata(state)), "pt": pickled}

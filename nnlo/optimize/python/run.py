@@ -19,7 +19,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.sharing import all_gather_tensors
-from nnlo.model.weight_files import load_stored_state, read_pt
+from nnlo.model.weight_files import load_stored_state
 from nnlo.optimize.launch import assign_device, launch_search, report_to_supervisor, search_world
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import read_packed_state
@@ -29,6 +29,7 @@ from nnlo.optimize.trial import Trial
 from nnlo.resolve.fit import check_model
 from nnlo.runtime.status import report_success
 from nnlo.storage.io.atomic import merge_write_errors
+from nnlo.tensors.pt_files import read_pt
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.seeds import read_script_seed

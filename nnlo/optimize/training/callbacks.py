@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 import torch
 
 from nnlo.comm.base import run_coroutine
-from nnlo.model.weight_files import read_pt
 from nnlo.optimize.objective import BEST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, copy_weights
 from nnlo.optimize.training.block import DispatcherLink
+from nnlo.tensors.pt_files import read_pt
 from nnlo.training.callbacks import Callback, Logs
 
 #: Seconds between checks within an epoch for a new verdict from the dispatcher.

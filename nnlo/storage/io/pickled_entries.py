@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import io
 import pickle
 import warnings
 from collections.abc import Mapping
 from contextlib import suppress
-from copy import deepcopy
-from typing import Any
+from copy import copy, deepcopy
+from typing import Any, cast
 
+import torch
 from torch import nn
 
-from nnlo.model.weight_files import PickledEntry
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.extra_state import Encoder
 from nnlo.tensors.named import named_tensors, saved_name, with_data
+from nnlo.tensors.pt_files import PickledEntry, read_with_placeholders
 from nnlo.tensors.structure import to_device
+
+
+class _TypedEncoder(Encoder):
+    """Encodes values for a comparison in which a named tuple, for example, differs from a plain tuple."""
+
+    def encode(self, value: Any, parents: tuple[int, ...] = ()) -> Any:
+        return [type(value).__name__, super().encode(value, parents)]
 
 
 def pickle_needed_entries(module: nn.Module, plain: Mapping[str, Any]) -> dict[str, PickledEntry]:
@@ -25,12 +34,29 @@ def pickle_needed_entries(module: nn.Module, plain: Mapping[str, Any]) -> dict[s
     loaded = _load_into_copy(module, given)
     entries = {}
     for name in given:
-        if loaded.get(name) != Encoder().encode(state[name]):
+        if loaded.get(name) != _TypedEncoder().encode(state[name]):
             with suppress(pickle.PicklingError, AttributeError, TypeError):  # a lambda, or a local class
                 content = pickle.dumps(to_device(state[name], "cpu"))
                 if b"_nnlo_" not in content:  # no other program can import the classes of a model file by this name
-                    entries[saved_name(name)] = PickledEntry(content)
+                    entries[saved_name(name)] = PickledEntry(content, is_trusted=True)
     return entries
+
+
+def unpickle_entries(state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The state for a .pt file: with the objects themselves, so that a user can allow their classes in `torch.load`.
+
+    An entry stays pickled if `weights_only=True` refuses it whatever is allowed, since nnlo could not read the file.
+    """
+    result: Any = copy(state)
+    for name, entry in state.items():
+        if isinstance(entry, PickledEntry) and entry.is_trusted:
+            with suppress(Exception), isolated_rng(0):
+                value = pickle.loads(entry.content)
+                file = io.BytesIO()
+                torch.save(value, file)
+                read_with_placeholders(file)
+                result[name] = value
+    return cast(Mapping[str, Any], result)
 
 
 def _load_into_copy(module: nn.Module, entries: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -41,5 +67,5 @@ def _load_into_copy(module: nn.Module, entries: Mapping[str, Any]) -> Mapping[st
         state = trial.state_dict()
         state.update(deepcopy(entries))
         trial.load_state_dict(state)
-        return {name: Encoder().encode(value) for name, value in trial.state_dict().items() if name in entries}
+        return {name: _TypedEncoder().encode(value) for name, value in trial.state_dict().items() if name in entries}
     return {}

@@ -21,7 +21,7 @@ from nnlo.errors import describe_error
 from nnlo.logs import LOG, warn_once
 from nnlo.model.weight_files import PROVENANCE_KEY
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
-from nnlo.storage.io.pickled_entries import pickle_needed_entries
+from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, saved_name, split_for_safetensors, view_bytes
 from nnlo.tensors.structure import map_tensors
@@ -77,7 +77,7 @@ def write_weights(paths: WeightFiles, module: nn.Module) -> None:
 
     def write_pt() -> None:
         with atomic_write(paths.pt) as temporary, open(temporary, "wb") as file, _catch_disk_errors():
-            torch.save(state, file)
+            torch.save(unpickle_entries(state), file)
 
     if error := merge_write_errors(map(try_write, (write_safetensors, write_pt))):
         raise error

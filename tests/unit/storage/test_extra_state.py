@@ -2,7 +2,7 @@
 
 import pickle
 from argparse import Namespace
-from collections import Counter, namedtuple
+from collections import Counter, defaultdict, namedtuple
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
@@ -14,8 +14,9 @@ from safetensors.torch import save_file
 from sklearn.preprocessing import StandardScaler
 
 from nnlo.errors import DataError
-from nnlo.model.weight_files import PickledEntry, load_weights
-from nnlo.storage.io.weights import WeightFiles, write_weights
+from nnlo.model.weight_files import load_weights
+from nnlo.storage.io.weights import WeightFiles, copy_state_dict, write_weights
+from nnlo.tensors.pt_files import PickledEntry
 
 Unit = Enum("Unit", "EV HARTREE")
 Range = namedtuple("Range", "low high")
@@ -74,6 +75,38 @@ def test_torch_gives_the_objects_that_a_model_needs(files, saved):
     model = Model(None)
     model.load_state_dict(torch.load(files.pt, weights_only=False))
     assert repr(model.extra) == repr(saved)
+
+
+@pytest.mark.parametrize("saved", [np.arange(3.0), Settings(5.0, Unit.EV), Range(1, torch.ones(2)), bytearray(b"a")])
+def test_the_allow_list_for_plain_torch_is_enough(files, saved):
+    write_weights(files, Model(saved))
+    arrays = [np.ndarray, np.dtype, np.dtypes.Float64DType, np.ones(1).__reduce__()[0]]
+    with torch.serialization.safe_globals([Settings, Unit, Range, getattr, *arrays]):
+        assert repr(torch.load(files.pt, weights_only=True)["_extra_state"]) == repr(saved)
+
+
+def test_nnlo_reads_beside_an_incomplete_allow_list(files):
+    write_weights(files, Model(np.arange(3.0)))
+    model = Model(None)
+    with torch.serialization.safe_globals([np.dtype]):
+        allowed = set(torch.serialization.get_safe_globals())
+        load_weights(model, files.pt)
+        assert set(torch.serialization.get_safe_globals()) == allowed
+    assert model.extra.tolist() == [0, 1, 2]
+
+
+def test_nnlo_reads_a_container_that_weights_only_refuses(files):
+    write_weights(files, Model(defaultdict(list, mean=np.ones(1))))
+    model = Model(defaultdict(list))
+    load_weights(model, files.pt)
+    assert model.extra == {"mean": 1}
+
+
+def test_a_file_with_pickled_entries_opens(files):
+    torch.save(copy_state_dict(Model(Namespace(cutoff=5.0))), files.pt)
+    model = Model(Namespace())
+    load_weights(model, files.pt)
+    assert model.extra.cutoff == 5
 
 
 class Converting(Model):

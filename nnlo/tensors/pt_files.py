@@ -1,0 +1,93 @@
+"""Reads the .pt files of weights without running the code of the objects in them."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import torch
+from torch import Tensor, serialization
+
+from nnlo.tensors.extra_state import EXTRA_KEY
+from nnlo.torch_compat import get_metadata
+
+
+@dataclass
+class PickledEntry:
+    """An entry of a `state_dict` that `torch.load(weights_only=False)` unpickles, and `read_pt` leaves as bytes.
+
+    Attributes:
+        content: The pickle.
+        is_trusted: Whether this process has made the pickle, and so may load it.
+    """
+
+    content: bytes
+    is_trusted: bool = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (self.content,)
+
+
+class _Placeholder:
+    """Stands for any class, function or object of a file."""
+
+    def __init__(self, *arguments: Any) -> None:
+        """Ignore the arguments."""
+
+    def __setstate__(self, state: Any) -> None:
+        """Ignore the state."""
+
+
+def read_pt(file: Path | BinaryIO, mmap: bool = False) -> Any:
+    """`torch.load(weights_only=True)` to the CPU, also for a file in which nnlo has written objects.
+
+    Such objects are not built: `load_stored_state` restores them from the metadata.
+    """
+    try:
+        return torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
+    except pickle.UnpicklingError:
+        with suppress(ValueError):  # the file is no archive
+            state = read_with_placeholders(file, mmap)
+            if EXTRA_KEY in get_metadata(state):
+                return state
+        raise
+
+
+def read_with_placeholders(file: Path | BinaryIO, mmap: bool = False) -> Any:
+    """`torch.load(weights_only=True)` with placeholders for the classes and functions that torch does not allow."""
+    with _without_allowed_objects():
+        names = serialization.get_unsafe_globals_in_checkpoint(_rewind(file))
+        substitutes: list[Any] = [(_keep_pickled if name == "pickle.loads" else _Placeholder, name) for name in names]
+        with serialization.safe_globals(substitutes):
+            return torch.load(_rewind(file), map_location="cpu", weights_only=True, mmap=mmap)
+
+
+def _keep_pickled(content: bytes) -> PickledEntry:
+    return PickledEntry(content)
+
+
+def _rewind(file: Path | BinaryIO) -> Path | BinaryIO:
+    if not isinstance(file, Path):
+        file.seek(0)
+    return file
+
+
+@contextmanager
+def _without_allowed_objects() -> Iterator[None]:
+    """Suspend the user's allow-list, apart from kinds of tensors: a real object may refuse placeholders as parts."""
+    allowed = serialization.get_safe_globals()
+    serialization.clear_safe_globals()
+    try:
+        serialization.add_safe_globals(list(filter(_builds_tensors, allowed)))
+        yield
+    finally:
+        serialization.add_safe_globals(allowed)
+
+
+def _builds_tensors(item: Any) -> bool:
+    is_torchs = str(getattr(item, "__module__", "")).startswith("torch")
+    return is_torchs or (isinstance(item, type) and issubclass(item, Tensor))
