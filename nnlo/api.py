@@ -28,7 +28,7 @@ from nnlo.optimize.python.run import SearchResult, run_python_search
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor
-from nnlo.prediction.setup import open_inputs, resolve_list
+from nnlo.prediction.setup import align_batches, open_inputs, resolve_list
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import Values, training_options
@@ -253,7 +253,8 @@ def predict(
     async def run(transport: Transport) -> Tensor | dict[str, Any]:
         if not isinstance(world, VirtualWorld):
             await broadcast_model(transport, model, model)
-        predictor = await run_on_all(transport, partial(_make_predictor, model, data, step, options, verbose))
+        inputs = await align_batches(transport, data)
+        predictor = await run_on_all(transport, partial(_make_predictor, model, inputs, step, options, verbose))
         return await predictor.collect(transport)
 
     with RNG_LOCK, keep_random_state():  # a training may be reading ahead

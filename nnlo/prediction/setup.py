@@ -8,11 +8,18 @@ from typing import Any
 import numpy as np
 from torch import nn
 
+from nnlo.adapter import is_keras
+from nnlo.comm.agreement import run_on_all
+from nnlo.comm.base import Transport
 from nnlo.data.arrays.dataset import holds_arrays
 from nnlo.data.arrays.rows import count_array_rows, is_array_like
+from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError
+from nnlo.logs import LOG
+from nnlo.manager.data_probe import compare_samples
+from nnlo.model import user_code
 from nnlo.model.inputs import count_required_inputs
 from nnlo.prediction.inputs import FileInputs
 from nnlo.prediction.predictor import drop_predictions
@@ -26,6 +33,28 @@ def open_inputs(files: FileList, features: Any, reading: DataLoadingArguments) -
     if not names:
         raise DataError("--predict: there is no file to predict for: name some")
     return [FileInputs(name, spec, reading.sample_axis == "last") for name in names]
+
+
+async def align_batches(transport: Transport, data: Any) -> Any:
+    """A `PyDataset` that differs between the ranks as a stream, which rank 0 reads alone; other data unchanged."""
+    if transport.is_one_process or not is_keras(data, "PyDataset") or not data.num_batches:
+        return data
+    name = type(data).__name__
+
+    def open_batches() -> PyDatasetData:
+        with user_code(f"reading a batch of {name}"):
+            return PyDatasetData(data, "data")
+
+    batches = await run_on_all(transport, open_batches)
+    if not await compare_samples(transport, batches, name):
+        return data
+    if transport.rank == 0:
+        LOG.warning(
+            "%s has other batches on each rank, so rank 0 predicts alone, and all ranks get the rows in its order: "
+            "turn the shuffle off, or seed it",
+            name,
+        )
+    return batches
 
 
 def resolve_list(model: nn.Module, data: Any) -> Any:
