@@ -19,7 +19,7 @@ from nnlo.keras.optimizer import read_settings, write_settings
 from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.metric_monitor import known_mode
+from nnlo.training.metric_monitor import MeasuredNames, known_mode
 
 #: Hooks for batches that rank 0 does not see.
 _IMPOSSIBLE_HOOKS = ("on_batch_begin", "on_train_batch_begin", "on_test_batch_begin", "on_test_batch_end")
@@ -67,6 +67,7 @@ class KerasCallbacks(Callback):
     def __init__(self, callbacks: Sequence[Any]) -> None:
         self._callbacks = callbacks
         self._names = {"loss"}
+        self._aliases: set[str] = set()
         self._first_batch: int | None = None
         for callback in callbacks:
             name = type(callback).__name__
@@ -79,6 +80,13 @@ class KerasCallbacks(Callback):
 
     def check(self, measured: Collection[str]) -> None:
         self._names |= {name.removeprefix("val_") for name in measured}
+        self._aliases = set(measured.aliases if isinstance(measured, MeasuredNames) else ())
+        for name in self._names & _ALIASES.keys():
+            added = set(_ALIASES[name]) - self._names
+            if name in self._aliases:
+                self._aliases |= added
+            elif added:
+                self._aliases.add(name)
         modes = {alias: known_mode(name, measured) for name in measured for alias in _list_names(name)}
         for callback in self._callbacks:
             if getattr(callback, "mode", None) == "auto":  # Keras would ask the metrics of compile()
@@ -142,6 +150,10 @@ class KerasCallbacks(Callback):
         selected = {key: value for key, value in logs.items() if key.startswith("val_") or key in self._names}
         return {alias: value for key, value in selected.items() for alias in _list_names(key)} | selected
 
+    def _drop_aliases(self, logs: Logs) -> Logs:
+        """The logs with each metric once, under Keras' name if it has several."""
+        return {name: value for name, value in logs.items() if name.removeprefix("val_") not in self._aliases}
+
     def _call(self, hook: str, *arguments: Any) -> None:
         if self._final_state is not None and hook != "on_train_end":
             return  # for Keras, the training is over
@@ -158,7 +170,11 @@ class KerasCallbacks(Callback):
             with swap_values([optimizer.variables[position] for position in state], list(state.values())):
                 for callback in self._callbacks:
                     was_stopping = self._view.stop_training
-                    getattr(callback, hook)(*arguments)
+                    if hook == "on_epoch_end" and is_keras(callback, "CSVLogger"):
+                        epoch, logs = arguments
+                        callback.on_epoch_end(epoch, self._drop_aliases(logs))
+                    else:
+                        getattr(callback, hook)(*arguments)
                     if self._view.stop_training and not was_stopping:
                         manager.stop(type(callback).__name__, at_once=True)
             changed = {name: value for name, value in read_settings(optimizer).items() if value != before.get(name)}

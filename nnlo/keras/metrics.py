@@ -36,6 +36,11 @@ class KerasMetrics(MetricTracker):
         own = self._list_own_metrics()
         self._metrics = {name: metric for name, metric in self._add_short_names(own).items() if name not in excluded}
         self.accuracy = self.accuracy if self._metrics.get("acc") is self.accuracy else None
+        outputs = name_outputs(self._module.shared_model)
+        if self.accuracy is not None:
+            shown_name = f"{outputs[0]}_acc" if len(outputs) > 1 else "acc"
+            own.setdefault(shown_name, self.accuracy)
+            self._metrics.setdefault(shown_name, self.accuracy)
         once = {name: [v.value.clone() for v in metric.variables] for name, metric in self._metrics.items()}
         validate_batch()
         for name, metric in self._metrics.items():
@@ -46,10 +51,11 @@ class KerasMetrics(MetricTracker):
         self.size = sum(variable.value.numel() for variable in self._variables)
         self.names = tuple(_read_results(self._additive))
         self.validation_names = tuple(_read_results(self._metrics))
-        repeated = {name: m for name, m in self._metrics.items() if name not in own and m is not self.accuracy}
+        repeated = {name: m for name, m in self._metrics.items() if name not in own}
         own_results = _read_results(own)
         self.aliases = tuple(name for name in _read_results(repeated) if name not in own_results)
         self.modes = {name: _find_mode(name, metric) for name, metric in self._metrics.items()}
+        self.modes |= {name: "max" for name, metric in self._metrics.items() if metric is self.accuracy}
         self.reset()
 
     def _list_own_metrics(self) -> dict[str, Any]:

@@ -28,10 +28,12 @@ class MeasuredNames(list[str]):
     Attributes:
         metrics: The metrics, by their names without val_.
         modes: What their objects, and those of the model, say is better.
+        aliases: The names that only repeat a metric of the model.
     """
 
     def __init__(self, metrics: Sequence[Metric], validates: bool, step: Step = _DEFAULT_STEP) -> None:
         self.metrics = {metric.name: metric for metric in metrics}
+        self.aliases = step.tracker.aliases if step.tracker else ()
         self.modes = {**(step.tracker.modes if step.tracker else {}), **{m.name: m.mode for m in metrics}}
         super().__init__(["loss", *(metric.name for metric in batch_metrics(metrics)), *step.list_measured(False)])
         if validates:

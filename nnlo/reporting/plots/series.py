@@ -172,8 +172,9 @@ def metric_names(history: History) -> list[str]:
 
 
 def distinct_metric_names(history: History) -> list[str]:
-    """The `metric_names` without second names of the same metric."""
-    return [name for name in metric_names(history) if name not in (history.get("metric_aliases") or ())]
+    """The `metric_names` without second names of the same metric, and without Keras' name for `lr`."""
+    aliases = ("learning_rate", *(history.get("metric_aliases") or ()))
+    return [name for name in metric_names(history) if name not in aliases]
 
 
 def find_best_point(curve: Curve) -> tuple[float, float] | None:

@@ -73,3 +73,40 @@ def test_callbacks_get_the_training_figures_of_each_output():
     expected = train(lambda model, **options: model.fit(X, [X, -X], **options))
     expected["mae"] = expected["a_mae"]  # nnlo's own name, which a callback may monitor too
     assert train(lambda model, **options: nnlo.fit(model, (X, [X, -X]), **options)) == pytest.approx(expected, rel=1e-5)
+
+
+def test_csv_has_the_columns_of_keras_while_an_alias_is_monitored(tmp_path):
+    paths = [tmp_path / "keras.csv", tmp_path / "nnlo.csv"]
+    make_model().fit(*DATA, validation_data=DATA, callbacks=[keras.callbacks.CSVLogger(paths[0])], verbose=0)
+    stopping = keras.callbacks.EarlyStopping("val_acc")
+    callbacks = [keras.callbacks.CSVLogger(paths[1]), stopping]
+    history = nnlo.fit(make_model(), DATA, DATA, epochs=1, callbacks=callbacks, verbose=False)
+    assert paths[1].read_text().splitlines()[0] == paths[0].read_text().splitlines()[0]
+    assert stopping.best == history["epochs"][0]["val_accuracy"]
+
+
+def test_the_report_names_the_output_of_an_accuracy_and_has_no_rate_as_a_metric(tmp_path):
+    inputs = keras.Input((3,))
+    model = keras.Model(inputs, [keras.layers.Dense(3, "softmax", name=name)(inputs) for name in ("kind", "site")])
+    model.compile("sgd", ["sparse_categorical_crossentropy"] * 2)
+    data = (X, [DATA[1]] * 2)
+    callbacks = [keras.callbacks.ReduceLROnPlateau()]
+    history = nnlo.fit(model, data, data, epochs=1, callbacks=callbacks, output=tmp_path, report=True, verbose=False)
+    report = next(tmp_path.glob("*.html")).read_text()
+    assert "Validation kind_acc" in report
+    assert "Validation accuracy" not in report
+    assert "Training learning_rate" not in report
+    assert history["epochs"][0]["val_acc"] == (model.predict(X, verbose=0)[0].argmax(1) == DATA[1]).mean()
+
+
+@pytest.mark.parametrize("is_mean", [True, False])
+def test_a_compiled_loss_that_is_no_mean_gets_a_warning(is_mean, caplog):
+    layers = [
+        keras.layers.BatchNormalization(),
+        keras.layers.Dropout(0.5),
+        keras.layers.Dense(3, kernel_regularizer="l2"),
+    ]
+    model = keras.Sequential([keras.Input((3,)), *layers])
+    model.compile("sgd", "mse" if is_mean else lambda labels, output: keras.ops.sum((labels - output) ** 2))
+    nnlo.fit(model, (X, X), batch=8, epochs=1, synchronous=True, comm=VirtualWorld(3), verbose=False)
+    assert ("no mean over samples" in caplog.text) != is_mean
