@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from functools import partial
 
 from nnlo.errors import NnloError
+from nnlo.logs import LOG
 from nnlo.model.losses import LOSSES
 from nnlo.model.metrics import METRICS
 from nnlo.resolve.fit import DRIVER_OPTIONS
@@ -45,10 +47,20 @@ def _spell_flag(option_set: OptionSet, match: re.Match[str]) -> str:
 
 @contextmanager
 def name_keywords(list_options: Callable[[], OptionSet]) -> Iterator[None]:
-    """A context or a decorator whose errors name keywords in place of the flags of these options."""
+    """A context or a decorator whose errors and warnings name keywords in place of the flags of these options."""
+
+    def rewrite(record: logging.LogRecord) -> bool:
+        if record.levelno >= logging.WARNING:
+            record.msg = spell_as_keywords(record.getMessage(), list_options())
+            record.args = ()
+        return True
+
+    LOG.addFilter(rewrite)
     try:
         yield
     except NnloError as error:
         options = list_options()
         error.args = tuple(spell_as_keywords(part, options) if isinstance(part, str) else part for part in error.args)
         raise
+    finally:
+        LOG.removeFilter(rewrite)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import tempfile
 from contextlib import contextmanager
 from logging.handlers import BufferingHandler
@@ -13,7 +14,6 @@ import torch
 from nnlo.algos import MODES
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.options import flag_of
 from nnlo.training.config.core import DataArguments, option_names
 from nnlo.training.config.reading import DataLoadingArguments
 from tests.combinations.cases import CHANGING, COMPANIONS, NEUTRAL, SOURCES, modes_with_option
@@ -66,7 +66,7 @@ def list_ignored(is_thorough=False):
                 weights, traces, _ = baselines[repr(case)]
                 results = (_observe(case | {name: value}) for value in (CHANGING | NEUTRAL)[name])
                 has_effect = any(
-                    flag_of(name) in warnings
+                    re.search(rf"`{name}`|\b{name}=", warnings)
                     or not torch.equal(weights, other_weights)
                     or (name in OBSERVED and traces != other_traces)
                     for other_weights, other_traces, warnings in results

@@ -1,8 +1,9 @@
-"""Errors of the Python functions name keywords, not flags."""
+"""Errors and warnings of the Python functions name keywords, not flags."""
 
 import pytest
 
-from nnlo.resolve.keywords import spell_as_keywords
+from nnlo.logs import LOG
+from nnlo.resolve.keywords import name_keywords, spell_as_keywords
 from nnlo.resolve.training import training_options
 
 
@@ -21,3 +22,10 @@ def test_flags_become_keywords(message, expected):
 @pytest.mark.parametrize("message", ["mpirun --with-ft ulfm", "runs/a--seed 1", "'--batch'", "--check-data names them"])
 def test_other_words_stay(message):
     assert spell_as_keywords(message, training_options()) == message
+
+
+def test_warnings_name_keywords_only_within_a_call(caplog):
+    with name_keywords(training_options):
+        LOG.warning("5%% are left: give --batch %d", 8)
+    LOG.warning("lower --batch")
+    assert caplog.messages == ["5% are left: give batch=8", "lower --batch"]

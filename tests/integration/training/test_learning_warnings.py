@@ -29,11 +29,11 @@ def fit_briefly(workers, **options):
 @pytest.mark.parametrize(
     ("workers", "options", "cure"),
     [
-        (2, MOMENTUM, "give --synchronous"),
-        (4, {"optimizer": lambda model: torch.optim.SGD(model.parameters(), 0.1, 0.9)}, "give --synchronous"),
-        (4, {**MOMENTUM, "pipeline": True}, "give --synchronous in place of --pipeline"),
-        (7, {"optimizer": "adamw", "lr": 0.01}, "give --synchronous"),
-        (8, {"optimizer": "adam", "lr": 0.001}, "give --synchronous"),
+        (2, MOMENTUM, "give `synchronous`"),
+        (4, {"optimizer": lambda model: torch.optim.SGD(model.parameters(), 0.1, 0.9)}, "give `synchronous`"),
+        (4, {**MOMENTUM, "pipeline": True}, "give `synchronous` in place of `pipeline`"),
+        (7, {"optimizer": "adamw", "lr": 0.01}, "give `synchronous`"),
+        (8, {"optimizer": "adam", "lr": 0.001}, "give `synchronous`"),
         (1, MOMENTUM, None),
         (4, {**MOMENTUM, "synchronous": True}, None),
         (4, {**MOMENTUM, "mode": None}, None),

@@ -45,8 +45,8 @@ def read_advice(caplog):
 @pytest.mark.parametrize(
     ("scheduler", "interval", "advice"),
     [
-        (one_cycle(36), "epoch", "give --scheduler-interval step, or write total_steps=3"),
-        (cosine(99), "epoch", "give --scheduler-interval step and write T_max=36, or write T_max=3"),
+        (one_cycle(36), "epoch", "give scheduler_interval='step', or write total_steps=3"),
+        (cosine(99), "epoch", "give scheduler_interval='step' and write T_max=36, or write T_max=3"),
         (cosine(3), "step", "write T_max=36"),
         (partial(schedulers.PolynomialLR, total_iters=72), "step", "write total_iters=36"),
         (partial(schedulers.LinearLR, start_factor=1, end_factor=0, total_iters=72), "step", "write total_iters=36"),

@@ -188,8 +188,8 @@ def test_the_default_loss_takes_inexact_probabilities(kind):
 @pytest.mark.parametrize(
     ("labels", "options", "said"),
     [
-        (VALUES.sigmoid() / 20, {}, "--loss mse"),
-        (TAGS, {"loss": "binary_crossentropy"}, "--metrics binary_acc"),
+        (VALUES.sigmoid() / 20, {}, "loss='mse'"),
+        (TAGS, {"loss": "binary_crossentropy"}, "metrics='binary_acc'"),
     ],
 )
 def test_a_doubtful_default_is_warned_of_once(labels, options, said, caplog):
