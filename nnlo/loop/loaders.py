@@ -189,7 +189,8 @@ class Fetcher:
                 yield batches.pop()
         finally:
             del self._open[one]
-            one.close()
+            one.is_open = False
+            one.deal.close()
             if may_begin_training and self._handover.stage is Stage.SETUP:
                 self._seeding.use_scripts()
 
@@ -351,6 +352,7 @@ class Fetcher:
             self._meetings.has_read = True
             if not (one.is_joined or (torch.distributed.is_available() and torch.distributed.is_initialized())):
                 self._meetings.unjoined = one
+        one.note_caches()
         one.is_exhausted = True
         return False
 

@@ -76,17 +76,13 @@ class Pass:
 
     def list_steady_contents(self) -> Contents:
         """The description of the dataset, without the tables that reading changes."""
-        self._find_caches()
+        self.note_caches()
         return {name: numbers for name, numbers in self._contents.items() if name not in self.source.caches}
 
-    def _find_caches(self) -> None:
-        if self._contents and self.is_open:
+    def note_caches(self) -> None:
+        """Tell the source which tables of the dataset have changed in this pass, unless it has ended."""
+        if self._contents and not self.is_exhausted:
             self.source.caches.update(find_differences(self._contents, describe_contents(self.source.loader.dataset)))
-
-    def close(self) -> None:
-        self._find_caches()
-        self.is_open = False
-        self.deal.close()
 
     def add(self, batch: Any, ticket: Ticket) -> None:
         """The script gets this batch."""
