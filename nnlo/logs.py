@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -83,6 +83,22 @@ def log_fatal_error(text: str) -> None:
     """Write the error that ends the job to the log file; it is printed to the screen separately."""
     if LOG.handlers:
         LOG.error("%s", text, extra=OFF_SCREEN)
+
+
+def log_off_screen(text: str) -> None:
+    """Log what the screen shows in another form. The script's own handlers get it unless they write to the screen."""
+    handlers = [*LOG.handlers, *logging.getLogger().handlers]
+    streams = [handler for handler in handlers if isinstance(handler, logging.StreamHandler)]
+    screens = [handler for handler in streams if handler.stream in (sys.stdout, sys.stderr)]
+
+    def is_other_line(record: logging.LogRecord) -> bool:
+        return record.name != LOG.name or record.getMessage() != text
+
+    with ExitStack() as filters:
+        for handler in screens:
+            handler.addFilter(is_other_line)
+            filters.callback(handler.removeFilter, is_other_line)
+        LOG.info("%s", text, extra=OFF_SCREEN)
 
 
 def announce(text: str, verbose: bool) -> None:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.batch_step import StepResult
-from nnlo.model.inputs import forward, match_input_names
+from nnlo.model.inputs import forward, match_input_names, split_labels
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.labels import (
     LABELS_ADVICE,
@@ -136,6 +136,10 @@ def run_step(module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = Fa
     except Exception as error:
         if function is None and y is None and isinstance(x, Tensor) and x.dim() == 2:
             hint = "the batch has no labels: if a column of a table holds them, name it (--label-columns)"
+            raise ModelError(f"{_input_error(x, error)}; {hint}") from error
+        has_further_items = y is None and type(x) in (list, tuple) and len(x) > 2
+        if function is None and has_further_items and split_labels(module, x)[1] is not None:
+            hint = f"the last of the {len(x)} items of a batch is taken as its labels, and the others as inputs"
             raise ModelError(f"{_input_error(x, error)}; {hint}") from error
         if function is None:
             raise _input_error(x, error) from error

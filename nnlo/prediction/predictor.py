@@ -157,7 +157,7 @@ class Predictor:
         ):
             for outputs, samples in self._run(device, source, chunk.start, chunk.stop, self.batch):
                 if any(samples in rows.shape[1:] or not isinstance(rows, Tensor) for rows in outputs.values()):
-                    self._try_larger_batch(device, source, samples)
+                    self._try_other_size(device, source, samples)
                 kept = {name: tensor for name, tensor in outputs.items() if name not in self._left_out}
                 if not kept:
                     shapes = ", ".join(str(tuple(tensor.shape)) for tensor in outputs.values()) or "none"
@@ -180,7 +180,7 @@ class Predictor:
             if samples > 1:
                 self._row_shapes = _row_shapes({name: one for name, one in outputs.items() if one.ndim})
             elif any(tensor.shape[:1] != (1,) for tensor in outputs.values()):
-                self._try_larger_batch(device, source, samples)
+                self._try_other_size(device, source, samples)
                 for name, tensor in outputs.items():
                     if tensor.shape == self._row_shapes.get(name):  # squeeze() has taken the axis of the samples
                         outputs[name] = tensor[None]
@@ -208,9 +208,11 @@ class Predictor:
         if not (labels is None or first is None or isinstance(first, (tuple, list, Mapping))):
             dropped = f"the last of the {len(batch)} items of a batch is left out as its labels"
             fix = "if it is an input, give ((a, b, ...), None), or step=lambda model, batch: model(*batch)"
-            advice = f"{dropped}: {fix}"
             if parameter := name_array_parameter(self.model, len(batch) - 1):
                 self._dropped_item = f"{dropped}, though forward() could take it as {parameter}: {fix}"
+            else:
+                fix = "to choose the inputs, give a step such as step=lambda model, batch: model(batch[0])"
+            advice = f"{dropped}: {fix}"
         try:
             return self._forward(x, device)
         except NnloError:
@@ -236,13 +238,14 @@ class Predictor:
                 self._left_out.add(f"{name} (a {type(part).__name__}, not a tensor)")
         return outputs
 
-    def _try_larger_batch(self, device: str, source: FileInputs | DatasetInputs, samples: int) -> None:
+    def _try_other_size(self, device: str, source: FileInputs | DatasetInputs, samples: int) -> None:
         """Find the axis of the samples where several have their length, as in the state of 2 layers for 2 samples."""
-        if samples in self._tried_sizes or not source.has_rows or len(source) <= samples:
+        if samples in self._tried_sizes or not source.has_rows or len(source) < 2:
             return
+        size = samples + 1 if len(source) > samples else samples - 1
         self._tried_sizes.add(samples)
         with suppress(Exception):  # the model may take batches of one size only
-            next(self._run(device, source, 0, samples + 1, samples + 1))
+            next(self._run(device, source, 0, size, size))
 
 
 def _name_parts(output: Any, name: str, splits_lists: bool) -> Iterator[tuple[str, Any]]:

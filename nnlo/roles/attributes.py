@@ -15,7 +15,8 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 import numpy as np
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from nnlo.comm.virtual.transport import VirtualTransport
@@ -23,7 +24,7 @@ from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model import Loss
 from nnlo.model.inspect.settings import HOOK, assign_setting, find_setting, is_plain, list_settings
-from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, walk
+from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, count_items, iterate_items, walk
 from nnlo.model.manual.trial import TrialStep
 from nnlo.options import to_python_number
 from nnlo.roles.context import RankContext
@@ -101,7 +102,7 @@ class AttributeFollower:
         """Take over `AttributeWatcher.changes`. Raises TrainingError if this rank lacks one of the objects."""
         for path, text in changes.items():
             if self._adopted.get(path) != text and _root_of(path) in self._own:
-                self._set(path, json.loads(text))
+                self._set(path, json.loads(_json_of(text)))
         self._adopted = changes
 
     def _set(self, path: str, value: Any) -> None:
@@ -118,7 +119,8 @@ class AttributeWatcher:
     """Finds what hooks change in rank 0's objects.
 
     Attributes:
-        changes: The plain values that hooks have set, as JSON, by path.
+        changes: The plain values that hooks have set, as JSON, by path. If a value is set again, a second line has a
+            serial number, so that workers, whose steps may have changed the value, set it again too.
     """
 
     def __init__(self, job: Job, context: RankContext) -> None:
@@ -138,7 +140,7 @@ class AttributeWatcher:
             owner, key, old = _find(self._roots, path)
             if owner is None:
                 raise _refusal(path, "that object is None now: create it before training")
-            assign_setting(owner, key, old, json.loads(text))
+            assign_setting(owner, key, old, json.loads(_json_of(text)))
         self.changes |= changes
         self._for_validation.adopt(dict(self.changes))
         self._last = None
@@ -150,14 +152,23 @@ class AttributeWatcher:
         if self._last is not None:
             self._volatile.update(path for path, value in before.items() if value.differs_from(self._last.get(path)))
         called: set[int] = set()
-        with register_module_forward_pre_hook(lambda module, inputs: called.add(id(module))):
+        with (
+            register_module_forward_pre_hook(lambda module, inputs: called.add(id(module))),
+            _record_assignments() as assigned,
+        ):
             yield
         self._last = _list_values(self._roots)
         for path, new in (self._last | _list_removed(before, self._last)).items():
             old = before.get(path)
-            if not new.differs_from(old) or path.startswith(self._unsent):
+            if path.startswith(self._unsent):
                 continue
             root = _root_of(path)
+            if not new.differs_from(old):
+                is_assigned = new.is_plain and (id(new.member.owner), new.member.key) in assigned
+                is_by_hook = not called or path in self.changes
+                if is_assigned and is_by_hook and not self._find_obstacle(root, can_send=True):
+                    self._send(path, new.state)
+                continue
             # A hook that runs the model or reads a sample may fill their caches, and advance their counters.
             is_cache = "._" in path or (not new.is_plain and (old is None or old.member.value is None))
             is_cache |= f".{HOOK}" in path and not new.is_plain  # such as a list of activations
@@ -166,12 +177,18 @@ class AttributeWatcher:
                 was_set = new.is_plain and old is not None and old.member.value is not None
                 if was_set and not is_volatile and root not in (*_DATA_ROOTS, *self._shared):
                     self._refuse(path, "name it without the leading _", log=str(new.member.key))
+                elif path in self.changes and root not in self._shared:
+                    self._refuse(path, "set it in a hook that does not run the model", log=path)
                 self._volatile.add(path)
             elif obstacle := self._find_obstacle(root, new.can_replace(old)):
                 self._refuse(path, obstacle, new.member.writer or _find_records(path, before))
             elif new.can_replace(old):
-                self.changes[path] = new.state
+                self._send(path, new.state)
         self._for_validation.adopt(dict(self.changes))
+
+    def _send(self, path: str, text: str) -> None:
+        last, _, serial = self.changes.get(path, "").partition("\n")
+        self.changes[path] = f"{text}\n{int(serial or 0) + 1}" if text == last else text
 
     def _find_obstacle(self, root: str, can_send: bool) -> str | None:
         """Why workers cannot follow a change below `root`, and the fix; None if they can."""
@@ -193,6 +210,28 @@ class AttributeWatcher:
             LOG.warning("a callback has changed '%s' on rank 0 alone. If training depends on it: %s", path, obstacle)
         self._logs.add(log)
         self._unsent = tuple({*self._unsent, f"{path}."})
+
+
+@contextmanager
+def _record_assignments() -> Iterator[set[tuple[int, str]]]:
+    """Yields the module's id and the name for each attribute that the body assigns, even its present value."""
+    assigned: set[tuple[int, str]] = set()
+    assign = nn.Module.__setattr__
+
+    def record(module: nn.Module, name: str, value: Any) -> None:
+        if not torch.compiler.is_compiling():
+            assigned.add((id(module), name))
+        assign(module, name, value)
+
+    nn.Module.__setattr__ = record  # type: ignore[method-assign, assignment]
+    try:
+        yield assigned
+    finally:
+        nn.Module.__setattr__ = assign  # type: ignore[method-assign]
+
+
+def _json_of(change: str) -> str:
+    return change.partition("\n")[0]
 
 
 def _root_of(path: str) -> str:
@@ -246,15 +285,19 @@ def _list_watched(path: str, value: Any) -> dict[Any, Any]:
 
 def _summarize(value: Any) -> Any:
     """The JSON of a plain value; for tensors, arrays and long containers a cheap sign of their content; else None."""
-    if isinstance(value, (set, deque)) and len(value) <= MOST_ELEMENTS and set(map(type, value)) <= set(SCALARS):
-        value = list(value)
+    if isinstance(value, (set, deque)) and count_items(value) <= MOST_ELEMENTS:
+        value = list(iterate_items(value))
+        if not set(map(type, value)) <= set(SCALARS):
+            return None
     if is_plain(value):
         return json.dumps(value, default=to_python_number)
     if isinstance(value, Tensor) and not value.is_inference():
         return tensor_version(value)
     if isinstance(value, np.ndarray):
         return value.flat[:: max(1, value.size // MOST_ELEMENTS)].tobytes()
-    if isinstance(value, (list, dict)) and len(value) > MOST_ELEMENTS:
-        items = list(islice(value.values() if isinstance(value, dict) else value, _MOST_NUMBERS))
+    if isinstance(value, (list, dict)) and count_items(value) > MOST_ELEMENTS:
+        items = list(islice(iterate_items(value), _MOST_NUMBERS))
+        if isinstance(value, dict):
+            items = [item for _, item in items]
         return items if set(map(type, items)) <= {int, float} else None
     return None

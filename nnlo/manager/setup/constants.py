@@ -29,7 +29,7 @@ from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable,
 from nnlo.model.checks import run_step
 from nnlo.model.inspect.settings import is_plain
 from nnlo.model.inspect.state import preserve_state
-from nnlo.model.inspect.walker import MOST_ELEMENTS, Member
+from nnlo.model.inspect.walker import MOST_ELEMENTS, Member, iterate_items
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode, training_mode
 from nnlo.runtime.rng import has_random_draws
@@ -111,7 +111,7 @@ def _digest(value: Any) -> int | None:
             value = value[: len(value) // 2] if len(value) > 1 else value[0]
         return compute_checksum(value) if isinstance(value, Tensor) else zlib.crc32(value.tobytes())
     if isinstance(value, (list, tuple, dict)):
-        value = list(islice(value.items() if isinstance(value, dict) else value, MOST_ELEMENTS))
+        value = list(islice(iterate_items(value), MOST_ELEMENTS))
     return zlib.crc32(repr(value).encode()) if is_plain(value) or hasattr(type(value), "iloc") else None
 
 

@@ -14,7 +14,7 @@ from torch import nn
 
 from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import assign_setting, list_settings
-from nnlo.model.inspect.walker import CONTAINERS, MOST_ELEMENTS, Member, walk
+from nnlo.model.inspect.walker import CONTAINERS, MOST_ELEMENTS, Member, count_items, walk
 from nnlo.tensors.named import named_tensors
 from nnlo.tensors.structure import is_array
 from nnlo.training.job import Job
@@ -50,7 +50,7 @@ def is_large(value: Any) -> bool:
     """Whether an array or a container is too large for `preserve_members` to save."""
     if is_array(value):
         return bool(np.prod(value.shape) > _MOST_NUMBERS)
-    return isinstance(value, CONTAINERS) and len(value) > MOST_ELEMENTS
+    return isinstance(value, CONTAINERS) and count_items(value) > MOST_ELEMENTS
 
 
 def has_iterator(members: Sequence[Member]) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from nnlo.model.inspect.walker import CONTAINERS, list_members, walk
+from nnlo.model.inspect.walker import CONTAINERS, count_items, list_members, walk
 from nnlo.tensors.hooks import list_users_hooks
 from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
@@ -47,7 +47,7 @@ def describe_state(module: nn.Module) -> list[object]:
         if isinstance(value, (int, float)):
             state.append(value)
         elif isinstance(value, CONTAINERS):
-            state.append(len(value))
+            state.append(count_items(value))
         elif isinstance(value, Tensor) and not isinstance(value, nn.Parameter):
             state.append((id(value), 0 if value.is_inference() else tensor_version(value)))
     return state

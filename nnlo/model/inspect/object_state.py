@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset
 
-from nnlo.model.inspect.walker import is_holder, is_writer, list_members, list_slots, refill, walk
+from nnlo.model.inspect.walker import is_holder, is_writer, iterate_items, list_members, list_slots, refill, walk
 
 
 class ObjectState:
@@ -75,9 +75,9 @@ class ObjectState:
         elif type(value) is np.ndarray and value.flags.writeable:
             self._undo.append(partial(np.copyto, value, value.copy()))
         elif isinstance(value, dict):
-            self._undo.append(partial(_restore_dict, value, dict(value)))
+            self._undo.append(partial(_restore_dict, value, dict(iterate_items(value))))
         elif isinstance(value, list | deque | set):
-            self._undo.append(partial(refill, value, list(value)))
+            self._undo.append(partial(refill, value, list(iterate_items(value))))
         elif is_holder(value):
             self._undo += [partial(object.__setattr__, value, *slot) for slot in list_slots(value).items()]
 
@@ -91,7 +91,8 @@ class ObjectState:
 
 
 def _restore_dict(mapping: dict[Any, Any], items: dict[Any, Any]) -> None:
-    if list(mapping) != list(items) or any(mapping[key] is not item for key, item in items.items()):  # it may be frozen
+    present = dict(iterate_items(mapping))
+    if list(present) != list(items) or any(present[key] is not item for key, item in items.items()):  # it may be frozen
         refill(mapping, items)
 
 

@@ -11,7 +11,7 @@ import inspect
 import logging
 import sys
 from argparse import Namespace
-from collections import UserDict, deque
+from collections import OrderedDict, UserDict, deque
 from collections.abc import Callable, Iterator, Mapping
 from io import IOBase
 from queue import Queue
@@ -84,9 +84,27 @@ def list_members(value: Any, most_elements: int = MOST_ELEMENTS) -> dict[Any, An
     """The items of a container that has at most `most_elements`, or the attributes of a holder."""
     if not isinstance(value, CONTAINERS):
         return (getattr(value, "__dict__", {}) | list_slots(value)) if is_holder(value) else {}
-    if len(value) > most_elements:
+    if count_items(value) > most_elements:
         return {}
-    return dict(value) if isinstance(value, dict) else dict(enumerate(value))
+    return dict(iterate_items(value) if isinstance(value, dict) else enumerate(iterate_items(value)))
+
+
+def count_items(container: Any) -> int:
+    """The length of one of `CONTAINERS`, whatever a subclass makes of `len`."""
+    return int(_builtin_class(container).__len__(container))
+
+
+def iterate_items(container: Any) -> Iterator[Any]:
+    """The items of one of `CONTAINERS`, for a dict with their keys, whatever a subclass makes of `iter`."""
+    cls = _builtin_class(container)
+    if isinstance(container, dict):
+        return iter(container.items() if cls is type(container) else cls.items(container))
+    return iter(cls.__iter__(container))
+
+
+def _builtin_class(container: Any) -> Any:
+    """A proxy, which only passes for a container, keeps its own class."""
+    return next((cls for cls in (OrderedDict, *CONTAINERS) if issubclass(type(container), cls)), type(container))
 
 
 def list_slots(value: Any) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby
 from pathlib import Path
 
-from nnlo.logs import DETAIL, LOG, OFF_SCREEN
+from nnlo.logs import DETAIL, LOG, OFF_SCREEN, log_off_screen
 from nnlo.reporting.loggers.progress import metric_parts, progress_parts
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.callbacks import Callback, Logs
@@ -30,7 +30,8 @@ class RunLogger(Callback):
     def on_train_begin(self, logs: Logs) -> None:
         job = self._job
         history = self._history
-        for host, pairs in groupby(enumerate(history["hosts"]), key=lambda pair: pair[1]):
+        hosts = history["hosts"][:1] if history.get("processes") == 1 else history["hosts"]
+        for host, pairs in groupby(enumerate(hosts), key=lambda pair: pair[1]):
             ranks = [rank for rank, _ in pairs]
             threads = ", ".join(str(history["threads"][rank]) for rank in ranks)
             LOG.info("%s on %s, torch threads: %s", _describe_ranks(ranks), host, threads, extra=DETAIL)
@@ -49,7 +50,11 @@ class RunLogger(Callback):
             *progress_parts(train_metrics, logs["staleness"]["mean"], logs["samples_per_second"]),
             *metric_parts(val_metrics),
         ]
-        LOG.info("epoch %d/%d done  %s", epoch + 1, self._job.epochs, "  ".join(parts), extra=OFF_SCREEN)
+        line = "  ".join([f"epoch {epoch + 1}/{self._job.epochs} done", *parts])
+        if self._job.config.verbose:
+            log_off_screen(line)
+        else:
+            LOG.info("%s", line, extra=OFF_SCREEN)
 
     def on_train_end(self, logs: Logs) -> None:
         LOG.info("training ends after %.3f s: %s", self._history["seconds"], self._history["outcome"], extra=OFF_SCREEN)

@@ -145,7 +145,7 @@ class TrainingController:
         if stepper is None:
             warn_once(
                 "manager.optimizer.state_dict() has only the settings, since other ranks hold the state: save it with "
-                "checkpoint='folder', checkpoint_interval=1, keep_best='val_loss', or use downpour with one server"
+                "checkpoint='folder', checkpoint_interval=1, keep_best='val_loss'"
             )
         numbers = count()
         groups = [group | {"params": [next(numbers) for _ in group["params"]]} for group in self.optimizer.param_groups]

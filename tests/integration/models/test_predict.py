@@ -267,3 +267,16 @@ def test_a_step_may_return_outputs_of_different_sizes(ranks):
 def test_an_output_without_tensors_is_named():
     with pytest.raises(OptionsError, match=r"a Normal, not a tensor.*step="):
         nnlo.predict(nn.Linear(5, 1), X, step=lambda model, x: torch.distributions.Normal(model(x), 1))
+
+
+@pytest.mark.parametrize("samples", [2, 5])
+def test_a_time_first_output_is_refused_for_as_many_samples_as_times(samples):
+    with pytest.raises(OptionsError, match="no tensor with a row for each sample"):
+        nnlo.predict(Returning(lambda x: torch.stack([x] * samples)), X[:samples])
+
+
+@pytest.mark.parametrize("call", [nnlo.fit, nnlo.predict])
+def test_an_error_says_that_a_third_item_counts_as_the_labels(call):
+    with pytest.raises(OptionsError, match=r"last of the 3 items .* its labels") as caught:
+        call(nn.Linear(5, 5), TensorDataset(X, Y, torch.arange(len(X))))
+    assert "model(*batch)" not in str(caught.value)

@@ -63,6 +63,7 @@ def test_without_the_state_the_dict_fits_and_a_warning_names_the_fix(options, ca
     saved = read_each_epoch(model, lambda manager: manager.optimizer.state_dict(), **options)
     assert saved[-1] == Adam(model.parameters()).state_dict()
     assert caplog.text.count("save it with checkpoint=") == 1
+    assert "downpour" not in caplog.text
 
 
 def test_safetensors_saves_the_model(tmp_path):

@@ -253,3 +253,36 @@ def test_a_counter_in_a_nested_object_is_state_of_the_model(load):
     assert describe_state(model) == before
     model.knobs.gain += 1
     assert describe_state(model) != before
+
+
+@pytest.mark.parametrize("base", [tuple, list, dict, set, deque])
+def test_a_container_without_len_and_iter_is_walked(base):
+    def refuse(self):
+        raise NotImplementedError
+
+    opaque = type("Opaque", (base,), {"__len__": refuse, "__iter__": refuse})({7: 7})
+    assert 7 in describe_state(Holder(opaque))
+    ObjectState([Holder(opaque)]).restore()
+    assert carry(id, opaque, opaque) == {}
+
+
+def test_a_value_that_is_set_again_reaches_the_worker_again():
+    model, workers = Holder(0), Holder(0)
+    watcher = AttributeWatcher(*rank(model))
+    follower = AttributeFollower(*rank(workers))
+    for _ in range(3):
+        workers.part = 9
+        with watcher.watch():
+            model.part = 0
+        follower.adopt(dict(watcher.changes))
+        assert workers.part == 0
+
+
+def test_a_counter_that_is_no_longer_sent_is_named(caplog):
+    model = Holder(0)
+    watcher = AttributeWatcher(*rank(model))
+    for _ in range(3):
+        model.part = 0
+        with watcher.watch():
+            model.part += nn.Identity()(4)
+    assert caplog.text.count("'model.part' on rank 0 alone") == 1
