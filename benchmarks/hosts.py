@@ -25,6 +25,7 @@ from types import TracebackType
 
 COMMANDS = ("ip", "tc", "nsenter", "unshare", "mount", "umount")
 SUBNET = "10.213.7"
+BURST = "64kb"
 
 #: The launcher calls this script instead of ssh: [options] HOST COMMAND.
 ENTER = """#!/bin/bash
@@ -91,13 +92,13 @@ class Hosts:
         (self.folder / name).touch()
         run("unshare", f"--uts={self.folder / name}", "hostname", name)
 
-    def limit(self, rate: str | None) -> None:
+    def limit(self, rate: str | None, burst: str = BURST) -> None:
         """Limit each host's link to `rate` in both directions, in tc's notation ("100mbit"); None removes the limit."""
         for name in self.names:
             for space, link in ((self._prefix + name, "eth0"), (self._switch, name)):
                 run("tc", "-n", space, "qdisc", "del", "dev", link, "root", check=False)
                 if rate is not None:
-                    how = ("tbf", "rate", rate, "burst", "64kb", "latency", "50ms")
+                    how = ("tbf", "rate", rate, "burst", burst, "latency", "50ms")
                     run("tc", "-n", space, "qdisc", "add", "dev", link, "root", *how)
 
     def connect(self, name: str, connected: bool = True) -> None:

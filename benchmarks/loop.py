@@ -12,102 +12,60 @@ The hosts are network namespaces (`hosts.py`).
 from __future__ import annotations
 
 import argparse
-import itertools
 import json
 import statistics
 import tempfile
-import time
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-import torch
 import torch.distributed as dist
 from hosts import Hosts, missing
-from large import BATCH, LR, WORDS, PeakMemory, build_model, make_texts, release_free_memory, token_loss
+from large import BATCH, WORDS, PeakMemory, build_model, make_texts, release_free_memory, token_loss
 from launch import PYTHON, figures
 from paired import interleaved, medians, ratios
+from programs import UNTIMED_STEPS, TimedLoss, train_by_ddp, train_by_fit, train_by_loop
 from quick import parse_with_quick
-from torch import Tensor, nn
-from torch.utils.data import DataLoader, TensorDataset
 
-import nnlo
 from nnlo.comm import world_comm
 
 RANKS = 2
-UNTIMED_STEPS = 2
-"""AdamW creates its state in the first step, and DDP rebuilds its buckets in the second."""
 LOCAL = "local"
 SPEED = "samples/s"
 
-Loss = Callable[[Tensor, Tensor], Tensor]
 Rounds = dict[str, list[dict[str, float]]]
-
-
-def make_optimizer(model: nn.Module) -> torch.optim.Optimizer:
-    return torch.optim.AdamW(model.parameters(), LR, fused=True)
-
-
-def train_by_ddp(model: nn.Module, texts: TensorDataset, loss: Loss) -> None:
-    wrapped = nn.parallel.DistributedDataParallel(model)
-    optimizer = make_optimizer(model)
-    for x, y in DataLoader(texts, BATCH, sampler=range(dist.get_rank(), len(texts), RANKS)):
-        optimizer.zero_grad()
-        loss(wrapped(x), y).backward()
-        optimizer.step()
-
-
-def train_by_fit(model: nn.Module, texts: TensorDataset, loss: Loss) -> None:
-    options = {"mode": "allreduce", "master_trains": True, "epochs": 1, "verbose": False}
-    nnlo.fit(model, DataLoader(texts, BATCH), loss=loss, optimizer=make_optimizer, **options)
-
-
-def train_by_loop(model: nn.Module, texts: TensorDataset, loss: Loss) -> None:
-    with nnlo.init(verbose=False) as run:
-        model, optimizer, loader = run.prepare(model, make_optimizer(model), DataLoader(texts, BATCH))
-        for _ in run.epochs(1):
-            for x, y in loader:
-                optimizer.zero_grad()
-                run.backward(loss(model(x), y))
-                optimizer.step()
-
 
 PROGRAMS = {"DDP": train_by_ddp, "fit": train_by_fit, "own loop": train_by_loop}
 
 
-def run_rank(program: str, layers: int, words: int, steps: int, folder: str) -> None:
+def run_rank(program: str, layers: int, words: int, tied: bool, steps: int, folder: str) -> None:
     """One process of a run; the first prints the result."""
     comm = world_comm()
     if program == "DDP":
         dist.init_process_group("gloo", f"file://{folder}/store", rank=comm.rank, world_size=RANKS)
-    times = []
-
-    def timed_loss(logits: Tensor, labels: Tensor) -> Tensor:
-        if logits.requires_grad:
-            times.append(time.perf_counter())
-        return token_loss(logits, labels)
-
+    timed_loss = TimedLoss(token_loss)
     train = PROGRAMS[program]
     # A tiny model first, so that neither imports nor the buffers of libraries count.
-    train(build_model("all", 0, 8), make_texts(RANKS * BATCH, 8), token_loss)
+    train(build_model("all", 0, 8), make_texts(RANKS * BATCH, 8), BATCH, token_loss)
     release_free_memory()
     memory = PeakMemory()
     try:
         model = build_model("all", layers, words)
-        train(model, make_texts((UNTIMED_STEPS + steps + 1) * RANKS * BATCH, words), timed_loss)
+        if tied:
+            model[-1].weight = model[0].weight
+        train(model, make_texts((UNTIMED_STEPS + steps + 1) * RANKS * BATCH, words), BATCH, timed_loss)
     finally:
         peak = memory.stop()
-    seconds = comm.gather(statistics.median(end - start for start, end in itertools.pairwise(times[-steps - 1 :])))
+    seconds = comm.gather(timed_loss.median_seconds(steps))
     copies = comm.gather(peak / sum(parameter.nbytes for parameter in model.parameters()))
     if program == "DDP":
         dist.destroy_process_group()
     if comm.rank == 0:
-        print(json.dumps({SPEED: RANKS * BATCH / max(seconds), "copies": max(copies)}))
+        print(json.dumps({SPEED: RANKS * BATCH / max(seconds), "rank 0": copies[0], "rank 1": copies[1]}))
 
 
 def run_program(program: str, arguments: argparse.Namespace, hosts: Hosts | None) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as folder:
-        settings = [program, arguments.layers, arguments.words, arguments.steps, folder]
+        settings = [program, arguments.layers, arguments.words, arguments.tied, arguments.steps, folder]
         command = [PYTHON, __file__, "--rank", json.dumps(settings)]
         if hosts is None:
             return figures(["mpirun", "-np", str(RANKS), *command], GLOO_SOCKET_IFNAME="lo")
@@ -119,14 +77,14 @@ def measure(arguments: argparse.Namespace, hosts: Hosts | None) -> Rounds:
 
 
 def print_table(results: dict[str, Rounds]) -> None:
-    print(f"\n| link | program | {SPEED} | of DDP's (lowest, highest) | highest peak, copies |")
+    print(f"\n| link | program | {SPEED} | of DDP's (lowest, highest) | peaks of ranks 0 and 1, copies |")
     print("| --- " * 5 + "|")
     for link, rounds in results.items():
         for program, middle in medians(rounds).items():
             each = ratios(rounds, program, "DDP", SPEED)
             relative = f"{statistics.median(each):.2f} ({min(each):.2f}, {max(each):.2f})"
-            peak = max(result["copies"] for result in rounds[program])
-            print(f"| {link} | {program} | {middle[SPEED]:.1f} | {relative} | {peak:.1f} |")
+            first, second = (max(result[rank] for result in rounds[program]) for rank in ("rank 0", "rank 1"))
+            print(f"| {link} | {program} | {middle[SPEED]:.1f} | {relative} | {first:.1f}, {second:.1f} |")
 
 
 def main() -> None:
@@ -136,6 +94,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=5, help="how many steps of a run are timed")
     parser.add_argument("--layers", type=int, default=5)
     parser.add_argument("--words", type=int, default=WORDS, help="the size of the vocabulary")
+    parser.add_argument("--tied", action="store_true", help="the output layer shares its weight with the embedding")
     parser.add_argument("--out", type=Path, help="a JSON file for the results")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     arguments = parse_with_quick(parser, links=[LOCAL], rounds=1, steps=1, layers=0, words=256)
