@@ -8,7 +8,7 @@ on every worker and on the master, if there is one:
 
 Each worker has one vote, whatever its batch size. Levels are never scaled back to gradients, hence learning rates of
 1e-3 or less. A master sends back the vote v, packed as well, and each worker takes the step itself; without a master,
-every worker gets all levels and counts the votes itself. Both give the same weights, bit for bit.
+each worker counts the votes on one slice for all. Both give the same weights, bit for bit.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ import torch
 from torch import Tensor
 
 from nnlo.algos.base import (
-    CollectiveAlgorithm,
     InitContext,
     Pattern,
     ServerAlgorithm,
+    SlicewiseMerge,
     State,
     SyncEveryOptions,
     Update,
@@ -62,12 +62,11 @@ class VoteOptions(SyncEveryOptions):
     )
 
 
-class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
+class Voting(MeanGradient, ServerAlgorithm, SlicewiseMerge):
     """The steps of the module's docstring. most: K; zero: one of ZEROS; count: whether `report` counts the levels."""
 
     synchronous = True
     lockstep = answers_merged = keeps_x = True
-    gathers = True
     fixed = frozenset(("seed", "index", "levels", "vote", "floats"))
     alike = frozenset(("optimizer", "steps", "usages"))
     tallies = frozenset(("usages",))
@@ -166,10 +165,24 @@ class Voting(MeanGradient, ServerAlgorithm, CollectiveAlgorithm):
         }
 
     def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
-        voters = sum(update.workers for update in updates)
-        vote = rounded_mean([update.vector for update in updates], self.levels.most, voters, state["vote"])
-        fill_zeros(vote, self.zero, (state["seed"], 0, state["steps"]))
+        vote = self.merged_memory(state)
+        self.merge_slice(updates, vote)
+        self.finish_slice(vote, 0, state)
         return vote
+
+    def merged_memory(self, state: State) -> Tensor:
+        vote: Tensor = state["vote"]
+        return vote
+
+    def merge_slice(self, updates: Sequence[Update], out: Tensor) -> None:
+        voters = sum(update.workers for update in updates)
+        rounded_mean([update.vector for update in updates], self.levels.most, voters, out)
+
+    def count_draws(self, merged: Tensor) -> int:
+        return len(merged) - int(np.count_nonzero(merged.numpy())) if merged.is_cpu else len(merged)
+
+    def finish_slice(self, merged: Tensor, skipped: int, state: State) -> None:
+        fill_zeros(merged, self.zero, (state["seed"], 0, state["steps"]), skipped)
 
     def apply(self, x: Tensor, merged: Tensor, state: State) -> None:
         """Take the optimizer's step; `merged` is what `merge` returns, or the same in the type of x."""
@@ -218,8 +231,11 @@ def rounded_mean(votes: Sequence[Tensor], most: int, voters: int, out: Tensor) -
     return out
 
 
-def fill_zeros(levels: Tensor, zero: str, stream: tuple[int, int, int]) -> None:
-    """Replace zeros in place, as `zero` says. stream: seed, number of the worker (0 for the vote itself) and step."""
+def fill_zeros(levels: Tensor, zero: str, stream: tuple[int, int, int], skipped: int = 0) -> None:
+    """Replace zeros in place, as `zero` says. stream: seed, number of the worker (0 for the vote itself) and step.
+
+    The first `skipped` coins of the stream are left out. A CPU takes a coin for each zero, a device for each element.
+    """
     if zero == "zero":
         return
     if zero == "plus":
@@ -227,11 +243,11 @@ def fill_zeros(levels: Tensor, zero: str, stream: tuple[int, int, int]) -> None:
             part.add_(torch.eq(part, 0, out=torch.empty_like(part)))
         return
     if not levels.is_cpu:
-        coins = (draw_uniform(stream, levels) < 0.5).to(levels.dtype).mul_(2).sub_(1)
+        coins = (draw_uniform(stream, levels, skipped) < 0.5).to(levels.dtype).mul_(2).sub_(1)
         levels.add_(coins.mul_(levels == 0))
         return
     zeros = len(levels) - np.count_nonzero(levels.numpy())
-    signs = 2 * np.random.default_rng(stream).integers(0, 2, zeros, dtype=np.int8) - 1
+    signs = 2 * np.random.default_rng(stream).integers(0, 2, skipped + zeros, dtype=np.int8)[skipped:] - 1
     for (part,) in iter_blocks(levels):
         numbers = part.numpy()
         places = np.flatnonzero(numbers == 0)

@@ -363,6 +363,14 @@ class CollectiveTransport(Transport):
         """Fill `table`, shape (size, n), with each rank's `local`, shape (n,), in the order of the group."""
 
     @abstractmethod
+    def all_gather_in_place(self, table: Tensor) -> Waitable:
+        """`all_gather` of long rows, without a copy: each rank's own is in its place in `table` already."""
+
+    @abstractmethod
+    def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
+        """Send row j of `outgoing` to rank j, and receive row i of `incoming` from rank i; shapes (size, n)."""
+
+    @abstractmethod
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         """Replace `memory` with that of rank `root` of the group."""
 

@@ -86,6 +86,14 @@ class TorchGroup:
         """Start to gather every rank's `local` into the rows of `table`, both on the group's device."""
         return _TorchRequest(dist.all_gather(list(table), local, async_op=True), table, table)
 
+    def all_gather_in_place(self, table: Tensor) -> Waitable:
+        """Like `all_gather`, where each rank's row is in its place in `table` already."""
+        return self.all_gather(table[dist.get_rank()], table)
+
+    def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
+        """Start to send row j of `outgoing` to rank j, into this rank's row of `incoming`; on the group's device."""
+        return _TorchRequest(dist.all_to_all_single(incoming, outgoing, async_op=True), incoming, incoming)
+
     def close(self) -> None:
         dist.destroy_process_group()
 

@@ -83,9 +83,27 @@ class Codec(ABC, Generic[SettingsT]):
     def decode(self, memory: Tensor, out: Tensor) -> None:
         """Decode `memory` into `out`, shape (n,), of the type of the layout or of `room`."""
 
+    def add_decoded(self, memory: Tensor, out: Tensor, factor: float) -> None:
+        """Add `factor` times the vector that `memory` encodes to `out`, shape (n,), of the type of the layout."""
+        decoded = torch.empty_like(out)
+        self.decode(memory, decoded)
+        out.add_(decoded, alpha=factor)
+
 
 class SliceableCodec(Codec[SettingsT]):
-    """A codec whose encoded vectors can be cut into slices, each of which decodes to its elements of the whole."""
+    """A codec whose encoded vectors can be cut into slices, each of which decodes to its elements of the whole.
+
+    It also works with the layout of a slice, and with memory that is aligned only to the size of the layout's type.
+
+    Attributes:
+        tensor_cost: what each tensor adds to an encoded vector, as a number of encoded elements.
+    """
+
+    tensor_cost = 0
+
+    def for_means(self) -> SliceableCodec[Any]:
+        """The codec for the mean of several decoded vectors."""
+        return self
 
     @abstractmethod
     def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:

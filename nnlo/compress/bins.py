@@ -20,7 +20,6 @@ from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels, store_codes
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.ops import scratch_for
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,10 +41,11 @@ class Bins(ScaledLevels[BinsOptions]):
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         scales, packed = self._split_message(memory)
-        all_codes = scratch_for(vector, self._codes)
+        all_codes = self._room_for_codes(packed)
         for index, part in self._tensors(vector):
             scales[index] = scale = self._scale(part)
             for block, codes in self._blocks_with_codes(index, part, all_codes):
                 nearest = block.div(as_divisor(scale)).mul_(self.half).add_(self.half + 0.5)
                 store_codes(nearest.clamp_(0, 2 * self.half), codes)
-        pack(all_codes, self.bits, packed)
+        if all_codes is not packed:
+            pack(all_codes, self.bits, packed)

@@ -36,19 +36,28 @@ class Compressor:
         tells: keep in `sent`, shape (n,), the last vector as its receivers decode it, which takes another pass. It is
             for a sender whose next vector contains what this one has left out; `feedback` implies it.
         device: where the vectors are. A `state` from a checkpoint moves there when it is first used.
+        in_place: save memory: `feedback` does not imply `tells`, and `encode_if` overwrites its vector.
     """
 
     def __init__(
-        self, codec: Codec[Any], feedback: bool, seed: int, tells: bool = False, device: torch.device | None = None
+        self,
+        codec: Codec[Any],
+        feedback: bool,
+        seed: int,
+        tells: bool = False,
+        device: torch.device | None = None,
+        in_place: bool = False,
     ) -> None:
         self.codec = codec
-        self._keeps_sent = feedback or tells
+        self._in_place = in_place
+        self._carries_error = feedback or tells
+        self._keeps_sent = tells or (feedback and not in_place)
         self._seed = seed
         self.sent = torch.zeros(codec.layout.numel if self._keeps_sent else 0, dtype=codec.layout.dtype, device=device)
-        residual = torch.zeros_like(self.sent) if feedback else None
+        residual = self.sent.new_zeros(codec.layout.numel) if feedback else None
         self.state: State = {
             "residual": residual,
-            "codec": codec.init(seed, self._keeps_sent),
+            "codec": codec.init(seed, self._carries_error),
             "unit": 1.0,
             "waits": False,
         }
@@ -68,7 +77,7 @@ class Compressor:
         if self._keeps_sent:
             self.codec.decode(memory, self.sent)
         if residual is not None:
-            residual.sub_(self.sent)
+            self._subtract_sent(residual, memory)
         return True
 
     def encode_if(self, is_finite: Tensor, vector: Tensor, memory: Tensor) -> Tensor:
@@ -77,7 +86,7 @@ class Compressor:
         Args:
             is_finite: `flag_finite` of `vector` and of all else that is sent with it. If it is false, the residual
                 stays as it is.
-            vector: any values; it is left unchanged.
+            vector: any values; it is left unchanged, unless `in_place`.
             memory: receives the encoding, which is that of zeros if there is nothing to send.
 
         Returns:
@@ -85,16 +94,25 @@ class Compressor:
         """
         residual = self._prepare_residual()
         is_sent = is_finite
+        if not self._in_place:
+            vector = vector.clone()
         if residual is not None:
-            vector = residual + vector
+            vector.add_(residual)
             is_sent = is_finite & flag_finite(vector)
-        vector = vector.masked_fill(~is_sent, 0)
+        vector.masked_fill_(~is_sent, 0)
         self.codec.encode(vector, memory, self.state["codec"])
         if self._keeps_sent:
             self.codec.decode(memory, self.sent)
         if residual is not None:
-            torch.where(is_finite, vector.sub_(self.sent), residual, out=residual)
+            self._subtract_sent(vector, memory)
+            torch.where(is_finite, vector, residual, out=residual)
         return is_sent
+
+    def _subtract_sent(self, vector: Tensor, memory: Tensor) -> None:
+        if self._keeps_sent:
+            vector.sub_(self.sent)
+        else:
+            self.codec.add_decoded(memory, vector, -1)
 
     def reduce(self, vector: Tensor, share: float) -> Iterator[Tensor]:
         """Overwrite `vector` with the compressed mean of all ranks' vectors, each weighted by its `share`.
@@ -118,7 +136,7 @@ class Compressor:
         residual = self.state["residual"]
         if residual is not None:
             residual.zero_()
-        self.state["codec"] = self.codec.init(self._seed, self._keeps_sent)
+        self.state["codec"] = self.codec.init(self._seed, self._carries_error)
 
     def scale(self, factor: float) -> None:
         """Set the factor of the learning rate that vectors are applied with; the residual keeps its effect.

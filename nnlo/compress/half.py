@@ -33,6 +33,10 @@ class Half(SliceableCodec[Options]):
     def decode(self, memory: Tensor, out: Tensor) -> None:
         out.copy_(memory.view(self.narrow))
 
+    def add_decoded(self, memory: Tensor, out: Tensor, factor: float) -> None:
+        for target, part in iter_blocks(out, memory.view(self.narrow)):
+            target.add_(part, alpha=factor)
+
     def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
         return len(out.copy_(memory[2 * part.start : 2 * part.stop]))
 

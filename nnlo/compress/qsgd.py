@@ -19,13 +19,14 @@ import torch
 from torch import Tensor
 
 from nnlo.compress.base import State
+from nnlo.compress.bins import Bins, BinsOptions
 from nnlo.compress.norms import as_divisor, l2_norm
 from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels, store_codes
 from nnlo.options import Options, option
 from nnlo.tensors.draws import draw_uniform
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.ops import iter_blocks, scratch_for
+from nnlo.tensors.ops import iter_blocks
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,6 +49,10 @@ class Qsgd(ScaledLevels[QsgdOptions]):
     def __init__(self, settings: QsgdOptions, layout: Layout) -> None:
         super().__init__(settings, layout, (2 * settings.levels).bit_length(), half=settings.levels)
 
+    def for_means(self) -> Bins:
+        """Bins of the same size, since a second random rounding would bring back the noise that a mean has lost."""
+        return Bins(BinsOptions(bits=self.bits), self.layout)
+
     def init(self, seed: int, feedback: bool = False) -> State:
         return {"seed": seed, "step": 0, "feedback": feedback}
 
@@ -56,7 +61,7 @@ class Qsgd(ScaledLevels[QsgdOptions]):
         key = (state["seed"], state["step"])
         random = np.random.default_rng(key)
         draws = None if vector.is_cpu else dict(self._tensors(draw_uniform(key, vector)))
-        all_codes = scratch_for(vector, self._codes)
+        all_codes = self._room_for_codes(packed)
         state["step"] += 1
         for index, part in self._tensors(vector):
             scales[index] = l2_norm(part)
@@ -65,7 +70,8 @@ class Qsgd(ScaledLevels[QsgdOptions]):
                 self._round(block, scale, codes, _draw_on_host(random, block) if draws is None else draws[index])
             if state["feedback"]:
                 scales[index] /= 1 + sum(self._variance(block, scale) for (block,) in iter_blocks(part)) / self.half**2
-        pack(all_codes, self.bits, packed)
+        if all_codes is not packed:
+            pack(all_codes, self.bits, packed)
 
     def _round(self, block: Tensor, scale: float | Tensor, codes: Tensor, draws: Tensor) -> None:
         """Write the codes of one block, `half` for 0; |x| <= `half`, as a norm is at least the largest element."""

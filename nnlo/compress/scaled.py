@@ -26,12 +26,18 @@ class ScaledLevels(SliceableCodec[SettingsT]):
         self.bits = bits
         self.half = half
         self._scale_bytes = len(layout.parameters) * layout.dtype.itemsize
-        self._codes = torch.zeros(layout.numel, dtype=torch.uint8 if bits <= 8 else torch.int32)
+        self.tensor_cost = 8 * layout.dtype.itemsize // bits
         self.nbytes = self._scale_bytes + packed_bytes(layout.numel, bits)
 
     def _split_message(self, memory: Tensor) -> tuple[Tensor, Tensor]:
         """The scales, shape (T,), and the packed codes."""
         return memory[: self._scale_bytes].view(self.layout.dtype), memory[self._scale_bytes :]
+
+    def _room_for_codes(self, packed: Tensor) -> Tensor:
+        """Memory for a code of each element; `packed` itself if a code is a byte."""
+        if self.bits == 8:
+            return packed
+        return packed.new_empty(self.layout.numel, dtype=torch.uint8 if self.bits < 8 else torch.int32)
 
     def _tensors(self, vector: Tensor) -> Iterator[tuple[int, Tensor]]:
         """The index and the elements of each tensor."""
@@ -44,13 +50,34 @@ class ScaledLevels(SliceableCodec[SettingsT]):
         return iter_blocks(part, codes[start : start + len(part)])
 
     def decode(self, memory: Tensor, out: Tensor) -> None:
+        for block, codes, scale in self._unpack_blocks(memory, out):
+            self._write_levels(codes, scale, block)
+
+    def add_decoded(self, memory: Tensor, out: Tensor, factor: float) -> None:
+        for block, codes, scale in self._unpack_blocks(memory, out):
+            block.add_(self._write_levels(codes, scale, torch.empty_like(block)), alpha=factor)
+
+    def _unpack_blocks(self, memory: Tensor, vector: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+        """The blocks of `vector`, each with its codes and its scale in `memory`."""
         scales, packed = self._split_message(memory)
-        unpack(packed, self.bits, out)
-        # CUDA divides by a number by multiplying with its reciprocal, which a CPU at the other end does not.
-        divisor = self.half if out.is_cpu else out.new_full((), self.half)
-        for index, part in self._tensors(out):
-            for (block,) in iter_blocks(part):
-                block.sub_(self.half).div_(divisor).mul_(scales[index])
+        all_codes = self._room_for_codes(packed)
+        if all_codes is not packed:
+            unpack(packed, self.bits, all_codes)
+        for index, part in self._tensors(vector):
+            scale = scales[index]
+            for block, codes in self._blocks_with_codes(index, part, all_codes):
+                yield block, codes, scale
+
+    def _write_levels(self, codes: Tensor, scale: Tensor, out: Tensor) -> Tensor:
+        if not out.is_cpu:
+            # CUDA divides by a number by multiplying with its reciprocal, which a CPU at the other end does not.
+            return out.copy_(codes).sub_(self.half).div_(out.new_full((), self.half)).mul_(scale)
+        levels = out.numpy()  # whose calls cost less than torch's
+        levels[:] = codes.numpy()
+        levels -= self.half
+        levels /= self.half
+        levels *= scale.item()
+        return out
 
     def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
         scales, packed = self._split_message(memory)

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.compress.base import Codec, SliceableCodec, State
+from nnlo.compress.bins import Bins, BinsOptions
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
@@ -74,6 +75,15 @@ class Topk(SliceableCodec[TopkOptions]):
     def decode(self, memory: Tensor, out: Tensor) -> None:
         values, indices = self._split_message(memory)
         out.zero_().index_copy_(0, indices.long(), values)
+
+    def add_decoded(self, memory: Tensor, out: Tensor, factor: float) -> None:
+        values, indices = self._split_message(memory)
+        places = indices.long()
+        out.index_copy_(0, places, out.index_select(0, places).add_(values, alpha=factor))
+
+    def for_means(self) -> Bins:
+        """A mean of many sparse vectors is dense, and its k largest elements would leave out most of it."""
+        return Bins(BinsOptions(), self.layout)
 
     def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
         values, indices = self._split_message(memory)

@@ -18,9 +18,9 @@ _ROUNDS = ((-1640531535, 15), (-2048144777, 13), (-1028477379, 16))
 _BITS = 24
 
 
-def draw_uniform(key: Sequence[int], like: Tensor) -> Tensor:
-    """Numbers that are uniform in [0, 1), as float32 with the shape (n,) and the device of `like`."""
-    words = torch.arange(len(like), device=like.device).to(torch.int32)
+def draw_uniform(key: Sequence[int], like: Tensor, first: int = 0) -> Tensor:
+    """Uniform numbers in [0, 1) from position `first` on, as float32 with the shape (n,) and the device of `like`."""
+    words = torch.arange(first, first + len(like), device=like.device).to(torch.int32)
     round_keys = np.random.SeedSequence(key).generate_state(len(_ROUNDS)).view(np.int32).tolist()
     for round_key, (multiplier, shift) in zip(round_keys, _ROUNDS, strict=True):
         words.bitwise_xor_(torch.tensor(round_key)).mul_(multiplier)

@@ -136,6 +136,10 @@ def body_memory_that_was_summed_may_change_at_once(comm: MPI.Intracomm) -> None:
     run(comm, bodies.memory_that_was_summed_may_change_at_once)
 
 
+def body_rows_reach_their_ranks_and_may_change_at_once(comm: MPI.Intracomm) -> None:
+    run(comm, bodies.rows_reach_their_ranks_and_may_change_at_once)
+
+
 def body_all_get_every_row_and_what_one_has(comm: MPI.Intracomm) -> None:
     run(comm, bodies.all_get_every_row_and_what_one_has)
 

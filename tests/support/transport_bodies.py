@@ -488,6 +488,20 @@ async def all_get_every_row_and_what_one_has(transport: Transport) -> None:
         assert word.tolist() == [float(root + turn)] * 2
 
 
+async def rows_reach_their_ranks_and_may_change_at_once(transport: Transport) -> None:
+    size, rank = transport.size, transport.rank
+    ranks = torch.arange(size)[:, None]
+    for length in (3, 100_001):
+        outgoing, incoming = (transport.alloc(size * length).view(size, length) for _ in range(2))
+        outgoing.copy_(10 * rank + ranks)
+        await transport.wait([transport.all_to_all(outgoing, incoming)])
+        outgoing.fill_(100 + rank)
+        assert incoming.eq(10 * ranks + rank).all()
+        await transport.wait([transport.all_gather_in_place(outgoing)])
+        assert outgoing.eq(100 + ranks).all()
+        outgoing.zero_()
+
+
 async def groups_sum_among_themselves(transport: Transport) -> None:
     group = await transport.split(transport.rank % 2)
     assert group is not None
@@ -514,6 +528,7 @@ BODIES: list[Body] = [
     sums_are_the_same_bits_everywhere,
     memory_that_was_summed_may_change_at_once,
     all_get_every_row_and_what_one_has,
+    rows_reach_their_ranks_and_may_change_at_once,
     groups_sum_among_themselves,
     slots_carry_messages,
     what_one_writes_into_common_memory_all_read,

@@ -59,7 +59,7 @@ class CollectiveLog:
         """Start a collective: call this method of mpi4py's communicator with `parts` as arguments."""
         liveness = self._engine.liveness
         try:
-            request = call_mpi(getattr(self.comm, method), *parts)
+            request = call_mpi(getattr(self.comm, method), *parts, has_rows=method in ("Iallgather", "Ialltoall"))
         except liveness.errors:
             if not (liveness.poll_failures() or liveness.lost):
                 raise
@@ -127,6 +127,12 @@ class MpiGroup:
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self.log.add("Iallgather", _as_array(local), _as_array(table))
+
+    def all_gather_in_place(self, table: Tensor) -> Waitable:
+        return self.log.add("Iallgather", self._in_place, _as_array(table))
+
+    def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
+        return self.log.add("Ialltoall", _as_array(outgoing), _as_array(incoming))
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self.log.add("Ibcast", _as_array(memory), root)

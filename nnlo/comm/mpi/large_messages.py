@@ -24,21 +24,22 @@ def split_for_reduction(memory: Tensor) -> Sequence[Tensor]:
     return torch.split(memory.view(-1), MAX_BYTES // memory.element_size()) if is_large(memory.nbytes) else [memory]
 
 
-def call_mpi(method: Callable[..., Any], *arguments: Any) -> Any:
+def call_mpi(method: Callable[..., Any], *arguments: Any, has_rows: bool = False) -> Any:
     """Call a method of an mpi4py communicator with buffers of any size.
 
     Args:
-        method: a send, a receive, a broadcast or an allgather. Reductions need MPI's predefined types, so their
-            buffers go through `split_for_reduction` first.
+        method: a send, a receive, a broadcast, an allgather or an all-to-all. Reductions need MPI's predefined
+            types, so their buffers go through `split_for_reduction` first.
         arguments: its arguments. The buffers, arrays or memoryviews, come first, and the first of them holds one
             rank's data.
+        has_rows: whether one rank's data is a row of the last argument instead.
 
     Returns:
         What the method returns.
     """
     if not any(is_large(getattr(argument, "nbytes", 0)) for argument in arguments):
         return method(*arguments)
-    datatype = _create_datatype(arguments[0].nbytes)
+    datatype = _create_datatype(arguments[-1][0].nbytes if has_rows else arguments[0].nbytes)
     try:
         return method(*([part, 1, datatype] if hasattr(part, "nbytes") else part for part in arguments))
     finally:

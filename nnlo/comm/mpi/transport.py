@@ -147,6 +147,12 @@ class MpiTransport(CollectiveTransport):
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self._collectives.all_gather(local, table)
 
+    def all_gather_in_place(self, table: Tensor) -> Waitable:
+        return self._collectives.all_gather_in_place(table)
+
+    def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
+        return self._collectives.all_to_all(outgoing, incoming)
+
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._collectives.broadcast(memory, root)
 

@@ -64,6 +64,13 @@ class ShmCollective(Waitable):
         self.group.publish(PUBLISHED, self.number, copy)
         return copy
 
+    def publish_in_place(self, memory: Tensor) -> Tensor:
+        """Publish `memory` itself if it is shared, else a copy; returns what was published."""
+        if self.group.host.segments.find(memory) is None:
+            return self.publish_copy(memory)
+        self.group.publish(PUBLISHED, self.number, memory)
+        return memory
+
     def published(self, kind: int) -> dict[int, Bytes]:
         """What the others have published for this collective, by their ranks in the group."""
         return self.group.published(kind, self.number)
@@ -87,10 +94,7 @@ class ShmSum(ShmCollective):
         self._slices = [slice(*bounds) for bounds in slice_bounds(memory.numel(), group.size)]
 
     def start(self) -> None:
-        if self.group.host.segments.find(self._memory) is None:
-            self.publish_copy(self._memory)
-        else:
-            self.group.publish(PUBLISHED, self.number, self._memory)
+        self.publish_in_place(self._memory)
 
     def advance(self) -> None:
         others = self.group.size - 1
@@ -194,6 +198,32 @@ class ShmAllGather(ShmCollective):
             for rank, memory in published.items():
                 self._table[rank].copy_(_view_like(memory, self._local))
             self.done = True
+
+
+class ShmRows(ShmCollective):
+    """Row i of `incoming` is read from rank i's `outgoing`, which has a row for each rank, or is one row for all.
+
+    A rank tells the others when it has read all rows, since they may change their memory only then.
+    """
+
+    def __init__(self, group: GroupMemory, number: int, outgoing: Tensor, incoming: Tensor) -> None:
+        super().__init__(group, number)
+        self._outgoing = outgoing
+        self._incoming = incoming
+        self._has_read = False
+
+    def start(self) -> None:
+        self._shared = self.publish_in_place(self._outgoing)
+
+    def advance(self) -> None:
+        others = self.group.size - 1
+        if not self._has_read and len(published := self.published(PUBLISHED)) == others:
+            for rank, row in enumerate(self._incoming):
+                source = _view_like(published[rank], self._outgoing) if rank in published else self._outgoing
+                row.copy_(source.expand_as(self._incoming)[self.group.rank])
+            self._has_read = True
+            self.group.publish(SUMMED, self.number, self._shared)
+        self.done = self._has_read and len(self.published(SUMMED)) == others
 
 
 class ShmBroadcast(ShmCollective):

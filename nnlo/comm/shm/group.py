@@ -22,6 +22,7 @@ from nnlo.comm.shm.collectives import (
     ShmBroadcast,
     ShmCollective,
     ShmMean,
+    ShmRows,
     ShmShortMean,
     ShmShortSum,
     ShmSum,
@@ -94,6 +95,12 @@ class SharedGroup(Averaging):
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self._begin(ShmAllGather(self, self._started, local, table))
+
+    def all_gather_in_place(self, table: Tensor) -> Waitable:
+        return self._begin(ShmRows(self, self._started, table[self.rank], table))
+
+    def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
+        return self._begin(ShmRows(self, self._started, outgoing, incoming))
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._begin(ShmBroadcast(self, self._started, memory, root))

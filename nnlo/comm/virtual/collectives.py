@@ -153,6 +153,13 @@ def gather_into_all(memories: Memories) -> None:
             row.copy_(part)
 
 
+def transpose_rows(memories: Memories) -> None:
+    """Copy row j of rank i's first memory into row i of rank j's second memory."""
+    for sender, (outgoing, _) in enumerate(memories):
+        for row, (_, incoming) in zip(outgoing, memories, strict=True):
+            incoming[sender].copy_(row)
+
+
 def broadcast_from(root: int) -> Callable[[Memories], None]:
     def work(memories: Memories) -> None:
         for (memory,) in memories:

@@ -23,6 +23,7 @@ from nnlo.comm.virtual.collectives import (
     ring_allreduce,
     ring_gather,
     sum_all,
+    transpose_rows,
     tree_broadcast,
 )
 from nnlo.comm.virtual.scheduler import Delay, Rendezvous, Scheduler, VirtualGroup, VirtualProcess, Wait
@@ -100,6 +101,13 @@ class VirtualTransport(CollectiveTransport):
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self._collective("a gathering", [local, table], gather_into_all, ring_gather(self.size, local.nbytes))
+
+    def all_gather_in_place(self, table: Tensor) -> Waitable:
+        return self.all_gather(table[self.rank], table)
+
+    def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
+        cost = ring_gather(self.size, outgoing[0].nbytes)
+        return self._collective("an all-to-all", [outgoing, incoming], transpose_rows, cost)
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self._collective(

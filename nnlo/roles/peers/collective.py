@@ -9,25 +9,25 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.algos import Update
+from nnlo.algos.base import Algorithm, SlicewiseMerge, Update
 from nnlo.comm.base import CollectiveTransport
 from nnlo.comm.messages import Flag
-from nnlo.compress import Compressor, Reduction
+from nnlo.compress import Codec, Compressor, Reduction
+from nnlo.compress.identity import Identity
 from nnlo.data.scheduler import BatchSpan
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.step_engines import PausingEngine
 from nnlo.roles.peers.buckets import Buckets, BucketSource
-from nnlo.roles.peers.device_link import DeviceLink, DirectLink, HostLink
+from nnlo.roles.peers.device_link import CpuLink, DeviceLink, DirectLink, HostLink
 from nnlo.roles.peers.device_reducers import (
     BucketedDeviceMean,
     BufferSum,
     CompressedDeviceMean,
-    DeviceGather,
     DeviceMean,
 )
+from nnlo.roles.peers.encoded import EncodedDeviceReducer, EncodedReducer
 from nnlo.roles.peers.reducers import (
-    AllGatherReducer,
     AllReduceMean,
     BucketedAllReduce,
     CompressedAllReduce,
@@ -38,6 +38,7 @@ from nnlo.roles.peers.reducers import (
     Sum,
     wait_for,
 )
+from nnlo.roles.peers.schemes import GatheredMerge, SlicedMerge, choose_mean, slice_if_cheaper
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.sync_norm import SyncNorms
 from nnlo.roles.peers.worker import PeerWorker
@@ -88,6 +89,8 @@ class CollectiveWorker(PeerWorker):
         codec = self._job.collective.wire(layout)
         stream = self._init_context().stream
         compressor = None
+        if not isinstance(codec, Reduction) and (codec or self._plan.gathers):
+            return self._make_encoded_reducer(codec or Identity(layout), stream)
         if codec:
             compressor = Compressor(codec, self._plan.error_feedback, stream, device=model.x.device)
         if self._link:
@@ -95,15 +98,28 @@ class CollectiveWorker(PeerWorker):
         if self._uses_buckets():
             buckets = Buckets(self._bucket_source(self._plan.bucket_bytes), workers.all_reduce, workers.progress)
             return BucketedAllReduce(workers, layout, buckets)
-        if compressor and isinstance(codec, Reduction):
+        if compressor:
             return CompressedAllReduce(workers, compressor, self._add_up)
-        if compressor or self._plan.gathers:
-            return AllGatherReducer(workers, layout, compressor, self._merge)
         if (averaging := workers.averaging) is None:
             return AllReduceMean(workers, layout)
         if averaging.uses_slices(layout.numel * layout.dtype.itemsize):
             return SharedMemoryMean(workers, layout, averaging)
         return FusedStatsMean(workers, layout, averaging)
+
+    def _make_encoded_reducer(self, codec: Codec[Any], seed: int) -> Reducer:
+        link = self._link or CpuLink(self._workers, self.model.staging)
+        algorithm = self._job.collective
+        feedback = self._plan.error_feedback
+        if not self._plan.gathers and getattr(algorithm.merge, "__func__", None) is Algorithm.merge:
+            scheme = choose_mean(link, codec, feedback, seed)
+        elif isinstance(algorithm, SlicewiseMerge) and (sliced := slice_if_cheaper(codec, self._workers.size)):
+            scheme = SlicedMerge(link, sliced, algorithm, self.model.state)
+        else:
+            scheme = GatheredMerge(link, codec, self._merge)
+        if not self._link:
+            return EncodedReducer(scheme, feedback, seed)
+        self._buffer_sum = BufferSum(link, self.model.arena.buffers)
+        return EncodedDeviceReducer(scheme, feedback, seed, self._buffer_sum)
 
     def _make_device_reducer(self, link: DeviceLink, compressor: Compressor | None) -> Reducer:
         layout = self._context.optimized.layout
@@ -112,10 +128,8 @@ class CollectiveWorker(PeerWorker):
             nbytes = self._plan.bucket_bytes if self._plan.forces_buckets else DEVICE_BUCKET_BYTES
             if self.model.gradient.nbytes > nbytes:
                 return BucketedDeviceMean(link, layout, buffers, self._bucket_source(nbytes))
-        if compressor and isinstance(compressor.codec, Reduction):
+        if compressor:
             return CompressedDeviceMean(link, buffers, compressor)
-        if compressor or self._plan.gathers:
-            return DeviceGather(link, layout, buffers, compressor, self._merge, is_mean=not self._plan.gathers)
         return DeviceMean(link, layout, buffers)
 
     def _bucket_source(self, nbytes: int) -> BucketSource:

@@ -17,7 +17,7 @@ from nnlo.tensors.staging import Staging
 class DeviceLink(ABC):
     """Runs collectives on vectors that lie on a device.
 
-    An exchange is any number of `all_reduce` and `all_gather`, then `start`, and `finish` once all is ready.
+    An exchange is any number of collectives, then `start`, and `finish` once all is ready.
 
     All ranks of `transport` make the same calls, and leave the tensors alone until `finish`.
     """
@@ -26,13 +26,21 @@ class DeviceLink(ABC):
         self.transport = transport
         self.staging = staging
 
+    def alloc(self, nbytes: int) -> Tensor:
+        """Memory for collectives: zeroed uint8 of shape (nbytes,) on the device."""
+        return torch.zeros(nbytes, dtype=torch.uint8, device=self.staging.device)
+
     @abstractmethod
     def all_reduce(self, vector: Tensor) -> None:
         """Replace `vector`, which is contiguous, by its sum over all ranks."""
 
     @abstractmethod
-    def all_gather(self, own: Tensor, table: Tensor) -> None:
-        """Fill `table`, shape (size, n), with each rank's `own`, shape (n,)."""
+    def all_gather_in_place(self, table: Tensor) -> None:
+        """Fill `table`, shape (size, n), in which each rank has its own row, with the rows of the others."""
+
+    @abstractmethod
+    def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> None:
+        """Send row j of `outgoing` to rank j, and receive row i of `incoming` from rank i; shapes (size, n)."""
 
     @abstractmethod
     def start(self) -> list[Waitable]:
@@ -44,6 +52,10 @@ class DeviceLink(ABC):
     async def sum(self, vector: Tensor) -> None:
         """Replace `vector` by its sum over all ranks, in a whole exchange of its own."""
         self.all_reduce(vector)
+        await self.complete()
+
+    async def complete(self) -> None:
+        """Start the exchange, wait for it, and finish it."""
         sources = self.start()
         while sources := [source for source in sources if not source.ready]:
             await self.transport.wait(sources)
@@ -53,7 +65,9 @@ class DeviceLink(ABC):
 class DirectLink(DeviceLink):
     """A link through torch.distributed. Each collective begins at once, beside the kernels queued after it."""
 
-    def __init__(self, transport: CollectiveTransport, staging: Staging, group: TorchGroup) -> None:
+    def __init__(
+        self, transport: CollectiveTransport, staging: Staging, group: TorchGroup | CollectiveTransport
+    ) -> None:
         super().__init__(transport, staging)
         self._group = group
         self._requests: list[Waitable] = []
@@ -61,14 +75,27 @@ class DirectLink(DeviceLink):
     def all_reduce(self, vector: Tensor) -> None:
         self._requests.append(self._group.all_reduce(vector))
 
-    def all_gather(self, own: Tensor, table: Tensor) -> None:
-        self._requests.append(self._group.all_gather(own, table))
+    def all_gather_in_place(self, table: Tensor) -> None:
+        self._requests.append(self._group.all_gather_in_place(table))
+
+    def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> None:
+        self._requests.append(self._group.all_to_all(outgoing, incoming))
 
     def start(self) -> list[Waitable]:
         self.staging.finish_downloads()
         requests = self._requests
         self._requests = []
         return requests
+
+
+class CpuLink(DirectLink):
+    """A link for vectors on the CPU, which the transport reaches where they lie."""
+
+    def __init__(self, transport: CollectiveTransport, staging: Staging) -> None:
+        super().__init__(transport, staging, transport)
+
+    def alloc(self, nbytes: int) -> Tensor:
+        return self.transport.alloc(nbytes)
 
 
 class HostLink(DeviceLink):
@@ -91,15 +118,20 @@ class HostLink(DeviceLink):
         self._collectives.append(partial(self.transport.all_reduce, host))
         self._uploads.append((vector, host))
 
-    def all_gather(self, own: Tensor, table: Tensor) -> None:
-        size = self.transport.size
-        table[self.transport.rank].copy_(own)
-        if size == 1:
+    def all_gather_in_place(self, table: Tensor) -> None:
+        if self.transport.size == 1:
             return
-        memory = self._allocate((1 + size) * own.nbytes).view(own.dtype).view(1 + size, -1)
-        self.staging.start_download(memory[size], own)
-        self._collectives.append(partial(self.transport.all_gather, memory[size], memory[:size]))
-        self._uploads += [(table[rank], memory[rank]) for rank in range(size) if rank != self.transport.rank]
+        own = self.transport.rank
+        memory = self._allocate(table.nbytes).view(table.dtype).view(table.shape)
+        self.staging.start_download(memory[own], table[own])
+        self._collectives.append(partial(self.transport.all_gather_in_place, memory))
+        self._uploads += [(table[:own], memory[:own]), (table[own + 1 :], memory[own + 1 :])]
+
+    def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> None:
+        sent, received = self._allocate(2 * outgoing.nbytes).view(outgoing.dtype).view(2, *outgoing.shape)
+        self.staging.start_download(sent, outgoing)
+        self._collectives.append(partial(self.transport.all_to_all, sent, received))
+        self._uploads.append((incoming, received))
 
     def _allocate(self, nbytes: int) -> Tensor:
         """Host memory for the next collective. Later exchanges reuse it for their collective at the same position."""

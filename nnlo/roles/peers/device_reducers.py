@@ -7,22 +7,20 @@ then nobody has to look at the result.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
 from torch import Tensor
 
-from nnlo.algos import Update
 from nnlo.compress import Compressor
 from nnlo.roles.peers.buckets import Buckets, BucketSource
 from nnlo.roles.peers.device_link import DeviceLink, HostFlag
-from nnlo.roles.peers.reducers import AllGatherReducer, AllReduceMean, CompressedAllReduce
+from nnlo.roles.peers.reducers import AllReduceMean, CompressedAllReduce
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.ops import flag_finite, multiply_by_samples, samples_per_unit
+from nnlo.tensors.ops import flag_finite, multiply_by_samples
 
 
-def _flag_summable(vector: Tensor, factor: float) -> Tensor:
+def flag_summable(vector: Tensor, factor: float) -> Tensor:
     """Whether `factor` times `vector` is finite, as `flag_finite` gives it."""
     if not (vector.is_floating_point() and vector.numel()):
         return flag_finite(vector)
@@ -70,7 +68,7 @@ class DeviceMean(AllReduceMean):
 
     def add_part(self, weighted: Tensor, buffers: Tensor) -> None:
         before = self._flags[-1] if self._flags else flag_finite(buffers)
-        self._flags.append(before & _flag_summable(weighted, self._transport.size))
+        self._flags.append(before & flag_summable(weighted, self._transport.size))
         self._link.all_reduce(weighted.masked_fill_(~self._flags[-1], -0.0))
 
     def _start_sums(self) -> bool:
@@ -109,52 +107,6 @@ class BucketedDeviceMean(DeviceMean):
 
     def close(self) -> None:
         self._buckets.close()
-
-
-class DeviceGather(AllGatherReducer):
-    """Gathers all updates on every rank's device, and merges them there.
-
-    `is_mean` says that `merge` is the mean, whose result needs no check for inf and nan.
-    """
-
-    def __init__(
-        self,
-        link: DeviceLink,
-        layout: Layout,
-        buffers: BufferSum,
-        compressor: Compressor | None,
-        merge: Callable[[Sequence[Update]], Tensor],
-        is_mean: bool,
-    ) -> None:
-        self._link = link
-        self._buffer_sum = buffers
-        self._is_mean = is_mean
-        super().__init__(link.transport, layout, compressor, merge)
-
-    def _allocate(self, nbytes: int) -> Tensor:
-        return torch.zeros(nbytes, dtype=torch.uint8, device=self._link.staging.device)
-
-    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        factor = samples / samples_per_unit(vector) * self._transport.size
-        flag = _flag_summable(vector, factor if self._is_mean else 1) & flag_finite(buffers)
-        if self._compressor:
-            flag = self._compressor.encode_if(flag, vector, self._encoded)
-        else:
-            self._encode(vector)
-        is_finite = HostFlag(self._link.staging, flag)
-        self._start_gather(flag)
-        return bool(is_finite)
-
-    def submit_empty(self, vector: Tensor) -> None:
-        self._start_gather(None)
-
-    def _start_gather(self, is_finite: Tensor | None) -> None:
-        self._link.all_gather(self._encoded, self._gathered)
-        self._buffer_sum.add(is_finite)
-        self.started = self._link.start()
-
-    def may_apply(self, merged: Tensor) -> bool:
-        return self._is_mean or super().may_apply(merged)
 
 
 class CompressedDeviceMean(CompressedAllReduce):

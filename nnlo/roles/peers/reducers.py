@@ -6,10 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 
-from nnlo.algos import Update, UpdateInfo
 from nnlo.comm.base import Averaging, CollectiveTransport, Transport, Waitable
 from nnlo.compress import Compressor
 from nnlo.roles.peers.buckets import Buckets
@@ -169,86 +167,6 @@ class BucketedAllReduce(AllReduceMean):
 
     def close(self) -> None:
         self._buckets.close()
-
-
-class AllGatherReducer(Reducer):
-    """Every rank receives all updates, and merges them as the algorithm does.
-
-    Args:
-        transport: The group of workers.
-        layout: The model's layout.
-        compressor: Compresses this rank's updates, if they are compressed.
-        merge: Merges the decoded updates.
-    """
-
-    def __init__(
-        self,
-        transport: CollectiveTransport,
-        layout: Layout,
-        compressor: Compressor | None,
-        merge: Callable[[Sequence[Update]], Tensor],
-    ) -> None:
-        self._transport = transport
-        self._compressor = compressor
-        self._merge = merge
-        codec = compressor.codec if compressor else None
-        nbytes = codec.nbytes if codec else layout.numel * layout.dtype.itemsize
-        self._encoded = self._allocate(nbytes)
-        self._gathered = self._allocate(nbytes * transport.size).view(transport.size, nbytes)
-        device = self._encoded.device
-        if codec:
-            self._decoded = [codec.room(device) for _ in range(transport.size)]
-        else:
-            self._decoded = [
-                torch.empty(layout.numel, dtype=layout.dtype, device=device) for _ in range(transport.size)
-            ]
-        self.bytes_up = self.bytes_down = (transport.size - 1) * nbytes
-
-    def _allocate(self, nbytes: int) -> Tensor:
-        return self._transport.alloc(nbytes)
-
-    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        is_finite = super().submit(vector, buffers, samples) and self._encode(vector)
-        self.started = [self._transport.all_gather(self._encoded, self._gathered)]
-        return is_finite
-
-    def submit_empty(self, vector: Tensor) -> None:
-        """Take part in the gather with what was encoded last, which nobody reads."""
-        self.started = [self._transport.all_gather(self._encoded, self._gathered)]
-
-    async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        updates = [
-            Update(self._decode(rank), UpdateInfo(rank + 1, version, 0, count))
-            for rank, count in enumerate(samples)
-            if count
-        ]
-        return self._merge(updates)
-
-    def _encode(self, vector: Tensor) -> bool:
-        if self._compressor:
-            return self._compressor.encode(vector, self._encoded)
-        self._encoded.copy_(vector.view(torch.uint8))
-        return True
-
-    def _decode(self, rank: int) -> Tensor:
-        out = self._decoded[rank]
-        if self._compressor:
-            self._compressor.codec.decode(self._gathered[rank].clone(), out)  # a row may be misaligned
-        else:
-            out.view(torch.uint8).copy_(self._gathered[rank])
-        return out
-
-    def set_lr_factor(self, factor: float) -> None:
-        if self._compressor:
-            self._compressor.scale(factor)
-
-    def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        own = dict(self._compressor.state) if self._compressor else {}
-        return own, {}
-
-    def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:
-        if self._compressor:
-            self._compressor.state.update(own)
 
 
 class CompressedAllReduce(Reducer):

@@ -200,12 +200,14 @@ def several(workers: int, sizes: Sequence[int], codec: Reference) -> nn.Module:
 
 
 @pytest.mark.parametrize("text", ["sign", "bins:bits=4", "topk:ratio=0.1"])
-@pytest.mark.parametrize("make", [lambda text: downpour(text, synchronous=True), allreduce], ids=["server", "peers"])
-def test_each_worker_keeps_its_own_residual(make: Callable[..., Algo], text: str) -> None:
-    """The last round has one batch for three workers."""
-    sizes = (16, 8, 8) * 3 + (5,)
-    run = trained(3, make(text), data(sizes))
-    close(run.state, several(3, sizes, CODECS[text][0]).state_dict())
+@pytest.mark.parametrize(
+    ("make", "workers"), [(lambda text: downpour(text, synchronous=True), 3), (allreduce, 2)], ids=["server", "peers"]
+)
+def test_each_worker_keeps_its_own_residual(make: Callable[..., Algo], workers: int, text: str) -> None:
+    """The last round has one batch for all workers. More peers than two would exchange slices."""
+    sizes = (16, 8, 8) * 4 + (5,)
+    run = trained(workers, make(text), data(sizes))
+    close(run.state, several(workers, sizes, CODECS[text][0]).state_dict())
 
 
 @pytest.mark.parametrize("last", [(), (8, 4), (8,)], ids=str)
@@ -248,7 +250,7 @@ def test_buffers_travel_beside_what_is_compressed() -> None:
 
 @pytest.mark.parametrize(
     ("text", "nbytes"),
-    [("sign", 2 * (4 * 8 + 11)), ("topk:ratio=0.1", 2 * 8 * 12), ("powersgd:rank=2", 4 / 3 * 8 * (2 * 24 + 10))],
+    [("sign", 2 * (4 * 8 + 11)), ("topk:ratio=0.05", 2 * 4 * 12), ("powersgd:rank=2", 4 / 3 * 8 * (2 * 24 + 10))],
 )
 def test_the_bytes_of_collectives(text: str, nbytes: float) -> None:
     """Every rank sends its update to both others; or 2 (M - 1) / M times what is summed."""

@@ -53,6 +53,12 @@ class _Group(dist.ProcessGroup):
         rows = [torch.empty_like(target) for target in targets]
         return _Work(self._gloo.allgather([rows], [own.clone() for own in _memory_of(tensors)]), targets, rows)
 
+    def alltoall_base(self, incoming, outgoing, incoming_sizes, outgoing_sizes, options):
+        target, source = _memory_of([incoming, outgoing])
+        rows = torch.empty_like(target)
+        work = self._gloo.alltoall_base(rows, source.clone(), incoming_sizes, outgoing_sizes, options)
+        return _Work(work, [target], [rows])
+
 
 def register_backend():
     dist.Backend.register_backend(BACKEND, _Group, devices=[NAME])
