@@ -272,6 +272,10 @@ class Transport(ABC):
         """
         return None
 
+    async def create_in_process(self, create: Callable[[], T]) -> T | None:
+        """One result of `create` for both rank 0 and the first worker, if they are one rank of MPI; else None."""
+        return None
+
     def progress(self) -> None:  # noqa: B027
         """Advance pending communication without waiting; to be called now and then during long computations."""
 

@@ -46,6 +46,7 @@ from nnlo.optim import OptimizerSpec, groups_of
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, NeedsClosure
 from nnlo.optim.shared_state import can_share_state, state_bytes
+from nnlo.roles.common_weights import CommonWeights
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.roles.server.wire import WireFormat
@@ -124,6 +125,9 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         return job, context
     if uses_devices:
         return job, await _with_device_store(context, job)
+    if plan.pattern is Pattern.COLLECTIVE and job.loop is None:
+        common = await transport.create_in_process(partial(CommonWeights, transport, context.layout))
+        return job, replace(context, common_weights=common)
     return job, await _with_shared_store(context, job)
 
 

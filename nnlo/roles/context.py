@@ -14,6 +14,7 @@ from nnlo.comm.torch_group import TorchGroup
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import OptimizedModel
+from nnlo.roles.common_weights import CommonWeights
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import MessageOrder
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
@@ -58,6 +59,7 @@ class RankContext:
         watchdog: Ends this rank if it hangs.
         device: What this rank computes on.
         turn: On rank 0, its use of the model, if a worker in its process trains the same object.
+        common_weights: On rank 0 and the worker in its process, the weights, if the two hold them once.
         torch_group: The workers' group in torch.distributed, if their collectives go that way.
         slices: The slice of each server, if there are several.
         substitutes: What a user's own loop builds in the place of classes of the roles.
@@ -85,6 +87,7 @@ class RankContext:
     watchdog: Watchdog = field(default_factory=Watchdog)
     device: torch.device = HOST
     turn: ModelTurn | None = None
+    common_weights: CommonWeights | None = None
     torch_group: TorchGroup | None = None
     slices: tuple[LayoutSlice, ...] = ()
     substitutes: Mapping[type, Callable[..., Any]] = field(default_factory=dict)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -10,6 +12,7 @@ from torch import nn
 
 import nnlo
 from nnlo.errors import OptionsError
+from nnlo.roles.peers import reducers, worker
 from tests.support.jobs import labelled, same_bits
 from tests.support.rank_files import shared_folder
 
@@ -18,11 +21,23 @@ if TYPE_CHECKING:
 
 DATA = labelled(105)
 VAL = labelled(200, seed=1)
+
+
+class Merging(nn.Linear):
+    """Changes its weight in eval mode, as adapters that merge themselves do."""
+
+    def forward(self, x):
+        if not self.training:
+            self.weight.data.add_(1).sub_(1)
+        return super().forward(x)
+
+
 SETTINGS = [
     {"mode": "allreduce", "compress": "topk"},
     {"mode": "allreduce", "transport": "mpi", "ema": 0.9},
     {"mode": "local", "sync_every": 3, "timeline": True},
     {"mode": "vote", "exchange": "collective"},
+    {"mode": "local", "sync_every": 2, "callbacks": [], "last_layer": Merging},
     {"mode": "dsgd"},
     {"mode": "choco", "transport": "mpi"},
 ]
@@ -35,9 +50,9 @@ class Drawing(nnlo.Callback):
         torch.rand(3)
 
 
-def fit(comm, **options):
+def fit(comm, last_layer=nn.Linear, **options):
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(DATA[0].shape[1], 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Linear(8, 4))
+    model = nn.Sequential(nn.Linear(DATA[0].shape[1], 8), nn.BatchNorm1d(8), nn.Dropout(0.3), last_layer(8, 4))
     with shared_folder(comm) as output:
         given = {"epochs": 2, "batch": 10, "seed": 3, "callbacks": [Drawing()], "output": output, **options}
         history = nnlo.fit(model, DATA, VAL, comm=comm, verbose=False, **given)
@@ -68,6 +83,39 @@ def body_checkpoints_move_between_the_two(comm: MPI.Intracomm, options) -> None:
         on_two_ranks(comm, epochs=1, **options)
         fit(comm, epochs=2, **options)
         assert same_bits(on_two_ranks(comm, epochs=3, **options)[0], whole)
+
+
+def body_a_checkpoint_has_the_weights_of_its_round(comm: MPI.Intracomm) -> None:
+    """The first worker could take local steps while rank 0 waits for the others' states."""
+    options = {"mode": "local", "sync_every": 2, "master_trains": True, "callbacks": []}
+    with shared_folder(comm) as folder:
+        whole, _ = fit(comm, checkpoint=folder, checkpoint_interval=1, **options)
+        first = min(Path(folder).glob("*/manifest.json")).parent
+        assert same_bits(fit(comm, restore=first, **options)[0], whole)
+
+
+def body_rank_zero_validates_the_memory_that_it_trains(comm: MPI.Intracomm) -> None:
+    addresses = {}
+
+    class Noting(nn.Linear):
+        def forward(self, x):
+            addresses[self.training] = self.weight.data_ptr()
+            return super().forward(x)
+
+    fit(comm, Noting, mode="allreduce", master_trains=True, callbacks=[])
+    assert comm.bcast(addresses.get(False) == addresses[True])
+
+
+@pytest.mark.parametrize("transport", ["auto", "mpi"])
+def body_long_vectors_travel_in_pieces(comm: MPI.Intracomm, transport) -> None:
+    def wide_layers(inputs, outputs):
+        torch.manual_seed(comm.rank)
+        return nn.Sequential(nn.Linear(inputs, 12_000), nn.Linear(12_000, outputs))
+
+    options = {"last_layer": wide_layers, "mode": "local", "epochs": 1, "transport": transport}
+    whole, _ = on_two_ranks(comm, **options)
+    with patch.object(reducers, "PIECE_BYTES", 50_000), patch.object(worker, "PIECE_BYTES", 50_000):
+        assert same_bits(on_two_ranks(comm, **options)[0], whole)
 
 
 def body_a_parameter_server_is_refused(comm: MPI.Intracomm) -> None:

@@ -255,6 +255,15 @@ class JointTransport(Transport):
         await self.wait([Condition(lambda: queue)])
         return queue.popleft()
 
+    async def create_in_process(self, create: Callable[[], T]) -> T | None:
+        created: T | None = None
+        if self.id == COORDINATOR:
+            created = create()
+            self._loopback.offers.append(created)
+        elif self.id == FIRST_WORKER:
+            created = await self._take(self._loopback.offers)
+        return created
+
     async def all_gather_bytes(self, data: bytes) -> list[bytes]:
         if self.id == FIRST_WORKER:
             data = pack_parts([await self._take(self._loopback.offers), data])

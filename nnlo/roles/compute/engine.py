@@ -101,7 +101,8 @@ class GradientEngine:
         self._skips_bad_batches = job.config.fault_tolerance.on_bad_file == "skip"
         self._team_wait_seconds = 0.0
         self._weight_index = job.weight_index
-        self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts=context.shared is not None)
+        adopts = context.shared is not None or context.common_weights is not None
+        self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
         self._step = self._make_step(job, context)
         self.saved_buffers = arena.buffers.clone()
         self.missing = context.optimized.missing

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from torch import Tensor
@@ -21,7 +21,7 @@ from nnlo.roles.peers.partition import split_evenly
 from nnlo.roles.peers.recovery import Membership, NewGroup, Position, ReplicaState
 from nnlo.roles.peers.reporting import FullReportRequester
 from nnlo.roles.peers.restore import send_states
-from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, full_report_bytes
+from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, full_report_bytes, view_full_report
 from nnlo.roles.peers.stats import SIGNALLED, RoundStats, row_size
 from nnlo.roles.sync_points import RUNAWAY_MESSAGE
 from nnlo.storage.checkpoint.contents import RestoredCheckpoint, worker_file
@@ -40,6 +40,7 @@ class PeerCoordinator(Coordinator):
     def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
         self._workers = list(transport.peers[1:])  # those of the current rounds, some of them perhaps lost
         self._layout = context.layout
+        self._common_weights = context.common_weights
         self._pools = context.train_data.epoch_batches
         self._row_size = row_size(len(job.sum_names))
         self._table_size = len(self._workers) * self._row_size
@@ -61,7 +62,7 @@ class PeerCoordinator(Coordinator):
 
     def _open_reports(self, transport: Transport) -> None:
         self._reports = transport.channel(self._workers[0], tags.REPORTS, self._full_report_bytes + REPORT_BYTES)
-        self._arena = Arena(self._layout, self._table_size, self._reports.incoming)
+        self._arena = view_full_report(self._layout, self._table_size, self._reports.incoming, self._common_weights)
         self._expects_reports = True
 
     @property
@@ -93,6 +94,8 @@ class PeerCoordinator(Coordinator):
         if self._restored:
             await self.validation.resume(self._restored.master.get("validation"))
         start = {**self._model_parts(), "control": vars(self.controller.control)}
+        if self._common_weights:
+            del start["vector"]
         with suppress(PeerLost):
             await membership.channels[self._workers[0]].send_tree(start)
         if self._restored:
@@ -224,7 +227,8 @@ class PeerCoordinator(Coordinator):
             flags |= Flag.SAVE
         self._reports.send_header(Header(kind, flags))
         if save:
-            await self._save_checkpoint(preempting)
+            with self._common_weights.hold() if self._common_weights else nullcontext():
+                await self._save_checkpoint(preempting)
         if preempting:
             await self._preempt()
 
@@ -233,8 +237,11 @@ class PeerCoordinator(Coordinator):
         self._finished = finished
         if self.failure:
             return True
-        due = self._sync_points.is_due(self.samples_done, self.batches_done, finished)
-        return (due and await self.validation.run_sync_point(self)) or self._stops_at_once
+        if not self._sync_points.is_due(self.samples_done, self.batches_done, finished):
+            return self._stops_at_once
+        common = self._common_weights if self.validation.validates_centre else None
+        with common.preserve() if common else nullcontext():
+            return await self.validation.run_sync_point(self) or self._stops_at_once
 
     # Checkpoints.
 

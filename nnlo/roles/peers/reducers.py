@@ -17,6 +17,8 @@ from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
 #: Replaces a vector by its sum over all workers.
 Sum = Callable[[Tensor], Awaitable[None]]
+#: A collective takes memory of about its vector's size, so a long vector goes in pieces of this size.
+PIECE_BYTES = 8 << 20
 
 
 class Exchange:
@@ -125,7 +127,8 @@ class SharedMemoryMean(AllReduceMean):
         """Start nothing: the exchange of statistics tells the others that this rank is ready."""
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        await wait_for(self._transport, self._averaging.average(vector, samples))
+        for piece in vector.split(PIECE_BYTES // vector.itemsize):
+            await wait_for(self._transport, self._averaging.average(piece, samples))
         return vector
 
 

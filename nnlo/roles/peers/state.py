@@ -13,12 +13,13 @@ from torch import Tensor
 from nnlo.algos import InitContext
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag
+from nnlo.roles.common_weights import CommonWeights
 from nnlo.roles.compute.team_engine import engine_class
 from nnlo.roles.context import RankContext
 from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.storage.checkpoint.serialize import algorithm_state_dict, split_replicated
-from nnlo.tensors.flat import Arena
+from nnlo.tensors.flat import Arena, Layout
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import Staging
 from nnlo.training.job import Job
@@ -32,8 +33,17 @@ REPORT_BYTES = 1 << 16
 
 
 def full_report_bytes(job: Job, context: RankContext, workers: int) -> int:
-    """The size of an arena with the statistics of all workers, the weights and the buffers."""
-    return Arena.nbytes(context.layout, workers * row_size(len(job.sum_names)))
+    """The size of an arena with the statistics of all workers, the buffers, and the weights unless they are common."""
+    return Arena.nbytes(context.layout, workers * row_size(len(job.sum_names)), 0 if context.common_weights else None)
+
+
+def view_full_report(layout: Layout, sums: int, memory: Tensor, common: CommonWeights | None) -> Arena:
+    """The sections of a full report in `memory`; weights that are `common` lie outside it."""
+    if common is None:
+        return Arena(layout, sums, memory)
+    arena = Arena(layout, sums, memory, encoded=0)
+    arena.vector = common.arena.vector
+    return arena
 
 
 @dataclass
@@ -97,7 +107,8 @@ class LocalModel:
 
     Attributes:
         full_report: A message for rank 0 in the host's memory: the statistics of all workers, buffers and weights.
-        arena: The buffers and the weights on the device; on the CPU, `full_report` itself.
+        host_arena: The buffers and the weights in the host's memory: `full_report`, unless the weights are common.
+        arena: The buffers and the weights on the device; on the CPU, `host_arena` itself.
         x: The weights, shape (n,).
         host_sums: The copy of `metric_sums` on the host; on the CPU, the same tensor.
         staging: Copies between the host and the device.
@@ -110,13 +121,15 @@ class LocalModel:
         self.staging = Staging(context.device)
         self.full_report_bytes = full_report_bytes(job, context, init.workers)
         memory = transport.alloc(self.full_report_bytes + REPORT_BYTES)
-        self.arena = self.full_report = Arena(context.layout, init.workers * row_size(sums), memory)
+        common = context.common_weights
+        self.full_report = view_full_report(context.layout, init.workers * row_size(sums), memory, common)
+        self.arena = self.host_arena = common.arena if common else self.full_report
         allocate: Callable[[int], Tensor] = transport.alloc
         if context.device != HOST:
             allocate = partial(torch.zeros, dtype=torch.uint8, device=context.device)
             self.arena = Arena(context.layout, len(self.full_report.sums), allocate(self.full_report_bytes))
         self.x = x = self.arena.vector
-        self.gradient = self.update = allocate(x.nbytes).view(x.dtype)
+        self.gradient = self.update = common.gradient if common else allocate(x.nbytes).view(x.dtype)
         if not plan.gradient_is_update:
             self.update = allocate(plan.vectors * x.nbytes).view(x.dtype)
         self.host_sums = torch.zeros(sums, dtype=torch.float64)
@@ -127,7 +140,9 @@ class LocalModel:
     def fill_full_report(self) -> None:
         """Bring the weights and buffers of `full_report` up to date."""
         self.gather_int_buffers()
-        self.staging.download((self.full_report.body, self.arena.body))
+        self.staging.download((self.host_arena.body, self.arena.body))
+        if self.host_arena is not self.full_report:
+            self.full_report.copy_buffers(self.host_arena)
 
     def gather_int_buffers(self) -> None:
         """Copy the module's integer buffers into the arena; its weights and float buffers lie there anyway."""

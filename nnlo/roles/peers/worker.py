@@ -29,7 +29,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.peers.partition import StaticPartition
 from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_new_group
-from nnlo.roles.peers.reducers import Exchange, wait_for
+from nnlo.roles.peers.reducers import PIECE_BYTES, Exchange, wait_for
 from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
 from nnlo.roles.peers.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
@@ -137,21 +137,28 @@ class PeerWorker(ABC):
     async def _receive_initial_weights(self) -> None:
         """Start from the weights and the settings of rank 0, which the first worker receives and broadcasts."""
         model = self.model
+        arena = model.host_arena
         # One byte behind the weights says whether settings follow.
-        start = Arena.sums_end(model.full_report.sums.numel())
-        message = model.full_report.storage[start : model.full_report_bytes + 1]
+        sums = len(arena.sums)
+        message = arena.storage[Arena.sums_end(sums) : Arena.nbytes(arena.layout, sums) + 1]
         if self._workers.rank == 0:
             parts = await self._blobs.receive_tree("rank 0")
             self._control = Control(**parts.pop("control"))
             message[-1] = bool(self._control.number)
             for name, values in parts.items():
-                getattr(model.full_report, name).copy_(values)
-        await wait_for(self._workers, self._workers.broadcast(message, 0))
-        model.staging.upload(model.arena.body, model.full_report.body)
+                getattr(arena, name).copy_(values)
+        for index, piece in enumerate(message.split(PIECE_BYTES)):
+            if index:  # shared memory can then reuse the room of the piece before
+                await self._barrier()
+            await wait_for(self._workers, self._workers.broadcast(piece, 0))
+        model.staging.upload(model.arena.body, arena.body)
         if message[-1]:
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
         model.start()
         self.progress.rounds = 0
+
+    async def _barrier(self) -> None:
+        await wait_for(self._workers, self._workers.all_gather(torch.zeros(1), torch.zeros(self._workers.size, 1)))
 
     def _adopt_control(self, control: Control) -> None:
         self._control = control
@@ -284,8 +291,8 @@ class PeerWorker(ABC):
             return True
         epoch_ended = due and progress.sync_points.advance_all(*counters)
         progress.report = self._job.algorithm.report(self.model.state) if epoch_ended else {}
-        # A barrier: rank 0 counts the round of a full report at once, so all workers must have completed it.
-        await wait_for(self._workers, self._workers.all_gather(torch.zeros(1), torch.zeros(self._workers.size, 1)))
+        # Rank 0 counts the round of a full report at once, so all workers must have completed it.
+        await self._barrier()
         received = None
         if self._reporter:
             self.model.fill_full_report()
@@ -298,6 +305,8 @@ class PeerWorker(ABC):
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
         if decision.send_state:
             await self._blobs.send_tree(await self._state_dict())
+            if self._context.common_weights:
+                await wait_for(self.transport, self._context.common_weights)
             await self._let_coordinator_finish()
         return decision.keep_training and not finished
 
@@ -309,7 +318,7 @@ class PeerWorker(ABC):
         The next collective of torch.distributed could block that worker, and the coordinator with it.
         """
         if self._context.torch_group and self._job.config.ranks.master_trains:
-            await wait_for(self._workers, self._workers.all_gather(torch.zeros(1), torch.zeros(self._workers.size, 1)))
+            await self._barrier()
 
     async def _state_dict(self) -> dict[str, Any]:
         """This worker's part of a checkpoint: all that the next round depends on, except rank 0's weights.

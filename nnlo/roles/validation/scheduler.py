@@ -18,6 +18,7 @@ from nnlo.data.loader import GeneratorLoader
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
+from nnlo.roles.plan import StepKind
 from nnlo.roles.sync_points import SnapshotSchedule, schedule_sync_points
 from nnlo.roles.validation.dispatcher import PieceDispatcher
 from nnlo.roles.validation.model import ValidationModel
@@ -84,6 +85,7 @@ class ValidationScheduler:
     Attributes:
         sync_points: When sync points are due.
         model: The model that is validated.
+        validates_centre: Whether the model's weights are the centre weights themselves, and no copy.
         dispatcher: Shares a validation with the workers while training waits for it.
         announced_epoch: The last epoch, from 0, for which `on_epoch_begin` was called.
         on_finished: Called once, when the validation under way has ended.
@@ -115,7 +117,7 @@ class ValidationScheduler:
         self._locator = context.train_data.locator
         self.sync_points = schedule_sync_points(job, self.epoch_samples)
         centre = _find_centre_to_validate(transport, job, context, callbacks)
-        self._validates_centre = centre is not None
+        self.validates_centre = centre is not None
         self.model = ValidationModel(context.module, context.layout, centre)
         dtype = context.layout.input_dtype
         val_loader = context.val_data.make_loader(dtype) if context.val_data else None
@@ -178,7 +180,7 @@ class ValidationScheduler:
             await self._advance(progress, False)
         await self._advance(progress, finished)
         stop = self._stop_request.stop_training  # so that a stop comes at the same point with and without the wait
-        if (self._controller.awaits_validation or self._validates_centre) and self._pending and not finished:
+        if (self._controller.awaits_validation or self.validates_centre) and self._pending and not finished:
             can_preempt = is_preempted if self._pending.entry else None
             await self._wait_unless_preempted(self._pending.task, can_preempt)
         return stop
@@ -365,17 +367,21 @@ def _find_centre_to_validate(
 ) -> Tensor | None:
     """The centre weights, if they can be validated in place; None if the validation needs a copy.
 
-    One process does not train while it validates. It still needs a copy if the validated weights may differ from the
-    centre's, or if callbacks look at the model between two sync points.
+    A process that trains does not do so while it validates. It still needs a copy if the validated weights may differ
+    from the centre's, or if callbacks look at the model between two sync points.
     """
-    if not transport.is_one_process or context.shared is None or context.device != HOST or context.plan.is_in_place:
+    if context.device != HOST or context.plan.is_in_place:
         return None
     is_deferred = context.restored is not None and context.restored.master.get("validation") is not None
     if is_deferred or job.config.ema is not None or context.layout.mutated or adapter_of(context.module).is_keras:
         return None
     if callbacks.may_change_training:
         return None
-    return Arena(context.layout, len(job.sum_names), context.shared.weights).vector
+    if context.common_weights and context.plan.step is not StepKind.MANUAL:  # whose gradient may outlast a round
+        return context.common_weights.arena.vector
+    if transport.is_one_process and context.shared is not None:
+        return Arena(context.layout, len(job.sum_names), context.shared.weights).vector
+    return None
 
 
 def _latest_validation(validations: Sequence[Entry]) -> tuple[int, Entry]:
