@@ -64,7 +64,7 @@ IDLE_RANK = "master_trains=False without a parameter server"
 VIRTUAL_LOOP = "nnlo.init() on the virtual clock"
 UNKNOWN_OBJECT = "preparing an object without a state_dict"
 KERAS_LOOP = "preparing a Keras model"
-WRAPPED_MODEL = "preparing a model that torch distributes"
+WRAPPED_MODEL = "preparing a model in nn.DataParallel"
 PLAIN_TENSOR = "an optimizer of plain tensors"
 OWN_ITERATOR = "a subclass of DataLoader that does not follow its batch sampler"
 OTHER_SPLIT = "data_split with a sampler, a stream or a later loader"
@@ -85,6 +85,24 @@ RANGE_RESUME = "resuming a loop over a plain range"
 OTHER_CHECKPOINT = "resuming a loop from a checkpoint of fit"
 OTHER_OBJECTS = "resuming with other prepared objects"
 OTHER_GROUPS = "resuming with parameter groups of a later model"
+
+# The same with torch.distributed.
+NO_GROUP = "process_group=True where torch cannot connect the workers"
+OTHER_GROUP = "a process group or a mesh that is not that of all workers"
+DISTRIBUTED_MODE = "FSDP or DDP outside allreduce"
+DISTRIBUTED_CODEC = "FSDP or DDP with a codec"
+DISTRIBUTED_LOSS = "a process group that should go on without a lost worker"
+SHARDED_FIT = "a sharded model in fit, predict, search or a driver"
+WHOLE_WEIGHTS = "an option or a callback that needs the whole of a sharded model"
+TENSOR_PARALLEL = "tensor parallelism"
+SEVERAL_MESHES = "parameters on several meshes"
+FLAT_SHARDS = "FullyShardedDataParallel"
+ZERO_OPTIMIZER = "ZeroRedundancyOptimizer"
+META_MODEL = "preparing a sharded model that is still on the meta device"
+LATE_SHARDING = "FSDP or DDP that run.prepare() has not seen"
+EARLY_OPTIMIZER = "an optimizer from before fully_shard"
+LOCAL_FOLDER = "shards in a checkpoint folder that not all workers reach"
+DIVIDED_STATE = "resuming at another size, if each worker's optimizer has a state of its own"
 
 
 class Rule(NamedTuple):
@@ -346,6 +364,44 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(OTHER_GROUPS,
              "--restore: its loop had given the optimizer parameters of another model: give them to it before "
              "run.prepare(), and train anew"),
+    ),
+    "Models that torch distributes": (
+        Rule(NO_GROUP, "process_group=True: {reason}: give each worker a GPU of its own, or device='cpu'"),
+        Rule(OTHER_GROUP,
+             "the process group or mesh has {ranks} ranks, and the run {workers} workers: let "
+             "nnlo.init(process_group=True) start the group, and distribute the model over all of it"),
+        Rule(DISTRIBUTED_MODE, "{kind} averages the gradients of each step, and mode='{mode}' does not: drop one"),
+        Rule(DISTRIBUTED_CODEC, "with {kind}, torch sends the gradients, so no codec applies: drop compress"),
+        Rule(DISTRIBUTED_LOSS,
+             "with {kind}, the job cannot go on without a lost worker: drop on_worker_loss, and let nnlo supervise "
+             "restart it"),
+        Rule(SHARDED_FIT,
+             "the model is sharded, as by fully_shard (FSDP): run it in a loop with nnlo.init(process_group=True), "
+             "or give the whole model"),
+        Rule(WHOLE_WEIGHTS,
+             "{user} needs the whole model on one rank, and this one is sharded: evaluate in your loop, and call "
+             "run.save(model, path) there"),
+        Rule(TENSOR_PARALLEL,
+             "'{name}' is distributed by tensor parallelism, whose ranks would need the same batch: use fully_shard "
+             "alone"),
+        Rule(SEVERAL_MESHES, "'{name}' lies on a second mesh: give all calls of fully_shard the same"),
+        Rule(FLAT_SHARDS, "run.prepare() does not take FullyShardedDataParallel: use fully_shard"),
+        Rule(ZERO_OPTIMIZER,
+             "run.prepare() does not take a ZeroRedundancyOptimizer: use fully_shard, which shards the state of a "
+             "plain optimizer"),
+        Rule(META_MODEL,
+             "'{name}' is on the meta device: call model.to_empty(device=run.device) after fully_shard, and then "
+             "run.load(model, path) or your initialisation"),
+        Rule(LATE_SHARDING,
+             "run.prepare() has got the model without fully_shard or DistributedDataParallel: apply these first, "
+             "and prepare the result"),
+        Rule(EARLY_OPTIMIZER, "the optimizer has no parameter of the sharded model: create it after fully_shard"),
+        Rule(LOCAL_FOLDER,
+             "checkpoint='{folder}': each worker writes its own shard, and not all see this folder: name one on a "
+             "shared file system"),
+        Rule(DIVIDED_STATE,
+             "--restore: each worker's optimizer has a state of its own, which cannot be divided anew: resume with "
+             "{workers} workers"),
     ),
 }
 # fmt: on

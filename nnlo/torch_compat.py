@@ -183,3 +183,8 @@ def skip_compiler_import() -> Iterator[None]:
     finally:
         for method in unmarked:
             vars(method).pop(mark, None)
+
+
+def is_in_backward_pass() -> bool:
+    """Whether autograd runs this code, as when activation checkpointing repeats a forward pass."""
+    return bool(_read(torch._C, "_current_graph_task_id")() != -1)

@@ -71,7 +71,9 @@ class _TorchRequest(Waitable):
 class TorchGroup:
     """This process's only group in torch.distributed; memory that is not on `device` is copied there and back."""
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, is_borrowed: bool = False) -> None:
+        """A group that `is_borrowed` from the script stays open."""
+        self._is_borrowed = is_borrowed
         self._device = device
 
     def all_reduce(self, memory: Tensor) -> Waitable:
@@ -95,13 +97,24 @@ class TorchGroup:
         return _TorchRequest(dist.all_to_all_single(incoming, outgoing, async_op=True), incoming, incoming)
 
     def close(self) -> None:
-        dist.destroy_process_group()
+        if not self._is_borrowed:
+            dist.destroy_process_group()
+
+
+def count_group_ranks() -> int:
+    """The ranks in torch's default group; 0 if this process has none."""
+    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 0
 
 
 def default_backend(device_type: str) -> str | None:
     """The backend with which torch.distributed reaches the memory of such devices; None if there is none."""
     backend = dist.Backend.default_device_backend_map.get(device_type) if dist.is_available() else None
     return backend if backend and device_type in dist.Backend.backend_capability.get(backend, ()) else None
+
+
+def has_place_in_group(rank: int, size: int, backend: str) -> bool:
+    """Whether this process has this rank in a default group of this size and backend."""
+    return count_group_ranks() == size and dist.get_rank() == rank and backend in dist.get_backend_config()
 
 
 async def find_obstacle(world: Transport, backend: str, device: torch.device | None) -> str | None:
@@ -143,13 +156,14 @@ async def create_torch_group(
     device = device or torch.device("cpu")
     use_device(device)
     try:
-        interface = _on_loopback() if is_local else nullcontext()
+        interface = on_loopback() if is_local else nullcontext()
         with interface:
             await _await_joining(world, backend, _start_joining(backend, group, store, device))
     except OptionsError:
         if dist.is_initialized():
             dist.destroy_process_group()
         raise
+    store.set_timeout(COLLECTIVE_TIMEOUT)  # a rank may come late to a further group
     return TorchGroup(device)
 
 
@@ -179,7 +193,7 @@ def open_store(is_local: bool) -> Any:
 
 
 @contextmanager
-def _on_loopback() -> Iterator[None]:
+def on_loopback() -> Iterator[None]:
     """Groups that are formed in this context use the loopback interface, unless the user has named another one."""
     unset = [name for name in _INTERFACES if name not in os.environ]
     os.environ.update(dict.fromkeys(unset, "lo" if sys.platform == "linux" else "lo0"))
@@ -187,7 +201,7 @@ def _on_loopback() -> Iterator[None]:
         yield
     finally:
         for name in unset:
-            del os.environ[name]
+            os.environ.pop(name, None)
 
 
 def _reach_store(address: str, port: int) -> Any:

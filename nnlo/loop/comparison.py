@@ -66,7 +66,7 @@ class Comparison:
 
     def check_weights(self, descriptions: Sequence[Tree]) -> None:
         """Raises TrainingError if the workers differ in the sums of a parameter."""
-        trained = [parameter for parameter in self._objects.list_optimized() if parameter.requires_grad]
+        trained = self._objects.list_replicated()
         for worker, description in enumerate(descriptions):
             rows = zip(trained, descriptions[0]["weights"], description["weights"], strict=False)
             for parameter, (first, magnitude), (other, _) in rows:

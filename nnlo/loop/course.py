@@ -76,6 +76,7 @@ class Course:
 
     Attributes:
         clock: What ends an epoch at present.
+        before_start: Called before the training is set up.
         on_start: Called once the training is set up, with its length.
         at_finish: Is closed when the script ends the training.
         turns: The turns of this epoch.
@@ -102,6 +103,7 @@ class Course:
         self._trained_sums: list[list[float]] | None = None
         self._reload: ExitStack | None = None
         self.clock = Clock.PASSES
+        self.before_start: Callable[[], None] = lambda: None
         self.on_start: list[Callable[[Length], None]] = []
         self.at_finish = ExitStack()
         self.turns = 0
@@ -138,6 +140,8 @@ class Course:
         if length is None:
             driver.resume()
             return
+        self._state.objects.distributed.reshard()
+        self.before_start()
         self._seeding.use_workers()
         driver.start(length, self._seeding.seed)
         self._seeding.fix(driver.roles.seed)
@@ -156,6 +160,7 @@ class Course:
             self._reload.callback(self._state.objects.load_trainable, saved["objects"])
             self._reload.callback(self._state.load_state_dict, saved)
             self._reload.callback(self._state.objects.save_tensors(with_parameters=True))
+            self._reload.callback(self._state.objects.distributed.reshard)
 
     def reload(self) -> None:
         """The script is back where its checkpoint was saved, which has the effects of the code on the way already."""
@@ -432,6 +437,7 @@ class Course:
         answers = self._meetings.meet(call, value, call == END_PHASE and self.clock is Clock.STEPS, one)
         if not answers:
             return
+        state.objects.distributed.reshard()
         self._meetings.warn_of_unjoined()
         calls = [answer.call for answer in answers]
         are_alike = calls.count(call) == len(calls)

@@ -16,18 +16,21 @@ from nnlo.comm.base import Transport, World
 from nnlo.errors import Finished, NnloError, Preempted, TrainingError
 from nnlo.logs import LOG
 from nnlo.loop.data.deals import Place
+from nnlo.loop.distributed.process_group import start_process_group
 from nnlo.loop.group import ServerLink, WorkerGroup
 from nnlo.loop.handover import Handover, Request, Stage
 from nnlo.loop.objects import LoopObjects
 from nnlo.loop.roles.engine import LoopEngine
 from nnlo.loop.roles.peers import AllreduceWorker
 from nnlo.loop.roles.setup import Length, LoopRoles
+from nnlo.loop.weight_files import save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.devices import take_devices
 from nnlo.manager.session import Session
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model
 from nnlo.runtime.forks import ParentOnly
 from nnlo.storage.io.files import OutputFiles
+from nnlo.tensors.sharded import has_shards
 from nnlo.topology import Topology
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.history import History
@@ -43,6 +46,7 @@ class RoleDriver:
         handover: Where the script and its worker meet.
         objects: What the script prepares.
         build_manager: Builds the manager for a length and the script's seed.
+        process_group: Whether to start torch's default group.
 
     Attributes:
         device: That of this rank's worker; the CPU on a server.
@@ -54,6 +58,7 @@ class RoleDriver:
         history: The history, once training is done.
         files: The output files, if there are any.
         at_end: Is closed when training ends, however it does.
+        at_close: Is closed once the workers can no longer meet.
         is_open: Whether the roles can still be resumed.
         is_running: Whether one of them is running.
     """
@@ -69,7 +74,9 @@ class RoleDriver:
         handover: Handover,
         objects: LoopObjects,
         build_manager: Callable[[Length, int], MPIManager],
+        process_group: bool,
     ) -> None:
+        self._process_group = process_group
         self._world = world
         self._topology = topology
         self._devices = devices
@@ -80,6 +87,7 @@ class RoleDriver:
         self._swallowed: BaseException | None = None
         self.handover = handover
         self.at_end = ExitStack()
+        self.at_close = ExitStack()
         self.device = torch.device("cpu")
         self.group: WorkerGroup | None = None
         self.stream = 0
@@ -187,6 +195,7 @@ class RoleDriver:
     def _release(self, error: BaseException | None = None) -> None:
         self._parent_only.release()
         self._detach()
+        self.at_close.close()
         if error is None:
             self.at_end.close()
         else:
@@ -203,8 +212,12 @@ class RoleDriver:
         workers = await transport.split(0 if is_worker else None)
         if workers is not None:
             self.device = torch.device(assignment.devices[transport.rank])
-            self.group = WorkerGroup(workers)
+            self.group = WorkerGroup(workers, self._objects.distributed)
             self.stream = topology.rank_with_one_server(transport.id)
+        if self._process_group:
+            await start_process_group(
+                transport, is_worker, has_script, self.device if is_worker else torch.device("cpu")
+            )
         if has_script:
             self.servers = ServerLink(transport, self._list_linked_peers(transport))
             await self.handover.pause(Stage.SETUP)
@@ -233,10 +246,19 @@ class RoleDriver:
         except Finished as finished:
             if transport.rank == 0:
                 LOG.warning("nothing is trained: %s", finished)
+            await self._write_sharded_weights(transport)
             return
+        self._objects.distributed.reshard()
         if not transport.is_one_process:
             await broadcast_model(transport, module, module)
         self.history = (await all_gather_tensors(transport, result and result.history))[0]
+        await self._write_sharded_weights(transport)
+
+    async def _write_sharded_weights(self, transport: Transport) -> None:
+        """Write the weights of `output` that rank 0 cannot write alone."""
+        if self.files and self.files.selection.weights and has_shards(self._objects.module):
+            save = partial(save_weights, self._objects.module, self.files.weights.safetensors, transport.rank == 1)
+            await run_on_all(transport, save if transport.rank else lambda: None)
 
     def _open_session(self, length: Length, seed: int) -> Session:
         if self._session is None:  # two roles may share this process

@@ -10,10 +10,14 @@ from nnlo.comm import tags
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
+from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.logs import Totals
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree, deserialize, serialize
 from nnlo.tensors.flat import HEADER_BYTES
+
+#: The call of a worker that is about to run a model that torch distributes, without gradients.
+EVALUATE = "evaluates a model"
 
 
 class Answer(NamedTuple):
@@ -54,9 +58,10 @@ class WorkerGroup:
         peers: The workers that took part in the last call.
     """
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, distributed: DistributedModels) -> None:
         assert isinstance(transport, CollectiveTransport)
         self.transport = transport
+        self._distributed = distributed
         self.peers = list(transport.peers)
         self._is_first = transport.rank == 0
         others = self.peers[1:] if self._is_first else self.peers[:1]
@@ -71,8 +76,12 @@ class WorkerGroup:
         return self.peers.index(self.transport.id)
 
     async def exchange(self, own: Answer) -> list[Answer]:
-        """Each worker's answer."""
-        answers = list(map(Answer.decode, await self._gather(own.encode())))
+        """Each worker's answer. This worker first follows any evaluation that needs it."""
+        while True:
+            answers = list(map(Answer.decode, await self._gather(own.encode())))
+            numbers = [answer.value if answer.call == EVALUATE else 0 for answer in answers]
+            if not await self._distributed.share_evaluation(self.transport, numbers):
+                break
         self.peers = [answer.peer for answer in answers]
         self._calls += 1
         return answers

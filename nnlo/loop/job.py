@@ -23,6 +23,8 @@ from nnlo.model import user_code
 from nnlo.model.spec import ModelSpec
 from nnlo.resolve.training import ResolvedConfig, build_manager, training_options
 from nnlo.storage.checkpoint.serialize import SerializedTree
+from nnlo.storage.checkpoint.shards import split_shards
+from nnlo.tensors.sharded import has_shards
 from nnlo.training.seeds import JobSeeds
 
 
@@ -46,7 +48,7 @@ def build_loop_manager(
     objects.begin_training()
     if options.get("checkpoint"):
         with user_code("--checkpoint: state_dict() of a prepared object"):
-            SerializedTree(objects.state_dict())
+            SerializedTree(split_shards(objects.state_dict(), {}))
     data = None
     if first is not None:
         first.orders.epochs = length.epochs
@@ -55,7 +57,8 @@ def build_loop_manager(
     roles = LoopRoles(handover, state, optimizers, length, data is not None, "log_every" in options)
     options = options | describe_optimizer(options["mode"], optimizers.first, objects.module)
     options |= {"epochs": length.epochs, "scale": "off"}
-    name = type(trained[0] if trained else objects.module).__name__
+    model = trained[0] if trained else objects.module
+    name = type(model).__name__.removeprefix("FSDP" if has_shards(model) else "")
     source = ModelSpec(name, "nnlo.init()", lambda: objects.module, get_datasets=lambda: (DataLoader(range(1)), None))  # type: ignore[arg-type]
     option_set = training_options()
     resolved = ResolvedConfig.of(option_set, options, source)

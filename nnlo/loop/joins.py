@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import io
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -11,10 +11,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from nnlo.comm.agreement import try_call
 from nnlo.compatibility import MEETING_IN_STEP, UNEVEN_MEETING, refuse
-from nnlo.errors import OptionsError
+from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.logs import announce
 from nnlo.loop.course import Clock, Course
+from nnlo.loop.distributed.models import load_on_device
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.gathering import GatheredRows, join_rows
 from nnlo.loop.group import Answer
@@ -112,11 +114,20 @@ class Joins:
         data = self.tell_servers(call, self.exchange(call, own)[0].value)
         if is_first or data is None:
             return value
+        return load_on_device(data.numpy().tobytes(), self.driver.device)
 
-        def place(storage: Any, location: str) -> Any:
-            return storage if location == "cpu" else storage.to(device=self.driver.device)
-
-        return torch.load(io.BytesIO(data.numpy().tobytes()), map_location=place, weights_only=False)
+    def run_together(self, call: str, work: Callable[[], None]) -> None:
+        """Do `work` once all workers make this call. If it fails on one worker, all raise its error."""
+        objects = self.state.objects
+        self.exchange(call)
+        objects.is_internal = True
+        _, error = try_call(work)
+        objects.is_internal = False
+        if error is not None and not isinstance(error, NnloError):
+            raise error
+        faults = [answer.value for answer in self.exchange(call, error and str(error)) if answer.value]
+        if faults:
+            raise error or DataError(faults[0])
 
     def mean(self, value: float | Tensor, weight: float | Tensor) -> float | Tensor:
         """See `Run.mean`."""

@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import OTHER_SPLIT, refuse
 from nnlo.loop.course import Clock, Course
 from nnlo.loop.data.contents import find_differences
@@ -111,6 +111,7 @@ class Fetcher:
         self._open: dict[Pass, None] = {}
         self._resuming: dict[LoaderSource, WeakSet[Pass]] = {}  # the only passes that may go on from a checkpoint
         self._knows_fillers = False
+        self._has_group = False  # in torch.distributed, when a loader was last prepared
         self._has_trained = False  # since the last fetch
         self.first: LoaderSource | None = None
         self.before_end: Callable[[], None] = lambda: None
@@ -126,6 +127,8 @@ class Fetcher:
         else:
             source = LoaderSource(loader, f"{when}, {self._prepared[when]}", trains, ahead)
         self._passes.add_source(source)
+        self._has_group = count_group_ranks() > 0
+        source.follow_group(self._driver.place.workers)
         return PreparedLoader(source, self)
 
     def count_batches(self, source: LoaderSource) -> int:
@@ -239,7 +242,11 @@ class Fetcher:
         if saved is not None:
             one.is_resumed = True
             one.fetched = saved["index"]
-            one.deal.load_state_dict(saved["all"], saved["own"])
+            old_size = saved.get("batch_size")
+            if old_size and source.batch_size not in (0, old_size):
+                one.deal.load_state_dict(one.deal.convert_states(saved["all"], old_size, source.batch_size), None)
+            else:
+                one.deal.load_state_dict(saved["all"], saved["own"])
             if one.epoch is not None and not saved["spans_epochs"]:
                 self._course.reload()
                 self._meetings.warn(
@@ -256,6 +263,9 @@ class Fetcher:
 
     def _follow_start(self, _: object) -> None:
         """Passes that have begun before the training go on with its seed, and from their places in its checkpoint."""
+        if not self._has_group:  # the workers of GPUs have one now
+            for source in list(self._passes.sources.values()):
+                source.follow_group(self._driver.place.workers)
         for one in self._open:
             saved = self._find_saved(one, 0)
             if one.is_threaded or not (saved["spans_epochs"] if saved else one.seed != self._seeding.seed):
@@ -350,7 +360,7 @@ class Fetcher:
             one.source.set_epoch(one.source.passes)
         elif not (one.is_trained or one.pending) and one.deal.place.workers > 1:
             self._meetings.has_read = True
-            if not (one.is_joined or (torch.distributed.is_available() and torch.distributed.is_initialized())):
+            if not (one.is_joined or count_group_ranks()):
                 self._meetings.unjoined = one
         one.note_caches()
         one.is_exhausted = True

@@ -14,7 +14,7 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
 from nnlo.loop.data.passes import Pass
 from nnlo.loop.driver import RoleDriver
-from nnlo.loop.group import Answer
+from nnlo.loop.group import EVALUATE, Answer
 from nnlo.loop.handover import Report, Stage, Stepping, Turn
 from nnlo.loop.logs import merge_logs
 from nnlo.loop.roles.collectives import LOADER, Call
@@ -35,6 +35,12 @@ END_PHASE = "is done with its epochs or steps"
 FINISH = "ends its training"
 EXIT = "has come to the end of its script"
 _ENDINGS = {END_EPOCH, END_PHASE, FINISH}
+FORWARD = "runs a model that torch distributes"
+STATE_DICT = "calls state_dict() of a sharded model"
+_ADVICE = {
+    FORWARD: "; to evaluate on some workers only, use torch.no_grad()",
+    STATE_DICT: "; that has only a worker's shards, and run.save(model, path) writes the whole weights",
+}
 
 
 class Meetings:
@@ -152,7 +158,8 @@ class Meetings:
         if worker is None:
             return self.meet(call, value, one=one)
         worker.collectives.loader = own.loader
-        if parts := self._driver.ask(partial(worker.collectives.exchange, own.encode())):
+        kind = {FORWARD: Call.FORWARD, STATE_DICT: Call.STATE_DICT}.get(call, Call.EXCHANGE)
+        if parts := self._driver.ask(partial(worker.collectives.exchange, kind, own.encode())):
             answers = list(map(Answer.decode, parts))
             self._compare_reading(answers)
             _check_calls(answers)
@@ -165,6 +172,13 @@ class Meetings:
             return self.meet(call, value, one=one)
         self.end_turn()
         return self.exchange(call, value, one)
+
+    def announce_evaluation(self, number: int) -> None:
+        """Wait until all workers run the forward pass of this root of `DistributedModels`, by themselves or not."""
+        if worker := self._driver.allreduce:
+            self._driver.ask(partial(worker.collectives.call, Call.EVALUATE, record=[number]))
+        elif group := self._driver.group:
+            self._driver.ask(partial(group.exchange, self._describe(EVALUATE, number, False, None)))
 
     def is_followed(self, one: Pass) -> bool:
         """At the end of this worker's batches, whether the others make a common call with a further one of theirs."""
@@ -217,5 +231,5 @@ def _check_calls(answers: list[Answer]) -> None:
         if answer.call != answers[0].call:
             raise TrainingError(
                 f"worker 0 {answers[0].call} where worker {other} {answer.call}: make such calls on all workers, and "
-                "equally often, not only if run.is_main"
+                "equally often, not only if run.is_main" + _ADVICE.get(answers[0].call, _ADVICE.get(answer.call, ""))
             )

@@ -11,12 +11,16 @@ from torch.optim import Optimizer
 
 from nnlo.compatibility import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.logs import LOG
+from nnlo.loop.distributed.models import DistributedModels
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, spell_value
 from nnlo.tensors.named import as_real, find_parameter, list_places
+from nnlo.tensors.sharded import has_shards, is_sharded, local_part
 
 #: The moment of what is prepared outside `Run.epochs` and `Run.steps`, which a resumed script repeats.
 OUTSIDE_LOOP = "no epoch"
+#: The entries of `LoopObjects.state_dict` that may be as large as a model.
+LARGE_ENTRIES = ("modules", "optimizers", "late", "attached")
 
 
 class LoopObjects:
@@ -24,6 +28,7 @@ class LoopObjects:
 
     Attributes:
         module: From the start of the training, one module with all that is trained then.
+        distributed: The parts of the models that torch distributes.
         is_internal: Whether it is nnlo that saves or loads a state.
     """
 
@@ -33,7 +38,9 @@ class LoopObjects:
         self.modules: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
         self.others: list[Any] = []
+        self.distributed = DistributedModels()
         self.is_internal = False
+        self._sharded_parameters: dict[nn.Module, list[nn.Parameter]] = {}  # a forward pass swaps those of the module
         self._initial_settings: dict[str, str] = {}
         self._at_start: dict[str, list[Any]] = {}
         self._late: dict[str, dict[str, list[Any]]] = {}  # prepared during the training, by class and moment
@@ -46,6 +53,8 @@ class LoopObjects:
         """Add an object, which the script prepares at this moment of its loop."""
         if isinstance(one, nn.Module):
             self.modules.append(one)
+            if has_shards(one):
+                self._sharded_parameters[one] = list(one.parameters())
         elif isinstance(one, Optimizer):
             self._note_settings(one)
             self.optimizers.append(one)
@@ -76,14 +85,27 @@ class LoopObjects:
     def list_optimized(self) -> list[nn.Parameter]:
         """The parameters of all optimizers; without an optimizer, those of all models."""
         if not self.optimizers:
-            return list(nn.ModuleList(self.modules).parameters())
+            return list(dict.fromkeys(one for module in self.modules for one in self._list_parameters(module)))
         groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
         return [parameter for group in groups for parameter in group["params"]]
 
     def list_trained(self) -> list[nn.Module]:
         """The models that are trained, unlike a teacher or a moving average."""
         optimized = set(self.list_optimized())
-        return [module for module in self.modules if not optimized.isdisjoint(module.parameters())]
+        return [module for module in self.modules if not optimized.isdisjoint(self._list_parameters(module))]
+
+    def _list_parameters(self, module: nn.Module) -> Iterable[nn.Parameter]:
+        return self._sharded_parameters.get(module) or module.parameters()
+
+    def list_replicated(self) -> list[nn.Parameter]:
+        """The parameters that an optimizer trains, and that each worker holds whole."""
+        return [one for one in self.list_optimized() if one.requires_grad and not is_sharded(one)]
+
+    def sum_optimizer_states(self) -> list[list[float]]:
+        """The sum and the norm of each tensor that the optimizers hold whole."""
+        states = [state for one in self.optimizers for state in one.state.values() if isinstance(state, dict)]
+        values = (value for state in states for value in state.values())
+        return [sum_tensors([value])[0] for value in values if type(value) is Tensor]
 
     def begin_training(self) -> None:
         """Set `module`: the model itself, if nothing else is trained."""
@@ -99,8 +121,8 @@ class LoopObjects:
         self.module = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
 
     def sum_weights(self) -> list[list[float]]:
-        """The sum and the norm of each parameter that an optimizer trains."""
-        return sum_tensors(parameter for parameter in self.list_optimized() if parameter.requires_grad)
+        """The sum and the norm of each parameter of `list_replicated`."""
+        return sum_tensors(self.list_replicated())
 
     def name(self, parameter: nn.Parameter) -> str:
         """A parameter in words."""
@@ -113,7 +135,10 @@ class LoopObjects:
             f"{name}.{key}": value
             for name, parameter in self.module.named_parameters()
             for key, value in vars(parameter).items()
-            if type(value) is Tensor and value.shape == parameter.shape and value.layout is torch.strided
+            if not key.startswith("_")
+            and type(value) is Tensor
+            and value.shape == parameter.shape
+            and value.layout is torch.strided
         }
 
     def save_tensors(self, with_parameters: bool) -> Callable[[], None]:
@@ -122,34 +147,29 @@ class LoopObjects:
         for place, tensor in list_places(nn.ModuleList(self.list_trained())):
             is_wanted = with_parameters or not isinstance(tensor, nn.Parameter)
             if is_wanted and tensor.layout is torch.strided and 0 not in tensor.stride():
-                saved[place] = tensor.detach().clone()
+                saved[place] = local_part(tensor).clone()
 
         def restore() -> None:
             for (module, name), values in saved.items():
-                if (tensor := getattr(module, name)) is not None and tensor.shape == values.shape:
-                    tensor.data.copy_(values)
+                if (tensor := getattr(module, name)) is not None and local_part(tensor).shape == values.shape:
+                    local_part(tensor).copy_(values)
 
         return restore
 
-    def state_dict(self, with_large: bool = True) -> Tree:
-        """The state of the objects, without the weights of `module`, which the roles save. Its keys are stored.
-
-        Args:
-            with_large: Whether to include the optimizers and the other models.
-        """
+    def state_dict(self) -> Tree:
+        """The state of the objects, without the weights of `module`, which the roles save. Its keys are stored."""
         self.is_internal = True
         state: Tree = {"initial_settings": self._initial_settings}
-        for kind in self._at_start if with_large else ["others"]:
-            state[kind] = [[type(one).__name__, one.state_dict()] for one in self._at_start[kind]]
-        if with_large:
-            state["late"] = {name: _describe_late(moments) for name, moments in self._late.items()}
-            state["attached"] = self.list_attached()
-            state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
-            names = {parameter: name for name, parameter in self.module.named_parameters()}
-            state["groups"] = [
-                [[names.get(parameter) for parameter in group["params"]] for group in optimizer.param_groups]
-                for optimizer in self._at_start["optimizers"]
-            ]
+        for kind, objects in self._at_start.items():
+            state[kind] = [[type(one).__name__, one.state_dict()] for one in objects]
+        state["late"] = {name: _describe_late(moments) for name, moments in self._late.items()}
+        state["attached"] = self.list_attached()
+        state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
+        names = {parameter: name for name, parameter in self.module.named_parameters()}
+        state["groups"] = [
+            [[names.get(parameter) for parameter in group["params"]] for group in optimizer.param_groups]
+            for optimizer in self._at_start["optimizers"]
+        ]
         self.is_internal = False
         return state
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,6 +17,8 @@ from nnlo.adapter import is_keras
 from nnlo.compatibility import refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.course import Course
+from nnlo.loop.distributed.adoption import Adoption
+from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.gathering import NormForward
 from nnlo.loop.handover import Stage
@@ -40,6 +43,7 @@ class Preparation:
     fetcher: Fetcher
     steps: Steps
     joins: Joins
+    adoption: Adoption
     _moved: dict[Tensor, Tensor] = field(default_factory=dict)
 
     def prepare(self, given: Sequence[Any], trains: bool | None, ahead: int | None) -> list[Any]:
@@ -52,6 +56,9 @@ class Preparation:
         if self.fetcher.first is None:  # the script of a server has come this far too
             self.steps.has_loaded_state = False
         for one in sorted(given, key=lambda one: not isinstance(one, nn.Module)):
+            if isinstance(one, nn.Module):
+                self.adoption.adopt(one)
+                one = unwrap(one)
             if not (one is None or isinstance(one, DataLoader | PreparedLoader) or one in self.objects):
                 self._add(one)
         prepared = [self.fetcher.prepare(one, trains, ahead) if isinstance(one, DataLoader) else one for one in given]
@@ -72,6 +79,8 @@ class Preparation:
         if isinstance(one, nn.Module):
             self._place_model(one)
         elif isinstance(one, Optimizer):
+            if isinstance(one, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())):
+                refuse(terms.ZERO_OPTIMIZER)
             self._follow_move(one)
             if self.driver.handover.stage is not Stage.DONE:
                 self.steps.adopt(one)
@@ -82,7 +91,7 @@ class Preparation:
     def _place_model(self, model: nn.Module) -> None:
         if is_keras(model, "Model"):
             refuse(terms.KERAS_LOOP)
-        if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
+        if isinstance(model, nn.DataParallel):
             refuse(terms.WRAPPED_MODEL, kind=type(model).__name__)
         before = list(model.parameters())
         place_model(model, self.driver.device)

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from nnlo.algos import MODES, Pattern
 from nnlo.comm import choose_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
-from nnlo.compatibility import IDLE_RANK, VIRTUAL_LOOP, refuse
+from nnlo.compatibility import DISTRIBUTED_LOSS, IDLE_RANK, VIRTUAL_LOOP, refuse
 from nnlo.logs import configure_logging
 from nnlo.loop.course import Clock, Course
+from nnlo.loop.distributed.adoption import Adoption
+from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.handover import Handover, Stepping
 from nnlo.loop.job import build_loop_manager
@@ -30,6 +35,7 @@ from nnlo.loop.schedules import check_schedulers
 from nnlo.loop.seeding import Seeding
 from nnlo.loop.state import LoopState
 from nnlo.loop.steps import Steps
+from nnlo.loop.weight_files import read_weights, save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
@@ -52,13 +58,22 @@ _open_runs: list[Run] = []
 
 
 @name_keywords(training_options)
-def init(*, callbacks: Sequence[Callback] = (), verbose: bool = True, comm: Any = None, **options: Any) -> Run:
+def init(
+    *,
+    callbacks: Sequence[Callback] = (),
+    verbose: bool = True,
+    comm: Any = None,
+    process_group: bool = False,
+    **options: Any,
+) -> Run:
     """Begin a training with a loop of your own, in this process or, under mpirun, on all ranks.
 
     Args:
         callbacks: Called on rank 0, as in `fit`. They may log and stop; changing the training is up to the loop.
         verbose: Shows progress.
         comm: An mpi4py communicator; by default all ranks that the launcher has started.
+        process_group: Starts the default group of torch.distributed over the workers, for `fully_shard`,
+            `DistributedDataParallel` and collectives of your own. A group that the script has started is used.
         **options: Those of `fit` that are not about the data, the loss or the optimizer: `mode`, which is
             "allreduce" by default, the options of that mode, `checkpoint`, `restore`, `device`, `output` and others.
 
@@ -83,6 +98,8 @@ def init(*, callbacks: Sequence[Callback] = (), verbose: bool = True, comm: Any 
     )
     options["mode"] = MODES.canonical(options["mode"])
     check_options(options)
+    if process_group and options.get("on_worker_loss") == "continue":
+        refuse(DISTRIBUTED_LOSS, kind="process_group=True")
     if options.keys() & {"log_level", "log_file"}:
         output = build_options(OutputArguments, options)
         configure_logging(output.level, output.log_file, launched_rank())
@@ -93,7 +110,7 @@ def init(*, callbacks: Sequence[Callback] = (), verbose: bool = True, comm: Any 
             earlier._disconnect()
     if "seed" in options:
         seed_everything(derive_seed(options["seed"], SeedPurpose.MODEL))
-    return Run(choose_comm(comm), options, {"callbacks": callbacks, "verbose": verbose})
+    return Run(choose_comm(comm), options, {"callbacks": callbacks, "verbose": verbose}, process_group)
 
 
 class Run:
@@ -103,7 +120,9 @@ class Run:
         device: What this worker computes on.
     """
 
-    def __init__(self, comm: Any, options: dict[str, Any], keywords: dict[str, Any]) -> None:
+    def __init__(
+        self, comm: Any, options: dict[str, Any], keywords: dict[str, Any], process_group: bool = False
+    ) -> None:
         training = build_options(TrainingArguments, options)
         algo = make_algo(ModelArguments(), training, [options])
         has_server = algo.algorithm.pattern is Pattern.SERVER
@@ -118,9 +137,12 @@ class Run:
         devices = options_for_algorithm(build_options(DeviceArguments, options), algo.algorithm, warns=False)
         self._options = options
         self._keywords = keywords
+        self._has_process_group = process_group
         self._state = state = LoopState()
         handover = Handover(Stepping.of(algo.algorithm))
-        self._driver = driver = RoleDriver(self._world, topology, devices, handover, state.objects, self._build_manager)
+        self._driver = driver = RoleDriver(
+            self._world, topology, devices, handover, state.objects, self._build_manager, process_group
+        )
         seeding = Seeding(options.get("seed"), driver.stream)
         sharing = choose_sharing(options, algo.algorithm, driver.place)
         self._meetings = meetings = Meetings(driver, state)
@@ -128,7 +150,9 @@ class Run:
         self._fetcher = fetcher = Fetcher(driver, state, meetings, course, seeding, sharing)
         self._steps = steps = Steps(driver, state, meetings, course, fetcher, options)
         self._joins = joins = Joins(driver, state, meetings, course, fetcher, steps, options, keywords["verbose"])
-        self._preparation = Preparation(driver, state.objects, seeding, course, fetcher, steps, joins)
+        adoption = Adoption(driver, state.objects, joins, options)
+        self._preparation = Preparation(driver, state.objects, seeding, course, fetcher, steps, joins, adoption)
+        course.before_start = adoption.check_at_start
         steps.mean = joins.mean
         course.on_start.append(self._check_schedulers)
         self.device = driver.device
@@ -137,6 +161,8 @@ class Run:
     def _build_manager(self, length: Length, seed: int) -> MPIManager:
         for parameter in self._steps.trainable:  # one that the loop has frozen since may be trained later
             parameter.requires_grad = True
+        if self.num_workers > 1 and (self._has_process_group or self._state.objects.distributed.roots):
+            self._options["on_worker_loss"] = "stop"
         arguments = (self._world, self._options, self._keywords, self._driver.handover, self._state)
         return build_loop_manager(*arguments, self._fetcher.first, length, seed)
 
@@ -190,7 +216,8 @@ class Run:
 
         Models move to `device`, and get the first worker's weights. They stay the objects that they are, as do
         optimizers. A DataLoader yields this worker's share of its batches. Checkpoints hold all of these, and any other
-        object with `state_dict` and `load_state_dict`.
+        object with `state_dict` and `load_state_dict`. In `allreduce`, a model may be one of `fully_shard` or
+        `DistributedDataParallel`, whose gradients torch then averages.
 
         A parameter server serves within the call that completes a model, an optimizer and a loader, or else within the
         last call before the training. It then ends its process.
@@ -211,7 +238,7 @@ class Run:
             >>> model, optimizer, loader, val_loader = run.prepare(model, optimizer, loader, val_loader)
         """
         prepared = self._preparation.prepare(objects, train, ahead)
-        if any(one in self._state.objects for one in objects):
+        if any(unwrap(one) in self._state.objects for one in objects):
             self._state.objects.load_late_objects()
         return prepared[0] if len(prepared) == 1 else tuple(prepared)
 
@@ -271,12 +298,8 @@ class Run:
             >>> with run.no_sync(run.batch_index % 4 < 3):
             ...     run.backward(loss / 4)
         """
-        before = self._steps.syncs
-        self._steps.syncs = before and not is_active
-        try:
+        with self._steps.no_sync() if is_active else nullcontext():
             yield
-        finally:
-            self._steps.syncs = before
 
     def log(self, **values: float | Tensor) -> None:
         """Record numbers for the history, the progress line and the loggers, as means over the epoch and the workers.
@@ -357,6 +380,35 @@ class Run:
             ...     torch.save(model.state_dict(), "model.pt")
         """
         return self._joins.use_centre()
+
+    # Files of weights.
+
+    def save(self, model: nn.Module, path: str | os.PathLike[str]) -> None:
+        """Write the whole weights of a model, also of a sharded one; all workers have to call this.
+
+        The first worker replaces the file atomically. It has the weights of `centre`, under the names of the model
+        without `DistributedDataParallel` and `torch.compile`.
+
+        Args:
+            model: The model.
+            path: A .safetensors file, which has tied weights once; any other name gives a file for `torch.load`.
+
+        Example:
+            >>> run.save(model, "model.safetensors")
+        """
+
+        def write() -> None:
+            with self.centre():
+                save_weights(model, Path(path), self.is_main)
+
+        self._joins.run_together("calls run.save()", write)
+
+    def load(self, model: nn.Module, path: str | os.PathLike[str]) -> None:
+        """Give a model the weights of a file, before or after `prepare`; all workers have to call this.
+
+        A sharded model needs a .safetensors file, of which each worker reads only its own part.
+        """
+        self._joins.run_together("calls run.load()", partial(read_weights, model, Path(path)))
 
     # The end.
 

@@ -62,10 +62,10 @@ class LoopState:
         self.first_epoch = self.epoch
         self.first_step = self.step
 
-    def state_dict(self, with_large: bool) -> Tree:
-        """The keys are part of the file format; `with_large` is that of `LoopObjects.state_dict`."""
+    def state_dict(self) -> Tree:
+        """The keys are part of the file format."""
         state = {
-            "objects": self.objects.state_dict(with_large),
+            "objects": self.objects.state_dict(),
             "logs": self.logs.read(),
             "recent_logs": self.recent_logs.read(),
             "epoch_random": self.epoch_random,
@@ -73,7 +73,7 @@ class LoopState:
         }
         if self.has_pending_gradients:
             gradients = [parameter.grad for parameter in self.objects.module.parameters()]
-            state["gradients"] = [None if gradient is None else gradient.to_dense() for gradient in gradients]
+            state["gradients"] = [one.to_dense() if one is not None and one.is_sparse else one for one in gradients]
         return state
 
     def load_state_dict(self, state: Tree) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import types
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -37,7 +38,6 @@ class Steps:
     A turn ends where the script fetches its next batch. Without a prepared loader, it ends with the step.
 
     Attributes:
-        syncs: False within `Run.no_sync`.
         has_gathered: Whether backward passes may lead through `Run.gather` or a `SyncBatchNorm`.
         has_loaded_state: Whether the script has loaded a state into its optimizer that the server's copy lacks.
         trainable: The parameters that were trainable when they were prepared.
@@ -77,7 +77,7 @@ class Steps:
         self._has_unsynced_gradients = False
         self._resumes_at_step = 0
         self.has_loaded_state = False
-        self.syncs = True
+        self._syncs = True
         self.has_gathered = False
         self.trainable: dict[Tensor, None] = {}
         course.at_finish.enter_context(register_optimizer_step_pre_hook(self._refuse_unprepared))
@@ -144,6 +144,26 @@ class Steps:
 
     # The backward pass.
 
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """See `Run.no_sync`. torch cannot average afterwards, so it syncs for a step that may follow the pass."""
+        distributed = self._state.objects.distributed
+        if not self._syncs or (distributed.roots and self._may_be_last_batch()):
+            yield
+            return
+        self._syncs = False
+        try:
+            with distributed.no_sync():
+                yield
+        finally:
+            self._syncs = True
+
+    def _may_be_last_batch(self) -> bool:
+        one = self._fetcher.find_training()
+        if one is None or self._course.clock is Clock.STEPS:
+            return False
+        return one.is_threaded or one.deal.steps in (None, one.deal.position)
+
     def _note_gradient(self, parameter: Tensor) -> None:
         if not self._is_in_backward:
             self._has_foreign_gradients = True
@@ -187,7 +207,7 @@ class Steps:
             turn.weight = weight
         elif weight and not is_evaluated_again:
             turn.loss = turn.loss + self._unscale(loss.detach())
-        if not state.objects.optimizers and self.syncs:
+        if not state.objects.optimizers and self._syncs:
             self._end_step(turn, None)
 
     def _differentiate(self, loss: Tensor, factor: float | None, keywords: dict[str, Any]) -> None:
@@ -203,39 +223,45 @@ class Steps:
         """Gradients that are mixed before they are averaged, over batches or workers, have to be weighted first."""
         ask = self._driver.ask
         mean = worker.mean
+        distributed = self._state.objects.distributed
         if not mean.is_needed:
             if weight:
                 self._differentiate(loss, None, keywords)
+            self._has_unsynced_gradients = not self._syncs and bool(distributed.roots)
             return
-        if new := [
-            one for one in self._state.objects.list_optimized() if one.requires_grad and one not in mean.parameters
-        ]:
+        trained = (one for one in self._state.objects.list_optimized() if one.requires_grad)
+        if new := [one for one in trained if one not in mean.parameters and one not in distributed.parameters]:
             if not self._takes_new_parameters:
                 refuse(terms.LATE_PARAMETERS, mode=self._mode)
             self._watch(new)
             mean.add_parameters(new)
         worker.collectives.loader = name_loader(self._batches[0] if self._batches else None)
         factor = None
-        if not self.syncs or self._has_unsynced_gradients or self.has_gathered:
+        needs_all = self.has_gathered or bool(distributed.roots)  # the backward pass itself communicates
+        if not self._syncs or self._has_unsynced_gradients or needs_all:
             factor = ask(partial(mean.weigh, weight))
         share = weight if factor is None else 1.0
-        overlaps = mean.overlaps and self.syncs and not self.has_gathered
+        overlaps = mean.overlaps and self._syncs and not needs_all
         if overlaps:
             ask(partial(mean.begin, share, loss if weight else None))
-        if self.has_gathered:
+        if needs_all:
             if not weight and not loss.isfinite().all():
                 stop_nan(loss)
-            with torch.autograd.set_multithreading_enabled(False):  # MPI stays on this thread
+            with torch.autograd.set_multithreading_enabled(not self.has_gathered):  # MPI stays on this thread
                 self._differentiate(loss, factor, keywords)
         elif weight:
             self._differentiate(loss, factor, keywords)
-        self._has_unsynced_gradients = not self.syncs
-        if self.syncs:
+        self._has_unsynced_gradients = not self._syncs
+        if self._syncs and mean.parameters:
             ask(mean.finish if overlaps else partial(mean.average, share))
 
     def _average_accumulated(self) -> None:
         """Average what has accumulated within `no_sync`, for a step that may follow the last batch of a pass."""
-        if self._has_unsynced_gradients and (worker := self._driver.allreduce):
+        if (
+            self._has_unsynced_gradients
+            and not self._state.objects.distributed.roots
+            and (worker := self._driver.allreduce)
+        ):
             self._has_unsynced_gradients = False
             self._driver.ask(partial(worker.mean.average, 1.0))
 
@@ -372,7 +398,8 @@ class Steps:
             refuse(terms.OWN_BACKWARD)
         self._has_foreign_gradients = False
         if self._has_unsynced_gradients:
-            if any(one.is_active for one in self._batches) or not self._batches:
+            is_after_pass = self._batches and not any(one.is_active for one in self._batches)
+            if not is_after_pass or self._state.objects.distributed.roots:
                 refuse(terms.UNSYNCED_STEP)
             self._average_accumulated()
         if self._stepping.is_by_role and has_closure:

@@ -33,6 +33,7 @@ from nnlo.manager.schedule_check import (
     check_scheduler,
     describe_epoch_steps,
 )
+from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.setup.sample_order import choose_order
@@ -151,6 +152,9 @@ class Session:
                 context = replace(context, shares_cores=not has_own_core(transport.rank, places, threads))
             context = await self._open_message_order(transport, job, context, threads)
             context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
+            if context.plan.route and not job.loop:
+                plan = await follow_torch_group(transport, job, context.train_data, context.torch_group is not None)
+                context = replace(context, train_data=plan)
             await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
             if job.loop:
                 context = await job.loop.connect(transport, job, context)
@@ -293,7 +297,7 @@ class Session:
         ranks = "one process (for more: mpirun -np 3 ...)" if is_alone else str(self.job.topology)
         if self.world.hosts_coordinator and not is_alone:
             ranks += ", the first of them in the master's process"
-        sizes = f"{context.optimized.layout.numel:,} parameters"
+        sizes = f"{context.optimized.layout.numel + context.layout.sharded:,} parameters"
         if job.loop is None or job.loop.has_dataset:
             sizes += f", {context.train_data.samples:,} training samples"
         if context.val_data and context.val_data.samples:
@@ -333,7 +337,7 @@ class Session:
             hosts=[host for host, _ in places],
             threads=threads,
             devices=devices,
-            parameters=context.optimized.layout.numel,
+            parameters=context.optimized.layout.numel + context.layout.sharded,
             train_data=describe_file_list(self.train_list),
             val_data=describe_file_list(self.val_list),
             train_samples=0 if self.job.loop and not self.job.loop.has_dataset else context.train_data.samples,

@@ -18,6 +18,7 @@ from nnlo.errors import OptionsError
 from nnlo.model import user_code
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.tensors.named import view_bytes
+from nnlo.tensors.sharded import is_sharded
 from nnlo.torch_compat import own_buffers
 
 #: A model travels in messages of about this size.
@@ -125,7 +126,7 @@ def _view_model_state(model: nn.Module) -> dict[str, Any]:
     return {
         name: value.detach() if isinstance(value, Tensor) else value
         for name, value in state.items()
-        if not is_lazy(value)
+        if not (is_lazy(value) or is_sharded(value))
     }
 
 
@@ -153,7 +154,7 @@ def set_model_state(model: nn.Module, state: dict[str, Any]) -> None:
                     setattr(owner, name, value)
         own = model.state_dict()
         result = model.load_state_dict(state, strict=False)
-        if missing := [name for name in result.missing_keys if not is_lazy(own[name])]:
+        if missing := [name for name in result.missing_keys if not (is_lazy(own[name]) or is_sharded(own[name]))]:
             raise OptionsError(f"the model of rank 0 has no '{missing[0]}': build the same model on all ranks")
 
 

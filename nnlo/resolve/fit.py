@@ -10,6 +10,7 @@ from torch import nn
 
 from nnlo.adapter import adapter_of, as_optimizer_function, as_torch_module
 from nnlo.algos import MODES
+from nnlo.compatibility import SHARDED_FIT, refuse
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
 from nnlo.manager import MPIManager
@@ -19,6 +20,7 @@ from nnlo.optim.spec import MODEL_OPTIMIZER, check_optimizer
 from nnlo.options import build_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, Values, build_manager
+from nnlo.tensors.sharded import has_shards
 from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings, option_names
 
 #: Options of TrainingDriver that name a model or data, or that make it do something other than train.
@@ -37,6 +39,8 @@ def check_model(model: object) -> nn.Module:
         raise OptionsError(f"model must be a torch.nn.Module, not {model!r:.60}")
     if isinstance(model, (nn.DataParallel, nn.parallel.DistributedDataParallel)):
         raise OptionsError(f"nnlo distributes the model itself: give model.module, without {type(model).__name__}")
+    if has_shards(model):
+        refuse(SHARDED_FIT)
     return model
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import nn
 
+from nnlo.compatibility import WHOLE_WEIGHTS, refuse
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.provenance import describe_params
@@ -19,7 +20,7 @@ from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
 from nnlo.runtime.launcher import launched_rank
 from nnlo.storage.checkpoint.contents import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
-from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
+from nnlo.storage.checkpoint.store import SHARDED_FORMAT, SavedCheckpoint, find_latest_checkpoint
 from nnlo.storage.provenance import (
     Provenance,
     find_changed_layer,
@@ -57,6 +58,8 @@ class StoredModel(ModelPytorch):
         saved = self.checkpoint
         if saved is None:
             return super().build_model()
+        if saved.manifest["format"] == SHARDED_FORMAT:
+            refuse(WHOLE_WEIGHTS, user=f"reading {saved.folder}")
         seed_everything(derive_seed(saved.manifest["job"]["seed"], SeedPurpose.MODEL))  # for frozen weights
         model = super().build_model()
         with catch_malformed_checkpoint(saved.folder):

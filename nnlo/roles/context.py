@@ -107,4 +107,5 @@ class RankContext:
             same |= dict.fromkeys(
                 ("grain", "files") if job.loop.has_dataset else ("grain", "files", "samples", "batch"), ANY
             )
+            same["loop_workers"] = job.topology.workers
         return {**same, "provenance": self.provenance}

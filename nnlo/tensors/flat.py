@@ -25,6 +25,7 @@ from torch.utils.dlpack import from_dlpack
 from nnlo.errors import OptionsError
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, parameter_dtype
+from nnlo.tensors.sharded import is_sharded
 
 HEADER_BYTES = 64
 ALIGNMENT = 64
@@ -80,6 +81,7 @@ class Layout:
         mutated: those of `parameters` that the forward pass changes.
         mutations: if their changes are sent, for each of them the new values and a mask of the changed elements.
         main_dtype: the real type of most trainable weights.
+        sharded: the number of trainable weights that torch has sharded, which no message carries.
     """
 
     dtype: torch.dtype
@@ -90,6 +92,7 @@ class Layout:
     mutated: tuple[TensorSlot, ...] = ()
     mutations: tuple[TensorSlot, ...] = ()
     main_dtype: torch.dtype | None = None
+    sharded: int = 0
 
     @property
     def numel(self) -> int:
@@ -124,7 +127,8 @@ class Layout:
         trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
         _check_tensors(module, trained)
         dtype = reduce(torch.promote_types, (parameter.dtype.to_real() for parameter in trained.values()))
-        parameters = make_slots((name, as_real(parameter).shape) for name, parameter in trained.items())
+        sharded = {name: parameter for name, parameter in module.named_parameters() if is_sharded(parameter)}
+        parameters = make_slots((name, as_real(one).shape) for name, one in trained.items() if name not in sharded)
         state = {name: tensor for name, tensor in named_tensors(module).items() if name not in trained}
         floats, others = _split_state(state, changes, dtype)
         mutated = tuple(slot for slot in parameters if slot.name in changes.mutated)
@@ -132,8 +136,10 @@ class Layout:
         buffers = make_slots([*floats, *mutations])
         slots = (parameters, buffers, make_slots(others))
         constants = {name: tensor for name, tensor in state.items() if name not in changes.changing}
-        digest = _compute_digest(dtype, slots, constants)
-        return cls(dtype, *slots, digest, mutated, buffers[len(floats) :], parameter_dtype(module))
+        shapes = {name: torch.tensor(parameter.shape) for name, parameter in sharded.items()}
+        digest = _compute_digest(dtype, slots, constants | shapes)
+        sharded_weights = sum(parameter.numel() for parameter in sharded.values() if parameter.requires_grad)
+        return cls(dtype, *slots, digest, mutated, buffers[len(floats) :], parameter_dtype(module), sharded_weights)
 
     def apply_mutations(self, vector: Tensor, buffers: Tensor) -> None:
         """Set the elements of `vector` that forward passes have changed to the mean of their new values.
@@ -158,7 +164,7 @@ def _check_tensors(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
     for name, tensor in trained.items():
         if tensor.layout is not torch.strided:
             raise OptionsError(f"parameter '{name}' of the model is sparse: train its values as a dense parameter")
-        if tensor.numel() and (other := names.setdefault(tensor.data_ptr(), name)) != name:
+        if tensor.numel() and not is_sharded(tensor) and (other := names.setdefault(tensor.data_ptr(), name)) != name:
             raise OptionsError(
                 f"'{other}' and '{name}' of the model share memory: to tie them, assign the parameter, not its data"
             )

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from nnlo.tensors.sharded import is_sharded
 from nnlo.torch_compat import COMPILED_MODULE, own_buffers, own_modules, own_parameters
 
 #: In the metadata of a weights file: the checksums of the tensors that --save-trainable-only has left out, by name.
@@ -19,8 +20,9 @@ OMITTED_KEY = "nnlo.omitted"
 
 
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:
-    """All parameters, then all buffers; a tied one appears once."""
-    return {**dict(module.named_parameters()), **dict(module.named_buffers())}
+    """All parameters, then all buffers; a tied one appears once, and a sharded one not at all."""
+    whole = {name: parameter for name, parameter in module.named_parameters() if not is_sharded(parameter)}
+    return {**whole, **dict(module.named_buffers())}
 
 
 def list_places(module: nn.Module) -> Iterator[tuple[tuple[nn.Module, str], Tensor]]:

@@ -16,6 +16,7 @@ from torch.nn.parameter import is_lazy
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import find_owner, find_parameter, list_places
 from nnlo.tensors.placement import HOST, list_attribute_tensors, replace_attribute_tensors
+from nnlo.tensors.sharded import is_sharded
 from nnlo.torch_compat import accumulation_hooks
 
 T = TypeVar("T")
@@ -31,8 +32,8 @@ class BorrowedModel:
     def __init__(self, module: nn.Module) -> None:
         self.module = module
         self._modes = [(owner, owner.training) for owner in module.modules()]
-        self._homes = {place: _Home(tensor) for place, tensor in list_places(module)}
-        self._device = next((home.device for home in self._homes.values()), HOST)
+        self._homes = {place: _Home(tensor) for place, tensor in list_places(module) if not is_sharded(tensor)}
+        self._device = next((tensor.device for _, tensor in list_places(module)), HOST)
         self._kept_elsewhere = [tensor for tensor in list_attribute_tensors(module) if tensor.device != self._device]
         for parameter in module.parameters():
             parameter.grad = None
@@ -40,7 +41,7 @@ class BorrowedModel:
     def give_back(self) -> None:
         """Leave the model its present values, in memory of its own, on the devices and in the modes that it had."""
         returned = {id(tensor): tensor for tensor in self._kept_elsewhere}
-        tensors = list(list_places(self.module))
+        tensors = [(place, tensor) for place, tensor in list_places(self.module) if not is_sharded(tensor)]
         for (owner, name), tensor in tensors:
             if id(tensor) not in returned:
                 home = self._homes.get((owner, name))

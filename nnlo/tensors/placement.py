@@ -13,6 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 from nnlo.runtime.accelerator import has_float64
 from nnlo.tensors.named import list_places
+from nnlo.tensors.sharded import is_sharded
 from nnlo.torch_compat import MODULE_INTERNALS, accumulation_hooks, backward_hooks
 
 T = TypeVar("T")
@@ -92,7 +93,7 @@ def placed_on(value: T, device: torch.device, shared: Sequence[object] = ()) -> 
 
 def move_module(module: nn.Module, device: torch.device) -> nn.Module:
     """As `module.to(device)`, but tied tensors stay tied, and parameters keep their hooks and attributes."""
-    before = [(*place, tensor) for place, tensor in list_places(module) if not is_lazy(tensor)]
+    before = [(*place, tensor) for place, tensor in list_places(module) if not (is_lazy(tensor) or is_sharded(tensor))]
     if all(tensor.device == device for _, _, tensor in before):
         return module
     module.to(device)

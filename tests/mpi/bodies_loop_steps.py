@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.training.callbacks import Callback
@@ -348,3 +348,35 @@ def body_a_callback_stops_steps_that_never_validate(comm, mode):
             take_step(run, model, optimizer, draw_batch())
             assert step < 1000
         assert run.finish()["stop_reason"] == "a callback"
+
+
+class SampleStream(IterableDataset):
+    def __iter__(self):
+        return iter(loops.dataset(47))
+
+
+RESIZED_LOADERS = {
+    "shuffled": lambda size: batches(size, 47, shuffle=True, drop_last=True),
+    "sampler": lambda size: batches(size, 47, sampler=DistributedSampler(range(47), 1, 0)),
+    "stream": lambda size: DataLoader(SampleStream(), size),
+}
+
+
+@pytest.mark.parametrize("name", RESIZED_LOADERS)
+def body_the_batch_size_may_follow_the_number_of_workers(comm, name):
+    seen = []
+    with shared_folder(comm) as folder:
+        for size in (3, 2):
+            part = comm.Split(comm.rank < size)
+            if comm.rank < size:
+                with running(part, checkpoint=folder, restore="auto") as run:
+                    model, optimizer, loader = prepare(run, RESIZED_LOADERS[name](6 // size))
+                    for _ in run.epochs(1):
+                        for batch in loader:
+                            take_step(run, model, optimizer, batch)
+                            seen += batch[2][: run.samples].tolist()
+                            if run.step == 1:
+                                signal.raise_signal(signal.SIGUSR1)
+            loops.rest_until_all_come(comm)
+    seen = comm.allreduce(seen)
+    assert len(seen) == len(set(seen)) == (45 if name == "shuffled" else 47)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import time
 from contextlib import contextmanager, suppress
 from unittest import mock
 
@@ -144,3 +145,10 @@ def assert_same(state, expected):
 def assert_alike_on_all(run, state):
     vector = torch.cat([value.flatten().double().nan_to_num() for value in state.values()])
     assert (run.gather(vector[None]) == vector).all()
+
+
+def rest_until_all_come(comm):
+    """A barrier that leaves the cores to the ranks that still work."""
+    barrier = comm.Ibarrier()
+    while not barrier.Test():
+        time.sleep(0.01)

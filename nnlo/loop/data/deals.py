@@ -97,6 +97,10 @@ class Deal(ABC):
     def close(self) -> None:
         """Stop reading."""
 
+    def convert_states(self, states: Sequence[Tree], old_size: int, new_size: int) -> Sequence[Tree]:
+        """The saved positions for another batch size. A batch of which only a part was done is taken again."""
+        return states
+
     def keep_in_step(self, least: float) -> None:  # noqa: B027
         """Cut the batches of the last step into a part for each worker, as far as parts keep `least` samples."""
 
@@ -266,6 +270,14 @@ class SharedDeal(MapDeal):
         else:
             done = {number for state in states for number in state["done"]}
             self._deal([number for number in pool if number not in done])
+
+    def convert_states(self, states: Sequence[Tree], old_size: int, new_size: int) -> Sequence[Tree]:
+        samples = sum(map(count_keys, self._order.batches))
+        done = {number for state in states for number in state["done"]}
+        pool: set[int] = set()
+        for number in set(list_pool(states[0], -(-samples // old_size))) - done:
+            pool.update(range(number * old_size // new_size, -(-(number + 1) * old_size // new_size)))
+        return [{**states[0], "pool": sorted(pool), "done": []}]
 
 
 class LongDeal(SharedDeal):
@@ -441,6 +453,9 @@ class StreamDeal(Deal):
         counts = [state.get("read", state["position"] * self._turn.workers) for state in ([own] if own else states)]
         self._read = min(counts)
         self._step = list(deque(islice(self._batches, self._read), maxlen=1))
+
+    def convert_states(self, states: Sequence[Tree], old_size: int, new_size: int) -> Sequence[Tree]:
+        return [{**state, "read": state["read"] * old_size // new_size} for state in states]
 
     def close(self) -> None:
         self._batches = iter(())

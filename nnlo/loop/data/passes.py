@@ -169,6 +169,7 @@ class Pass:
             "number": self.number,
             "index": self.fetched - len(self.pending),
             "earlier_reads": self.earlier_reads,
+            "batch_size": self.source.batch_size,
             "contents": self.list_steady_contents(),
             "spans_epochs": self.epoch is None or self.source.spans_epochs,
             **self.deal.state_dict(max(0, self.deal.position - len(self.pending))),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -9,9 +10,11 @@ from functools import cache
 from itertools import count, islice
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from nnlo.comm.torch_group import count_group_ranks
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.samplers import set_sampler_epoch
 from nnlo.data.datasets.wrappers import set_dataset_epoch
@@ -74,15 +77,35 @@ class LoaderSource:
         self.orders = LoaderOrders(loader)
         self._copy: tuple[DataLoader[Any], Feed] | None = None
         self._shards_itself: bool | None = getattr(loader.dataset, "shards_itself", None)
+        self._shards_by_group = False
 
     @property
     def is_stream(self) -> bool:
         return isinstance(self.loader.dataset, IterableDataset)
 
+    @property
+    def batch_size(self) -> int:
+        """The samples of a full batch; 0 if the loader does not say."""
+        size = getattr(self.loader.batch_sampler, "batch_size", None)
+        return size if isinstance(size, int) else 0
+
     def count_batches(self, place: Place) -> int:
         """The batches of this worker; for training, the most that any worker gets."""
         batches = len(self.loader if self.is_stream else find_batch_sampler(self.loader))
+        if self._shards_by_group:
+            return batches
         return len(range(0 if self.trains else place.worker, batches, place.workers))
+
+    def follow_group(self, workers: int) -> None:
+        """All workers call this. If they have a group in torch.distributed, a stream may take its share by that."""
+        is_declared = hasattr(self.loader.dataset, "shards_itself") or self._shards_itself
+        if is_declared or not self.is_stream or workers == 1 or count_group_ranks() != workers:
+            return
+        loader = copy_loader(self.loader, None, dataset=copy.copy(self.loader.dataset), generator=None)
+        firsts: list[Any] = [None] * workers
+        torch.distributed.all_gather_object(firsts, _fingerprint_first_batch(loader, 0, workers))
+        if not np.allclose(firsts, firsts[0]):
+            self._shards_itself = self._shards_by_group = True
 
     def set_epoch(self, epoch: int) -> None:
         """Call `set_epoch` of the sampler and the dataset. A later call by the script overrides that."""
@@ -177,10 +200,10 @@ def _locate(batches: Iterator[Any], info: WorkerInfo, step_batches: int) -> Iter
 
 def _shards_by_worker_info(loader: DataLoader[Any], workers: int) -> bool:
     """Whether the first batch of a stream depends on the `id` of `get_worker_info()`, and is otherwise repeatable."""
+    first = _fingerprint_first_batch(loader, 0, workers)
+    return _fingerprint_first_batch(loader, 1, workers) != first == _fingerprint_first_batch(loader, 0, workers)
 
-    def read_as(worker: int) -> list[float]:
-        with isolated_rng(0), WorkerContext(WorkerInfo, worker, workers):
-            return fingerprint(list(islice(copy_loader(loader, None), 1)))
 
-    first = read_as(0)
-    return read_as(1) != first == read_as(0)
+def _fingerprint_first_batch(loader: DataLoader[Any], worker: int, workers: int) -> list[float]:
+    with isolated_rng(0), WorkerContext(WorkerInfo, worker, workers):
+        return fingerprint(list(islice(copy_loader(loader, None), 1)))

@@ -14,6 +14,7 @@ import torch
 
 from nnlo.comm.base import CollectiveTransport, Waitable
 from nnlo.errors import PeerLost, TrainingError
+from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.roles.engine import LoopEngine
 from nnlo.tensors.gradients import GradientVector
 
@@ -32,16 +33,22 @@ class Call(IntEnum):
     AVERAGE = 2
     EXCHANGE = 3
     SUM = 4
-    NEXT_STEP = 5
-    END = 6  # end its turn
-    IDLE = 7  # wait for a sync point
+    FORWARD = 5  # run a model that torch distributes
+    EVALUATE = 6  # the same without gradients, which the others can follow
+    STATE_DICT = 7
+    NEXT_STEP = 8
+    END = 9  # end its turn
+    IDLE = 10  # wait for a sync point
 
 
 _DESCRIPTIONS = {
-    Call.WEIGH: "calls run.backward() within no_sync() or after gather()",
+    Call.WEIGH: "calls run.backward() within no_sync(), after gather() or for a model that torch distributes",
     Call.AVERAGE: "calls run.backward()",
-    Call.EXCHANGE: "calls run.mean(), run.gather(), run.barrier(), run.broadcast() or a SyncBatchNorm",
+    Call.EXCHANGE: "calls run.mean(), run.gather(), run.barrier(), run.broadcast(), run.save() or a SyncBatchNorm",
     Call.SUM: "differentiates the result of run.gather()",
+    Call.FORWARD: "runs a model that torch distributes, outside torch.no_grad(),",
+    Call.STATE_DICT: "calls state_dict() of a sharded model, in the place of run.save(),",
+    Call.IDLE: "has left its loop",
     Call.NEXT_STEP: "goes on to the next step",
     Call.END: "is done with its batch",
 }
@@ -54,6 +61,7 @@ class TurnCollectives:
         transport: The group of workers.
         engine: This worker's engine.
         record_size: The most numbers that `meet` is given.
+        distributed: The models that torch distributes. With any, no turn can be void.
 
     Attributes:
         loader: Stands for the loader whose batch the script has; 0 without one.
@@ -63,7 +71,10 @@ class TurnCollectives:
         is_cut_short: Whether a worker has left its loop, so that nobody trains before the next sync point.
     """
 
-    def __init__(self, transport: CollectiveTransport, engine: LoopEngine, record_size: int) -> None:
+    def __init__(
+        self, transport: CollectiveTransport, engine: LoopEngine, record_size: int, distributed: DistributedModels
+    ) -> None:
+        self._distributed = distributed
         self.transport = transport
         self._engine = engine
         self._padding = [0.0] * record_size
@@ -91,18 +102,22 @@ class TurnCollectives:
         while True:
             rows = await self._gather(row)
             calls = [row[CALL] for row in rows]
-            if call is Call.FOLLOW or min(calls) == max(calls):
+            if Call.EVALUATE in calls:
+                numbers = [int(row[RECORD]) if row[CALL] == Call.EVALUATE else 0 for row in rows]
+                if await self._distributed.share_evaluation(self.transport, numbers):
+                    continue
+            if call in (Call.FOLLOW, Call.EVALUATE) or min(calls) == max(calls):
                 return rows
             if Call.FOLLOW not in calls:
                 break
-        if Call.IDLE in calls:
+        if Call.IDLE in calls and not self._distributed.roots:
             self.is_cut_short = True
             return rows
         other = next(rank for rank, call in enumerate(calls) if call != calls[0])
         first, second = (_DESCRIPTIONS[Call(int(calls[rank]))] for rank in (0, other))
         raise TrainingError(
-            f"worker 0 {first} where worker {other} {second}: in --mode allreduce, make the same calls on all "
-            "workers; to leave a batch out, give run.backward() samples=0"
+            f"worker 0 {first} where worker {other} {second.rstrip(',')}: in --mode allreduce, make the same calls "
+            "on all workers; to leave a batch out, give run.backward() samples=0"
         )
 
     async def _gather(self, row: list[float]) -> Rows:
@@ -136,8 +151,8 @@ class TurnCollectives:
         """The rows of `meet`; None if the turn is void."""
         return await self.attempt(lambda: self.meet(call, weight, record))
 
-    async def exchange(self, data: bytes) -> list[bytes] | None:
+    async def exchange(self, call: Call, data: bytes) -> list[bytes] | None:
         """The `data` of all workers; None if the turn is void."""
-        await self.call(Call.EXCHANGE)
+        await self.call(call)
         with self._engine.waiting():
             return await self.attempt(lambda: self.transport.all_gather_bytes(data))

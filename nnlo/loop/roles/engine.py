@@ -34,14 +34,12 @@ class LoopEngine(GradientEngine):
         is_between_updates: Whether no turn waits for further ones to complete its update.
         has_trained: Whether there has been a turn since the last sync point.
         is_saving: Whether the last sync point has a checkpoint, and the script has not gone on since.
-        saves_all: Whether this worker's checkpoint has the optimizers.
     """
 
     is_idle = False
     is_between_updates = True
     has_trained = False
     is_saving = False
-    saves_all = True
 
     def __init__(
         self,
@@ -254,7 +252,8 @@ class LoopEngine(GradientEngine):
         self._handover.wants_checkpoint = not self.is_saving
         if not self.is_saving:
             return {}
-        return {**await super().state_dict(), "loop": self._state.state_dict(self.saves_all)}
+        self._state.objects.distributed.reshard()
+        return {**await super().state_dict(), "loop": self._state.state_dict()}
 
     async def close(self) -> None:
         self._optimizers.stand_in.take_step = None

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from torch import Tensor
 
+from nnlo.comm.agreement import all_gather_object
+from nnlo.comm.torch_group import count_group_ranks
 from nnlo.data.scheduler import BatchSpan
 from nnlo.logs import LOG
 from nnlo.loop.data.deals import Place
+from nnlo.loop.distributed.checkpoints import save_shards
+from nnlo.loop.objects import LARGE_ENTRIES
 from nnlo.loop.roles.averaging import GradientMean
 from nnlo.loop.roles.collectives import CALL, RECORD, Call, TurnCollectives
 from nnlo.loop.roles.engine import LoopEngine
@@ -126,8 +131,10 @@ class AllreduceWorker(LoopCollectiveWorker):
     Attributes:
         collectives: Begins each call of the script.
         mean: Averages its gradients.
+        shard_drafts: The shards that the workers have written for the last checkpoint.
     """
 
+    shard_drafts: Sequence[Any] = ()
     _has_turn = False
     _equal_rounds = 0
 
@@ -141,11 +148,13 @@ class AllreduceWorker(LoopCollectiveWorker):
         if super()._uses_buckets():
             is_default = self._link and not self._plan.forces_buckets
             bucket_bytes = DEVICE_BUCKET_BYTES if is_default else self._plan.bucket_bytes
-        self._engine.saves_all = self._workers.rank == 0
-        self.collectives = TurnCollectives(self._workers, self._engine, row_size(len(self._job.sum_names)))
+        distributed = self._state.objects.distributed
+        self.collectives = TurnCollectives(self._workers, self._engine, row_size(len(self._job.sum_names)), distributed)
         self.mean = GradientMean(self.collectives, self._link, codec, bucket_bytes)
         slots = self._context.optimized.layout.parameters
-        self.mean.add_parameters([find_parameter(self._context.module, slot.name) for slot in slots])
+        parameters = [find_parameter(self._context.module, slot.name) for slot in slots]
+        if averaged := [parameter for parameter in parameters if parameter not in distributed.parameters]:
+            self.mean.add_parameters(averaged)
         return self.mean
 
     async def _receive_initial_weights(self) -> None:
@@ -155,7 +164,7 @@ class AllreduceWorker(LoopCollectiveWorker):
     async def _broadcast_weights(self) -> None:
         if self._workers.size == 1:
             return
-        trained = [parameter for parameter in self._state.objects.list_optimized() if parameter.requires_grad]
+        trained = self._state.objects.list_replicated()
         parameters = list(self.mean.parameters | dict.fromkeys(trained))
         weights = [parameter.data.contiguous() for parameter in parameters]
         await broadcast_tensors(self._workers, weights, 0)
@@ -202,6 +211,23 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     async def _combine(self, stats: list[RoundStats]) -> Tensor:
         return self.model.update
+
+    async def _state_dict(self) -> dict[str, Any]:
+        """The first worker saves what all have alike. With torch.distributed, optimizers may divide their state."""
+        state = await super()._state_dict()
+        computing = state["computing"]
+        if not computing:
+            return state
+        objects = self._state.objects
+        if objects.distributed.mesh is not None and (base := self._job.config.checkpoints.checkpoint):
+            computing["loop"], self.shard_drafts = await save_shards(self._workers, base, objects, computing["loop"])
+        if count_group_ranks():
+            sums = await all_gather_object(self._workers, objects.sum_optimizer_states())
+            computing["loop"]["has_own_optimizers"] = sums.count(sums[0]) < len(sums)
+        if self._workers.rank and not computing["loop"].get("has_own_optimizers"):
+            for name in LARGE_ENTRIES:
+                del computing["loop"]["objects"][name]
+        return state
 
     async def _join(self, group: NewGroup) -> None:
         """After a loss, the batches of the turn that was under way are dealt again."""

@@ -25,6 +25,7 @@ from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.validation.scheduler import ValidationScheduler
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.checkpoint.store import SHARDED_FORMAT
 from nnlo.tensors.named import as_real, find_parameter
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
@@ -149,6 +150,11 @@ class LoopCheckpointer(Checkpointer):
     _is_planned = False
     _has_asked = False
 
+    def __init__(self, list_shards: Callable[[], Sequence[Any]], *arguments: Any) -> None:
+        """`list_shards` gives the drafts that the workers have written themselves."""
+        super().__init__(*arguments)
+        self._list_shards = list_shards
+
     @property
     def can_save(self) -> bool:
         return self._is_planned and not self.validation.has_updates
@@ -184,6 +190,10 @@ class LoopCheckpointer(Checkpointer):
             tree["vector"] = torch.empty(layout.numel, dtype=layout.dtype)
             for slot in layout.parameters:
                 slot.view(tree["vector"]).copy_(as_real(find_parameter(self.context.module, slot.name).detach()))
+        assert self._draft is not None
+        for shard in self._list_shards():
+            self._draft.adopt(shard)
+            self._about["format"] = SHARDED_FORMAT
         super().commit(tree, preempting)
 
 

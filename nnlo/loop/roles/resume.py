@@ -6,16 +6,18 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from nnlo.algos import Pattern
-from nnlo.compatibility import OTHER_CHECKPOINT, refuse
+from nnlo.compatibility import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.loop.data.deals import Place, list_pool
 from nnlo.loop.data.source import FIRST, LoaderSource
+from nnlo.loop.distributed.checkpoints import load_shards
 from nnlo.loop.state import LoopState
 from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.contents import RestoredCheckpoint
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.checkpoint.shards import SHARD_PREFIX
 from nnlo.tensors.named import as_real, find_parameter
 
 
@@ -60,6 +62,8 @@ class ScriptStates:
         if "loop" not in self._first["computing"]:
             refuse(OTHER_CHECKPOINT, folder=restored.checkpoint.folder)
         self._has_same_workers = numbers == list(range(1, workers + 1))
+        if self._first["computing"]["loop"].get("has_own_optimizers") and not self._has_same_workers:
+            refuse(DIVIDED_STATE, workers=len(numbers))
         if "position" in self._first["computing"]["loop"]:
             self._positions = {number: self._read(number)["computing"]["loop"]["position"] for number in numbers}
         else:
@@ -79,8 +83,12 @@ class ScriptStates:
         else:
             own = {**first, "loop": {**first["loop"], "logs": {}, "recent_logs": {}}}
         centre = self._restored.master.get("stepper", self._restored.master)
+        checkpoint = self._restored.checkpoint
         return {
             **own["loop"],
+            "shards": [
+                str(checkpoint.folder / name) for name in checkpoint.manifest["files"] if name.startswith(SHARD_PREFIX)
+            ],
             "objects": first["loop"]["objects"] | own["loop"]["objects"],
             "position": self._positions[number if self._has_same_workers else self._first_number],
             "all_passes": [one for position in self._positions.values() for one in position["passes"]],
@@ -143,6 +151,8 @@ def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> No
         as_real(find_parameter(module, slot.name).data).copy_(slot.view(weights["vector"]))
     ValidationModel(module, replace(layout, parameters=())).load_state_dict(weights | {"vector": weights["vector"][:0]})
     context.local_state.load_state_dict(saved.pop("local"))
+    if shards := saved.pop("shards"):
+        load_shards(shards, state.objects, saved)
     state.load_state_dict(saved)
     for one in saved["position"]["passes"]:
         if "index" not in one:

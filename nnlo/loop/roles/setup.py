@@ -19,6 +19,7 @@ from nnlo.data.loader import GeneratorLoader
 from nnlo.data.plan import BatchRange, TrainingDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchScheduler
 from nnlo.errors import Finished
+from nnlo.loop.distributed.checkpoints import check_shared_folder
 from nnlo.loop.handover import OPEN_END, Handover, Stepping
 from nnlo.loop.logs import LOOP_SUMS, LoggedNames
 from nnlo.loop.optimizers import OptimizerLink
@@ -166,6 +167,8 @@ class LoopRoles(OwnLoop):
         """
         assert isinstance(job.data, DatasetData)
         job.data.processes.close()
+        if self.state.objects.distributed.mesh is not None and job.config.checkpoints.checkpoint:
+            await check_shared_folder(transport, job.config.checkpoints.checkpoint)
         if self.handover.stepping is Stepping.AVERAGED:
             layout = replace(context.layout, parameters=())
             context = replace(context, layout=layout, turn=context.turn and ModelTurn(context.module, layout))
@@ -210,7 +213,7 @@ class LoopRoles(OwnLoop):
             StepLog: partial(LoopStepLog, transport, list(announcer.channels), clock.locate),
             FailureDetector: partial(LoopFailureDetector, links.arrived),
             ValidationScheduler: partial(LoopValidation, links),
-            Checkpointer: LoopCheckpointer,
+            Checkpointer: partial(LoopCheckpointer, lambda: self.allreduce.shard_drafts if self.allreduce else ()),
             BatchScheduler: partial(TurnScheduler, sync_points),
             PeerCoordinator: LoopPeerCoordinator,
             GossipCoordinator: LoopGossipCoordinator,

@@ -7,7 +7,7 @@ import os
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -20,11 +20,12 @@ from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import GeneratorLoader, mix_seed
 from nnlo.data.order_digest import OrderDigest, has_same_samples, summarize_samples
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
-from nnlo.errors import DataError
+from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import compare_samples, read_first_batch, require_pairs_for_teams
 from nnlo.runtime.rng import has_random_draws, isolated_rng
@@ -111,6 +112,35 @@ async def plan_generator(
     return TrainingDataPlan(
         samples, pools, 1, probe.sample, make_loader, measured, locator=locator, generated_batches=batches
     )
+
+
+async def follow_torch_group(
+    transport: Transport, job: Job, plan: TrainingDataPlan, is_member: bool
+) -> TrainingDataPlan:
+    """The plan once the workers have a group in torch.distributed, by which a stream may take its share.
+
+    Raises:
+        OptionsError: On every rank, if a validation would get only the first worker's share.
+    """
+
+    async def differs(data: Data | None) -> bool:
+        def read_twice() -> list[list[float]] | None:
+            if not (is_member and isinstance(data, IterableData)):
+                return None
+            data.close_files()  # its processes know nothing of the group
+            return [_fingerprint_first_batch(data, 0) for _ in range(2)]
+
+        found = list(filter(None, await run_and_gather(transport, read_twice)))
+        return bool(found) and all(first == again for first, again in found) and not np.allclose(found, found[0])
+
+    if job.config.ranks.master_trains and job.val_data is not job.data and await differs(job.val_data):
+        fault = "the validation stream takes a share by torch.distributed, but rank 0 reads it alone"
+        await raise_on_all(
+            transport, OptionsError(f"{fault}: let it yield all samples, or give --collective-backend mpi")
+        )
+    if plan.generated_batches and await differs(job.data):
+        return replace(plan, make_loader=partial(plan.make_loader, turn=(0, 1)))  # type: ignore[call-arg]
+    return plan
 
 
 def _as_worker(data: Data) -> WorkerContext:

@@ -16,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 from nnlo.adapter import adapter_of, as_torch_module
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
+from nnlo.compatibility import SHARDED_FIT, refuse
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import read_first_batch
@@ -30,6 +31,7 @@ from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.named import named_tensors
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import HOST, copy_to, device_of
+from nnlo.tensors.sharded import has_shards
 from nnlo.torch_compat import has_storage, may_share_storage
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
@@ -43,6 +45,8 @@ def build_model(job: Job) -> nn.Module:
     module = as_torch_module(job.builder.build_model())
     if not isinstance(module, nn.Module):
         raise OptionsError(f"build_model() must return a torch module, not {type(module).__name__}")
+    if has_shards(module) and not job.loop:
+        refuse(SHARDED_FIT)
     return module
 
 

@@ -8,7 +8,7 @@ from functools import partial
 from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport, World
-from nnlo.comm.torch_group import create_torch_group, default_backend, find_obstacle
+from nnlo.comm.torch_group import TorchGroup, create_torch_group, default_backend, find_obstacle, has_place_in_group
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
@@ -42,6 +42,11 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
         obstacle = _find_job_obstacle(world, transport, job)
     if obstacle is None and backend is None:
         obstacle = f"torch.distributed has no backend for {kind}"
+    if obstacle is None and job.loop:
+        place = (job.topology.nodes[transport.rank].worker - 1, job.topology.workers)
+        if all(await all_gather_object(transport, not is_worker or has_place_in_group(*place, str(backend)))):
+            group = TorchGroup(context.device, is_borrowed=True) if is_worker else None
+            return replace(routed(f"by {backend}"), torch_group=group)
     if obstacle is None:
         obstacle = await find_obstacle(transport, str(backend), context.device if is_worker else None)
     if obstacle is None:

@@ -20,6 +20,7 @@ from nnlo.algos import InitContext
 from nnlo.comm import tags
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.messages import Flag, Kind
+from nnlo.comm.torch_group import count_group_ranks
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost
 from nnlo.roles.attributes import AttributeFollower
@@ -317,7 +318,7 @@ class PeerWorker(ABC):
 
         The next collective of torch.distributed could block that worker, and the coordinator with it.
         """
-        if self._context.torch_group and self._job.config.ranks.master_trains:
+        if count_group_ranks() and self._job.config.ranks.master_trains:
             await self._barrier()
 
     async def _state_dict(self) -> dict[str, Any]:

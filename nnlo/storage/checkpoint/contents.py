@@ -27,6 +27,7 @@ ANY = "any"
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
 _FINGERPRINT_LABELS = {
+    "sharded": "fully_shard: {}",
     "digest": "another model",
     "mode": "--mode {}",
     "optimizer": "--optimizer {}",
@@ -84,6 +85,7 @@ def fingerprint(
         "exchange": algorithm.pattern.value,
         "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
         "digest": layout.digest,
+        **({"sharded": True} if layout.sharded else {}),
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
         "samples": samples,
@@ -218,7 +220,18 @@ def catch_malformed_checkpoint(folder: Path) -> Iterator[None]:
         ) from error
 
 
+def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
+    """Whether an own loop has changed its batch size along with its workers; `drop_last` then leaves other samples."""
+    is_resized = saved.get("loop_workers") not in (None, current.get("loop_workers"))
+    if not is_resized or ANY in (saved["batch"], current["batch"]) or saved["batch"] == current["batch"]:
+        return False
+    return bool(abs(saved["samples"] - current["samples"]) < max(saved["batch"], current["batch"]))
+
+
 def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
+    saved = {"sharded": False, **saved}
+    if _has_rebatched(saved, current):
+        current = {**current, "batch": ANY, "samples": ANY}
     for name, template in _FINGERPRINT_LABELS.items():
         if name in saved and current.get(name, False) not in (saved[name], ANY):
             old, new = (template.format(value) for value in (saved[name], current.get(name, False)))

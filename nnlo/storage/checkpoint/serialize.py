@@ -9,8 +9,11 @@ from __future__ import annotations
 import copy
 import io
 import json
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+import math
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import torch
@@ -120,18 +123,10 @@ class SerializedTree:
 
     def __init__(self, tree: Tree) -> None:
         tensors: dict[str, Tensor] = {}
-        header: dict[str, Any] = {"__metadata__": {METADATA_KEY: json.dumps(_encode(tree, tensors))}}
-        self._tensors = []
-        end = 0
-        for name, tensor in sorted(tensors.items(), key=lambda item: (-item[1].itemsize, item[0])):
-            offsets = [end, end + tensor.nbytes]
-            header[name] = {"dtype": _DTYPE_NAMES[tensor.dtype], "shape": tensor.shape, "data_offsets": offsets}
-            self._tensors.append(tensor)
-            end += tensor.nbytes
-        text = json.dumps(header, separators=(",", ":")).encode()
-        text += b" " * (-len(text) % _LENGTH_BYTES)
-        self._head = len(text).to_bytes(_LENGTH_BYTES, "little") + text
-        self._nbytes = len(self._head) + end
+        metadata = {METADATA_KEY: json.dumps(_encode(tree, tensors))}
+        self._tensors = dict(sorted(tensors.items(), key=lambda item: (-item[1].itemsize, item[0])))
+        self._head = encode_header(self._tensors, metadata)
+        self._nbytes = len(self._head) + sum(tensor.nbytes for tensor in tensors.values())
 
     def __len__(self) -> int:
         """The size of the file in bytes."""
@@ -139,9 +134,80 @@ class SerializedTree:
 
     def __iter__(self) -> Iterator[memoryview]:
         yield memoryview(self._head)
-        for tensor in self._tensors:
-            for piece in torch.split(view_bytes(tensor.resolve_conj().resolve_neg()), PIECE_BYTES):
-                yield piece.cpu().numpy().data
+        for tensor in self._tensors.values():
+            yield from iterate_bytes(tensor)
+
+
+def encode_header(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> bytes:
+    """The start of a safetensors file, which the bytes of the tensors follow in this order."""
+    header: dict[str, Any] = {"__metadata__": metadata}
+    end = 0
+    for name, tensor in tensors.items():
+        offsets = [end, end + tensor.nbytes]
+        header[name] = {"dtype": _DTYPE_NAMES[tensor.dtype], "shape": tensor.shape, "data_offsets": offsets}
+        end += tensor.nbytes
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % _LENGTH_BYTES)
+    return len(text).to_bytes(_LENGTH_BYTES, "little") + text
+
+
+def iterate_bytes(tensor: Tensor) -> Iterator[memoryview]:
+    for piece in torch.split(view_bytes(tensor.resolve_conj().resolve_neg()), PIECE_BYTES):
+        yield piece.cpu().numpy().data
+
+
+@dataclass(frozen=True)
+class StoredTensor:
+    """A tensor that lies in a file from the byte `start` on. Unlike a mapped file, it takes no memory."""
+
+    path: Path
+    start: int
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+
+    @property
+    def row_bytes(self) -> int:
+        return math.prod(self.shape[1:]) * self.dtype.itemsize
+
+    def read_rows(self, first: int, count: int) -> Tensor:
+        """Raises DataError if the file cannot be read. A scalar has one row."""
+        rows = torch.empty((count, *self.shape[1:]), dtype=self.dtype, device="cpu")
+        with _open_safetensors(self.path) as file:
+            file.seek(self.start + first * self.row_bytes)
+            if file.readinto(view_bytes(rows).numpy().data) != rows.nbytes:
+                raise ValueError("it ends early")
+        return rows
+
+
+@contextmanager
+def _open_safetensors(path: Path) -> Iterator[io.BufferedReader]:
+    try:
+        with open(path, "rb") as file:
+            yield file
+    except OSError as error:
+        raise DataError(f"{path}: cannot read ({error.strerror}): all workers have to reach this file") from None
+    except _MALFORMED as error:
+        raise DataError(f"{path}: not a safetensors file, or a damaged one ({error})") from None
+
+
+def read_header(path: Path) -> tuple[dict[str, StoredTensor], dict[str, str]]:
+    """The tensors and the metadata of a safetensors file. Raises DataError."""
+    with _open_safetensors(path) as file:
+        length = int.from_bytes(file.read(_LENGTH_BYTES), "little")
+        header = json.loads(file.read(min(length, _MAX_HEADER_BYTES)))
+        metadata = header.pop("__metadata__", {})
+        first = _LENGTH_BYTES + length
+        tensors = {
+            name: StoredTensor(path, first + entry["data_offsets"][0], _DTYPES[entry["dtype"]], tuple(entry["shape"]))
+            for name, entry in header.items()
+        }
+    return tensors, metadata
+
+
+def read_outline(path: Path) -> Tree:
+    """The tree in a file, with a `StoredTensor` in the place of each tensor. Raises DataError."""
+    tensors, metadata = read_header(path)
+    return _decode(json.loads(metadata[METADATA_KEY]), tensors)
 
 
 class TreeReader:
@@ -250,7 +316,7 @@ def _encode_mapping(value: dict[Any, Tree], tensors: dict[str, Tensor]) -> Any:
     return {_NUMBERED: [[key, _encode(item, tensors)] for key, item in value.items()]}
 
 
-def _decode(value: Any, tensors: dict[str, Tensor]) -> Tree:
+def _decode(value: Any, tensors: Mapping[str, Tensor | StoredTensor]) -> Tree:
     """The inverse of `_encode`."""
     if isinstance(value, list):
         return [_decode(item, tensors) for item in value]

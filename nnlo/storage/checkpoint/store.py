@@ -3,6 +3,7 @@
     BASE/000012/manifest.json         what the checkpoint holds, with the size and the SHA-256 of each file
     BASE/000012/master.safetensors    one file for each rank that has something to keep
     BASE/000012/worker-1.safetensors
+    BASE/000012/shard-1.safetensors   a worker's part of a sharded model and its optimizer (see `shards`)
     BASE/000012/history.jsonl         the epochs and validations (see `history_log`); in format 1 the record has them
     BASE/best                         the name of the best checkpoint, if one is to be kept
     BASE/status.json                  how the run is doing, or how it ended (see `nnlo.runtime.status`)
@@ -23,6 +24,7 @@ import tempfile
 import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +42,8 @@ from nnlo.storage.io.atomic import (
 
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.
 FORMAT = 2
+#: The format of a checkpoint that has shards, and is otherwise the same.
+SHARDED_FORMAT = 3
 MANIFEST_FILE = "manifest.json"
 BEST_FILE = "best"
 _NAME_PATTERN = re.compile(r"\d{6,}")
@@ -136,6 +140,23 @@ class CheckpointDraft:
             self._files[name] = dict(file_info)
 
         self._attempt(append)
+
+    def hand_over(self) -> dict[str, Any]:
+        """Sync the files to disk, and describe them for `adopt` of another rank's draft in the same folder."""
+        for name in self._files:
+            self._attempt(partial(fsync_path, self.folder / name))
+        if self.error is not None:
+            self.discard()
+        return {"folder": self.folder.name, "files": self._files, "error": self.error}
+
+    def adopt(self, other: Mapping[str, Any]) -> None:
+        """Take over the files or the error of another rank's draft."""
+        folder = self._base / other["folder"]
+        self.error = self.error or other["error"]
+        for name in other["files"]:
+            self._attempt(partial(os.rename, folder / name, self.folder / name))
+        self._files |= other["files"]
+        shutil.rmtree(folder, ignore_errors=True)
 
     def drop_file(self, name: str) -> None:
         """Close the file if it is open, and delete it."""
@@ -340,7 +361,7 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
         raise DataError(f"{path}: cannot read ({error.strerror})") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise DataError(f"{path}: damaged: it is not as it was written") from None
-    if not isinstance(content, dict) or content.get("format") not in (1, FORMAT):
+    if not isinstance(content, dict) or content.get("format") not in (1, FORMAT, SHARDED_FORMAT):
         raise DataError(f"{folder}: a checkpoint of another version: use the nnlo of its run")
     return content
 

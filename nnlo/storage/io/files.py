@@ -26,6 +26,7 @@ from nnlo.storage.io.atomic import (
 from nnlo.storage.io.export import FORMATS
 from nnlo.storage.io.strict_json import dumps
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
+from nnlo.tensors.sharded import has_shards
 
 
 @dataclass(frozen=True)
@@ -120,8 +121,8 @@ class OutputFiles:
         check_writable(self.folder, self.paths, self.overwrite, f"--output {self.folder}", "give another --trial-name")
 
     def write_selected_weights(self, module: nn.Module) -> None:
-        """Write the weights, if they are selected. Raises DataError if a file cannot be written."""
-        if self.selection.weights:
+        """Write the weights, if they are selected and this rank has all. Raises DataError if that fails."""
+        if self.selection.weights and not has_shards(module):
             self.write_weights(module)
 
     def write(self, history: Mapping[str, Any]) -> tuple[Path, ...]:

@@ -7,6 +7,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -17,6 +18,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
+from nnlo.compatibility import WHOLE_WEIGHTS, refuse
 from nnlo.errors import describe_error
 from nnlo.logs import LOG, warn_once
 from nnlo.model.weight_files import PROVENANCE_KEY
@@ -24,6 +26,7 @@ from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
 from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, saved_name, split_for_safetensors, view_bytes
+from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.tensors.structure import map_tensors
 from nnlo.torch_compat import get_metadata, set_metadata
 
@@ -75,12 +78,14 @@ def write_weights(paths: WeightFiles, module: nn.Module) -> None:
         with atomic_write(paths.safetensors) as temporary, _catch_disk_errors():
             save_safetensors(state, temporary)
 
-    def write_pt() -> None:
-        with atomic_write(paths.pt) as temporary, open(temporary, "wb") as file, _catch_disk_errors():
-            torch.save(unpickle_entries(state), file)
-
-    if error := merge_write_errors(map(try_write, (write_safetensors, write_pt))):
+    if error := merge_write_errors([try_write(write_safetensors), try_write(partial(write_pt, paths.pt, state))]):
         raise error
+
+
+def write_pt(path: Path, state: Mapping[str, Any]) -> None:
+    """Write a result of `copy_state_dict` for `torch.load`. Raises WriteError."""
+    with atomic_write(path) as temporary, open(temporary, "wb") as file, _catch_disk_errors():
+        torch.save(unpickle_entries(state), file)
 
 
 def save_safetensors(state: Mapping[str, Any], path: Path) -> None:
@@ -124,15 +129,18 @@ def _catch_disk_errors() -> Iterator[None]:
         raise cause if isinstance(cause, OSError) else OSError(str(error).partition("\n")[0]) from error
 
 
-def copy_state_dict(module: nn.Module, borrows: bool = False) -> dict[str, Any]:
+def copy_state_dict(module: nn.Module, borrows: bool = False, keeps_shards: bool = False) -> dict[str, Any]:
     """The module's state_dict on the CPU, with every tensor in memory of its own; tied tensors remain tied.
 
     Parameters that are views of one large tensor would otherwise each be saved with all of it. Names are those of the
     model without torch.compile. The checksums of tensors that `select_saved_tensors` leaves out are in the metadata.
     Entries that are no tensors become plain values if the model takes such, and the metadata has them encoded.
     With `borrows`, large tensors only seem to have memory of their own, and change with the module's.
+    With `keeps_shards`, sharded parameters stay the objects that they are; otherwise they raise OptionsError.
     """
-    original = module.state_dict()
+    if has_shards(module) and not keeps_shards:
+        refuse(WHOLE_WEIGHTS, user="a callback that saves the model")
+    original = module.state_dict(keep_vars=True) if has_shards(module) else module.state_dict()
     untrained = _UNTRAINED.get(module, {})
     state: OrderedDict[str, Any] = OrderedDict()
     omitted = {}
@@ -141,7 +149,7 @@ def copy_state_dict(module: nn.Module, borrows: bool = False) -> dict[str, Any]:
     for name, value in zip(map(saved_name, original), original.values(), strict=True):
         if name in untrained and compute_checksum(value) == untrained[name]:
             omitted[name] = untrained[name]
-        elif isinstance(value, Tensor):
+        elif isinstance(value, Tensor) and not is_sharded(value):
             key = memory_key(name, value)
             if key not in copies and borrows and _can_borrow(value) and value.data_ptr() not in borrowed:
                 borrowed.add(value.data_ptr())
@@ -199,13 +207,13 @@ def safetensors_metadata(state: Mapping[str, Any]) -> dict[str, str]:
     return metadata
 
 
-def drop_tied_tensors(state: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Each tensor once, under the first of its names in alphabetical order, as in safetensors.
+def drop_tied_tensors(state: Mapping[str, Any], is_alphabetical: bool = True) -> dict[str, Tensor]:
+    """Each tensor once, under the first of its names: in alphabetical order, as in safetensors, or in the model's.
 
     Of other entries, only the tensors that the metadata refers to are included.
     """
     names: dict[int, str] = {}
-    for name in sorted(state):
+    for name in sorted(state) if is_alphabetical else state:
         if isinstance(state[name], Tensor):
             names.setdefault(id(state[name]), name)
     tensors = {key: part for name in names.values() for key, part in split_for_safetensors(name, state[name]).items()}

@@ -1,0 +1,180 @@
+"""Takes a model that torch distributes into the run: checks it, and has the workers meet before its collectives.
+
+A worker that waits within torch.distributed notices nothing else. So the workers compare their calls first, and a
+mistake of the script is named where it would hang.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from nnlo import compatibility as terms
+from nnlo.comm.torch_group import count_group_ranks
+from nnlo.compatibility import refuse
+from nnlo.loop.distributed.models import find_roots
+from nnlo.loop.distributed.process_group import check_group
+from nnlo.loop.driver import RoleDriver
+from nnlo.loop.joins import Joins
+from nnlo.loop.meetings import FORWARD, STATE_DICT
+from nnlo.loop.objects import LoopObjects
+from nnlo.tensors.sharded import (
+    has_flat_shards,
+    is_data_parallel,
+    is_first_replica,
+    is_sharded,
+    list_sharded_modules,
+    local_part,
+)
+from nnlo.torch_compat import is_in_backward_pass
+
+#: Two shards are compared by so many of their first weights.
+_COMPARED_WEIGHTS = 16
+
+
+class _Hook:
+    """A hook of a module, which does nothing in a copy or a pickle of the module."""
+
+    def __init__(self, function: Callable[..., None] | None = None) -> None:
+        self._function = function and torch.compiler.disable(function)  # type: ignore[no-untyped-call]
+
+    def __call__(self, *arguments: Any) -> None:
+        if self._function:
+            self._function(*arguments)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Hook, ()
+
+
+@dataclass(eq=False)
+class Adoption:
+    """Adds models to `LoopObjects.distributed`; `options` are those of the run."""
+
+    driver: RoleDriver
+    objects: LoopObjects
+    joins: Joins
+    options: dict[str, Any]
+
+    def adopt(self, model: nn.Module) -> None:
+        """Take the parts of a model that torch distributes, if any. Raises OptionsError if the run cannot."""
+        distributed = self.objects.distributed
+        if has_flat_shards(model):
+            refuse(terms.FLAT_SHARDS)
+        known = set(nn.ModuleList(distributed.roots).modules())
+        roots = [root for root in find_roots(model) if root not in known]
+        for root in roots:
+            self._check_options(is_sharded=bool(list_sharded_modules(root)))
+            distributed.add(root, self.driver.device)
+            self._add_hooks(root)
+        sharded = {name: one for name, one in model.named_parameters() if is_sharded(one)}
+        self._check_shards(model, sharded)
+        if roots and sharded:
+            self._align_replicas(sharded)
+            self._warn_of_equal_shards(sharded)
+
+    def check_at_start(self) -> None:
+        """Raises OptionsError if the script has distributed a model too late for nnlo, or for its optimizer."""
+        objects = self.objects
+        if not count_group_ranks():
+            return
+        known = set(nn.ModuleList(objects.distributed.roots).modules())
+        prepared = nn.ModuleList(objects.modules)
+        if not known.issuperset(find_roots(prepared)):
+            refuse(terms.LATE_SHARDING)
+        if objects.distributed.mesh is not None and not objects.list_trained():
+            refuse(terms.EARLY_OPTIMIZER)
+        parts = set(prepared.modules())
+        for one in gc.get_objects():
+            if type(one) is DistributedDataParallel and one not in known and getattr(one, "module", None) in parts:
+                self.driver.at_end.enter_context(one.register_forward_pre_hook(lambda *_: refuse(terms.LATE_SHARDING)))
+
+    def _check_options(self, is_sharded: bool) -> None:
+        options = self.options
+        kind = "fully_shard" if is_sharded else "DistributedDataParallel"
+        if options["mode"] != "allreduce":
+            refuse(terms.DISTRIBUTED_MODE, kind=kind, mode=options["mode"])
+        if options.get("compress") not in (None, "none"):
+            refuse(terms.DISTRIBUTED_CODEC, kind=kind)
+        if options.get("on_worker_loss") == "continue":
+            refuse(terms.DISTRIBUTED_LOSS, kind=kind)
+        for name in ("save_best", "save_trainable_only"):
+            if is_sharded and options.get(name):
+                refuse(terms.WHOLE_WEIGHTS, user=name)
+
+    def _check_shards(self, model: nn.Module, sharded: dict[str, Any]) -> None:
+        distributed = self.objects.distributed
+        managed = set(nn.ModuleList(list_sharded_modules(model)).parameters())
+        for name, parameter in sharded.items():
+            if parameter not in managed or not is_data_parallel(parameter):
+                refuse(terms.TENSOR_PARALLEL, name=name)
+            if distributed.mesh is None:
+                distributed.mesh = parameter.device_mesh
+                check_group(distributed.mesh.size(), self.driver.place.workers)
+            if parameter.device_mesh != distributed.mesh:
+                refuse(terms.SEVERAL_MESHES, name=name)
+            if parameter.is_meta:
+                refuse(terms.META_MODEL, name=name)
+
+    def _align_replicas(self, sharded: dict[str, Any]) -> None:
+        """On a mesh that replicates, give all replicas the weights of the first: FSDP takes them to be equal."""
+        mesh = self.objects.distributed.mesh
+        for parameter in sharded.values():
+            local = local_part(parameter)
+            for axis, placement in enumerate(parameter.placements):
+                if placement.is_replicate() and local.numel():
+                    values = local.to(mesh.device_type).contiguous()
+                    group = mesh.get_group(axis)
+                    dist.broadcast(values, dist.get_global_rank(group, 0), group)
+                    local.copy_(values)
+
+    def _warn_of_equal_shards(self, sharded: dict[str, Any]) -> None:
+        own = {
+            name: local_part(parameter).flatten()[:_COMPARED_WEIGHTS].tolist()
+            for name, parameter in sharded.items()
+            if is_first_replica(parameter) and parameter.is_floating_point()
+        }
+        first, *others = (answer.value for answer in self.joins.exchange("prepares a sharded model", own))
+        for name, weights in first.items():
+            if len(set(weights)) > 2 and any(other.get(name) == weights for other in others):
+                self.joins.meetings.warn(
+                    f"the shards of '{name}' begin with the same random numbers, so its rows repeat: if you initialise "
+                    "the model after fully_shard, call torch.manual_seed(seed + run.worker) before that"
+                )
+                return
+
+    def _add_hooks(self, root: nn.Module) -> None:
+        hooks = self.driver.at_close
+        hooks.enter_context(root.register_forward_pre_hook(_Hook(self._before_forward), prepend=True, with_kwargs=True))
+        if isinstance(root, DistributedDataParallel):
+            check_group(root.process_group.size(), self.driver.place.workers)
+        else:
+            hooks.enter_context(root.register_state_dict_pre_hook(_Hook(self._before_state_dict)))  # type: ignore[no-untyped-call]
+
+    @property
+    def _is_by_script(self) -> bool:
+        driver = self.driver
+        return driver.is_open and not (driver.is_running or self.objects.is_internal) and driver.place.workers > 1
+
+    def _before_forward(self, root: nn.Module, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
+        distributed = self.objects.distributed
+        if self.driver.is_running and not distributed.is_following and self.driver.place.workers > 1:
+            refuse(terms.WHOLE_WEIGHTS, user="a callback that runs the model")
+        if not self._is_by_script or is_in_backward_pass():
+            return
+        if torch.is_grad_enabled():
+            self.joins.exchange(FORWARD)
+            return
+        distributed.inputs = (arguments, keywords)
+        self.joins.meetings.announce_evaluation(distributed.roots.index(root) + 1)
+        distributed.inputs = None
+
+    def _before_state_dict(self, *_: object) -> None:
+        if self._is_by_script:
+            self.joins.exchange(STATE_DICT)

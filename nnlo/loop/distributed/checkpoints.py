@@ -1,0 +1,50 @@
+"""The workers' side of a checkpoint with shards, which go straight to a folder that all of them reach."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.base import Transport
+from nnlo.compatibility import LOCAL_FOLDER, refuse
+from nnlo.logs import warn_once
+from nnlo.loop.objects import LoopObjects
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.checkpoint.shards import ShardReader, split_shards, write_shard
+from nnlo.storage.checkpoint.store import CheckpointDraft
+from nnlo.tensors.named import find_parameter
+from nnlo.tensors.sharded import is_sharded
+
+
+async def check_shared_folder(transport: Transport, base: Path) -> None:
+    """Raises OptionsError on all ranks unless each sees what rank 0 creates in the checkpoint folder."""
+    draft = CheckpointDraft(base) if transport.rank == 0 else None
+    name = (await all_gather_object(transport, draft and draft.folder.name))[0]
+    try:
+        await run_on_all(transport, lambda: (base / name).is_dir() or refuse(LOCAL_FOLDER, folder=base))
+    finally:
+        if draft:
+            draft.discard()
+
+
+async def save_shards(workers: Transport, base: Path, objects: LoopObjects, state: Tree) -> tuple[Tree, list[Any]]:
+    """Write this worker's shards of the model and of the script's `state`.
+
+    Returns:
+        The state with references to the shards, and the drafts of all workers for rank 0 to adopt.
+    """
+    weights = {name: parameter for name, parameter in objects.module.named_parameters() if is_sharded(parameter)}
+    if workers.rank == 0 and weights and "gradients" in state and not any(map(is_sharded, state["gradients"])):
+        warn_once("a checkpoint lacks the gradients that FSDP holds back within no_sync: end each epoch with a step")
+    shards: dict[str, Tree] = {}
+    state = split_shards(state | {"sharded_weights": weights}, shards)
+    return state, await all_gather_object(workers, write_shard(base, workers.rank + 1, shards))
+
+
+def load_shards(paths: list[str], objects: LoopObjects, saved: Tree) -> None:
+    """Give the model its shards, and replace the references in a script's `saved` state. Raises DataError."""
+    reader = ShardReader(map(Path, paths))
+    for name, reference in saved.pop("sharded_weights").items():
+        reader.fill(find_parameter(objects.module, name), reference)
+    saved.update(reader.join(saved, objects.distributed.mesh))

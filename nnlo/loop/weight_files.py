@@ -1,0 +1,94 @@
+"""`Run.save` and `Run.load`: the whole weights of a model, of which a worker may hold only a shard."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from safetensors.torch import load_file
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from nnlo.errors import OptionsError
+from nnlo.loop.distributed.models import unwrap
+from nnlo.model.weight_files import load_weights
+from nnlo.storage.checkpoint.serialize import encode_header, iterate_bytes, read_header
+from nnlo.storage.checkpoint.shards import copy_overlap
+from nnlo.storage.io.atomic import atomic_write
+from nnlo.storage.io.weights import copy_state_dict, drop_tied_tensors, safetensors_metadata, write_pt
+from nnlo.tensors.named import saved_name
+from nnlo.tensors.sharded import has_shards, is_sharded
+from nnlo.torch_compat import COMPILED_MODULE
+
+_SAFETENSORS = ".safetensors"
+
+
+def _strip_wrappers(model: nn.Module) -> nn.Module:
+    inner = getattr(model, COMPILED_MODULE, model)
+    return unwrap(inner) if isinstance(inner, DistributedDataParallel) else model
+
+
+def save_weights(model: nn.Module, path: Path, writes: bool) -> None:
+    """All workers call this, and one `writes`. Sharded tensors are gathered one at a time. Raises WriteError."""
+    if not (writes or has_shards(model)):
+        return
+    state = copy_state_dict(_strip_wrappers(model), borrows=True, keeps_shards=True)
+    unique = drop_tied_tensors(state, is_alphabetical=False)
+    tensors = dict(sorted(unique.items(), key=lambda item: -item[1].itemsize))  # so that all are aligned
+    wholes = map(_gather, tensors.values())
+    try:
+        if writes:
+            _write(path, state, tensors, wholes)
+    finally:
+        deque(wholes, maxlen=0)  # also after an error, since the others wait
+
+
+def _gather(tensor: Any) -> Tensor:
+    whole: Tensor = tensor.detach().to(tensor.device_mesh.device_type).full_tensor() if is_sharded(tensor) else tensor
+    return whole
+
+
+def _write(path: Path, state: dict[str, Any], tensors: Mapping[str, Tensor], wholes: Iterator[Tensor]) -> None:
+    if path.suffix != _SAFETENSORS and not any(map(is_sharded, state.values())):
+        write_pt(path, state)
+        return
+    with atomic_write(path) as temporary:
+        with open(temporary, "wb") as file:
+            file.write(encode_header(tensors, safetensors_metadata(state)))
+            for pieces in map(iterate_bytes, wholes):
+                file.writelines(pieces)
+        if path.suffix != _SAFETENSORS:  # torch.save needs all tensors at once, which a mapped file gives it
+            mapped = {id(tensors[name]): whole for name, whole in load_file(temporary).items()}
+            state.update({name: mapped[id(value)] for name, value in state.items() if is_sharded(value)})
+            write_pt(temporary, state)
+
+
+def read_weights(model: nn.Module, path: Path) -> None:
+    """Give a model the weights of a file; of a sharded model, each worker reads only its part.
+
+    Raises:
+        OptionsError, DataError: If the file does not fit the model, or cannot be read.
+    """
+    model = _strip_wrappers(model)
+    if not has_shards(model):
+        load_weights(model, path)
+        return
+    if path.suffix != _SAFETENSORS:
+        raise OptionsError(f"{path}: a sharded model reads its parts from a {_SAFETENSORS} file: save it as one")
+    stored, _ = read_header(path)
+    state = {saved_name(name): value for name, value in model.state_dict(keep_vars=True).items()}
+    found = {id(value) for name, value in state.items() if name in stored}  # tied weights are stored once
+    _check_names(path, "the file has no", (name for name, value in state.items() if id(value) not in found))
+    _check_names(path, "the model has no", (name for name in stored if name not in state))
+    _check_names(path, "the shapes differ for", (name for name in stored if state[name].shape != stored[name].shape))
+    if any(value.is_meta for value in state.values()):
+        raise OptionsError("run.load(): the model is on the meta device: first call model.to_empty(device=run.device)")
+    for name, tensor in stored.items():
+        copy_overlap(state[name], tensor, [0] * len(tensor.shape))
+
+
+def _check_names(path: Path, fault: str, names: Iterable[str]) -> None:
+    for name in names:
+        raise OptionsError(f"{path}: {fault} '{name}': give a file with the weights of this model")

@@ -1,0 +1,241 @@
+"""Bodies for test_sharded.py: loops with torch.distributed on four ranks, against one process without nnlo."""
+
+from __future__ import annotations
+
+import copy
+import errno
+import os
+from contextlib import nullcontext
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from safetensors.torch import load_file, load_model
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+import nnlo
+from nnlo.errors import DataError, OptionsError, TrainingError
+from nnlo.storage.checkpoint import store
+from tests.support import loops, sharded
+from tests.support.loops import assert_same, warnings_of_nnlo
+from tests.support.rank_files import shared_folder
+from tests.support.sharded import Model, assert_equal_to_plain, running, texts, train, whole_weights
+
+
+@pytest.mark.parametrize("kind", ["fsdp", "hybrid", "blocks", "ddp"])
+@pytest.mark.parametrize("accumulation", [1, 3])
+def body_the_weights_are_those_of_one_process(comm, kind, accumulation):
+    with running(comm) as run:
+        assert_equal_to_plain(whole_weights(train(run, kind, accumulation)), accumulation=accumulation)
+        assert run.finish()["parameters"] == sum(one.numel() for one in Model().parameters() if one.requires_grad)
+
+
+def body_no_sync_reduces_nothing(comm):
+    with running(comm) as run:
+        model, *_ = sharded.prepare(run, "fsdp")
+        gain = model.gain
+        for step in run.steps(2):
+            with run.no_sync(step == 0):
+                run.backward(model(texts(2)).mean())
+            assert (gain.grad is None) == (step == 0)
+
+
+@pytest.mark.parametrize("kind", ["fsdp", "ddp"])
+@pytest.mark.parametrize("samples", [1, 9])
+def body_an_evaluation_sees_each_sample_once(comm, kind, samples):
+    @torch.no_grad()
+    def evaluate(model):
+        plain = copy.deepcopy(template)
+        plain.load_state_dict(whole_weights(model))
+        expected = plain(texts(samples))
+        own = torch.cat([expected[:0], *map(model, loader)])
+        torch.testing.assert_close(run.mean(own.mean(), len(own)), expected.mean())
+        torch.testing.assert_close(torch.cat([run.gather(model(batch)) for batch in loader]), expected)
+        if run.is_main:
+            torch.testing.assert_close(model(texts(samples)), expected)
+
+    template = Model()
+    with running(comm) as run:
+        loader = run.prepare(DataLoader(texts(samples), 2), train=False)
+        model, optimizer, *_ = sharded.prepare(run, kind)
+        evaluate(model)
+        for _ in run.steps(2):
+            run.backward(model(texts(2 + run.worker)).mean())
+            optimizer.step()
+            evaluate(model)
+        evaluate(model)
+
+
+@pytest.mark.parametrize(("accumulation", "stop"), [(1, (1, 0)), (3, (0, 3))])
+def body_a_stopped_run_resumes_to_the_same_bits(comm, accumulation, stop):
+    evaluate = torch.no_grad()(lambda model: model(texts(1)))
+    with running(comm) as run:
+        expected = whole_weights(train(run, "fsdp", accumulation))
+    with shared_folder(comm) as folder:
+        with running(comm, checkpoint=folder, checkpoint_interval=1) as run:
+            train(run, "fsdp", accumulation, stop, evaluate)
+            pytest.fail("the run has not stopped")
+        for _ in ("resumed", "finished"):
+            with running(comm, checkpoint=folder, restore="auto") as run:
+                assert_same(whole_weights(train(run, "fsdp", accumulation)), expected)
+        assert not list(folder.glob(f"{store.UNFINISHED_PREFIX}*"))
+
+
+@pytest.mark.parametrize(
+    ("first_kind", "first_size", "second_kind", "second_size"),
+    [
+        ("fsdp", 4, "fsdp", 3),
+        ("fsdp", 1, "hybrid", 4),
+        ("hybrid", 4, "fsdp", 1),
+        ("columns", 3, "columns", 2),
+        ("blocks", 2, "blocks", 4),
+        ("ddp", 4, "plain", 3),
+    ],
+)
+def body_a_run_resumes_at_another_size(comm, first_kind, first_size, second_kind, second_size):
+    with shared_folder(comm) as folder:
+        for kind, size, stop in [(first_kind, first_size, (1, 0)), (second_kind, second_size, None)]:
+            part = comm.Split(comm.rank < size)
+            if comm.rank < size:
+                with running(part, checkpoint=folder, restore="auto") as run:
+                    assert_equal_to_plain(whole_weights(train(run, kind, stop=stop)))
+                assert (run.step == 8) == (stop is None)
+            loops.rest_until_all_come(comm)
+
+
+def body_a_damaged_shard_gives_way_to_the_checkpoint_before(comm):
+    with shared_folder(comm) as folder:
+        with running(comm, checkpoint=folder, checkpoint_interval=1) as run:
+            train(run, "fsdp")
+        if comm.rank == 0:
+            shard = folder / "000002" / "shard-3.safetensors"
+            shard.write_bytes(shard.read_bytes()[:-8] + bytes(8))
+        with warnings_of_nnlo() as warnings, running(comm, checkpoint=folder, restore="auto") as run:
+            assert_equal_to_plain(whole_weights(train(run, "fsdp")))
+    assert comm.rank or any("shard-3.safetensors: damaged" in text for text in warnings)
+
+
+def body_a_checkpoint_without_all_shards_is_not_committed(comm):
+    full_disk = mock.patch.object(store, "write_all", side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    with shared_folder(comm) as folder:
+        with (
+            full_disk if comm.rank == 2 else nullcontext(),
+            running(comm, checkpoint=folder, checkpoint_interval=1) as run,
+        ):
+            assert_equal_to_plain(whole_weights(train(run, "fsdp")))
+        assert [path for path in folder.iterdir() if path.is_dir()] == []
+
+
+def body_a_folder_of_one_host_is_refused(comm):
+    with shared_folder(comm) as folder:
+        own = folder / str(comm.rank // 2)
+        with pytest.raises(OptionsError, match="shared file system"), running(comm, checkpoint=own) as run:
+            train(run, "fsdp")
+
+
+@pytest.mark.parametrize("kind", ["fsdp", "hybrid", "columns", "ddp", "plain"])
+def body_saved_weights_are_whole(comm, kind):
+    with shared_folder(comm) as folder, running(comm) as run:
+        model = train(run, kind)
+        run.save(model, folder / "model.pt")
+        run.save(model, folder / "model.safetensors")
+        assert_equal_to_plain(dict(torch.load(folder / "model.pt")))
+        assert Model().state_dict().keys() - load_file(folder / "model.safetensors").keys() == {"head.weight"}
+        other = sharded.distribute(Model(), kind, run.num_workers)
+        run.load(other, folder / "model.safetensors")
+        assert_equal_to_plain(whole_weights(other))
+        with pytest.raises(DataError, match="cannot write"):
+            run.save(model, folder / "model.pt" / "model.safetensors")
+
+
+def body_the_output_has_the_whole_weights(comm):
+    with shared_folder(comm) as folder:
+        with running(comm, output=folder, trial_name="one") as run:
+            train(run, "fsdp")
+        model = Model()
+        load_model(model, folder / "Model_one_weights.safetensors")
+    assert_equal_to_plain(dict(model.state_dict()))
+
+
+@pytest.mark.parametrize("has_own_seed", [True, False])
+def body_a_model_from_the_meta_device(comm, has_own_seed):
+    with warnings_of_nnlo() as warnings, running(comm) as run:
+        with torch.device("meta"):
+            model = Model()
+        sharded.distribute(model, "hybrid", 4).to_empty(device=run.device)
+        torch.manual_seed(run.worker * has_own_seed)
+        for tensor in (*model.parameters(), model.shift):
+            nn.init.normal_(tensor)
+        loops.assert_alike_on_all(run, whole_weights(run.prepare(model)))
+    assert any("same random numbers" in text for text in warnings) == (run.is_main and not has_own_seed)
+
+
+@pytest.mark.parametrize(("call", "advice"), [("state_dict", "run.save"), ("forward", "torch.no_grad")])
+def body_a_collective_of_one_worker_is_named(comm, call, advice):
+    with running(comm) as run:
+        model = train(run, "fsdp")
+        with pytest.raises(TrainingError, match=advice):
+            if run.is_main:
+                model.state_dict() if call == "state_dict" else model(texts(1))
+            run.barrier()
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "local", "dsgd", "downpour"])
+def body_the_script_has_collectives_of_its_own(comm, mode):
+    def add_up():
+        total = torch.tensor([int(os.environ["RANK"])])
+        dist.all_reduce(total)
+        assert (dist.get_rank(), total) == (run.worker, sum(range(run.num_workers)))
+
+    with shared_folder(comm) as folder, running(comm, mode=mode, checkpoint=folder, checkpoint_interval=1) as run:
+        dist.barrier()
+        model = loops.network()
+        model, optimizer, loader = run.prepare(model, loops.momentum_sgd(model), loops.batches(4))
+        for _ in run.epochs(3):
+            add_up()
+            for batch in loader:
+                loops.take_step(run, model, optimizer, batch)
+            add_up()
+        add_up()
+
+
+def body_optimizers_that_divide_their_state_get_it_back(comm):
+    with shared_folder(comm) as folder:
+        for steps in (1, 2):
+            with running(comm, checkpoint=folder, restore="auto") as run:
+                model, optimizer, *_ = sharded.prepare(run, "ddp")
+                for _ in run.steps(steps):
+                    run.backward(model(texts(2)).mean())
+                    optimizer.step()
+                    state = optimizer.state[model.module.gain]
+                    state["own"] = state.get("own", torch.zeros(1)) + run.worker
+    assert state["own"] == 2 * comm.rank
+
+
+class GroupStream(IterableDataset):
+    def __iter__(self):
+        rank, size = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        return ((torch.tensor([float(number)]), torch.zeros(1)) for number in range(rank, 18, size))
+
+
+@pytest.mark.parametrize("process_group", [True, False])
+def body_a_stream_that_shards_itself_loses_no_sample(comm, process_group):
+    seen = []
+    with running(comm, process_group=process_group, collective_backend="torch") as run:
+        model = sharded.fully_shard(nn.Linear(1, 4)) if process_group else nn.Linear(1, 4)
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), DataLoader(GroupStream(), 2))
+        for _ in run.epochs(1):
+            for x, _ in loader:
+                run.backward(model(x).mean())
+                optimizer.step()
+                seen += x[: run.samples, 0].tolist()
+        assert dist.is_initialized() == process_group
+        assert sorted(run.gather(torch.tensor(seen)).tolist()) == list(range(18))
+
+
+def body_fit_does_not_shard_such_a_stream_again(comm):
+    options = {"mode": "allreduce", "collective_backend": "torch", "loss": "mse", "batch": 2, "epochs": 2}
+    history = nnlo.fit(nn.Linear(1, 1), GroupStream(), comm=comm, verbose=False, **options)
+    assert [epoch["samples"] for epoch in history["epochs"]] == [18, 36]

@@ -1,0 +1,83 @@
+"""What is refused with torch.distributed, in one process."""
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+from torch.nn.parallel import DistributedDataParallel
+
+import nnlo
+from nnlo.errors import OptionsError
+from tests.support import loops, sharded
+from tests.support.loops import network, plain_sgd
+from tests.support.sharded import running
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "text"),
+    [
+        ("fsdp", {"mode": "local"}, "fully_shard .* mode='local'"),
+        ("ddp", {"mode": "downpour"}, "DistributedDataParallel .* mode='downpour'"),
+        ("fsdp", {"compress": "fp16"}, "drop compress"),
+        ("fsdp", {"on_worker_loss": "continue"}, "nnlo supervise"),
+        ("fsdp", {"save_best": "val_loss"}, "save_best .* run.save"),
+    ],
+)
+def test_options_are_refused_by_name(kind, options, text):
+    with pytest.raises(OptionsError, match=text), running(**options) as run:
+        sharded.prepare(run, kind)
+
+
+def split_columns(run, model):
+    parallelize_module(model[0], init_device_mesh("cpu", (1,)), ColwiseParallel())
+    run.prepare(model)
+
+
+def divide_the_optimizer(run, model):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    run.prepare(model, ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW))
+
+
+def wrap_later(run, model):
+    wrapped = DistributedDataParallel(run.prepare(model))
+    for _ in run.steps(1):
+        wrapped(torch.ones(1, 6))
+
+
+MISTAKES = {
+    "tensor parallelism": split_columns,
+    "ZeroRedundancyOptimizer": divide_the_optimizer,
+    "prepare the result": wrap_later,
+    "apply these first": lambda run, model: fully_shard(run.prepare(model)),
+    "create it after fully_shard": lambda run, model: run.prepare(plain_sgd(model), fully_shard(model)),
+    "to_empty": lambda run, model: run.prepare(fully_shard(model.to("meta"))),
+    "model is sharded": lambda run, model: nnlo.fit(fully_shard(model), loops.dataset()),
+    "give the whole model": lambda run, model: nnlo.predict(fully_shard(model), torch.ones(1, 6)),
+}
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:torch")
+@pytest.mark.parametrize("text", MISTAKES)
+def test_mistakes_are_named_before_any_step(text):
+    with pytest.raises(OptionsError, match=text), running() as run:
+        MISTAKES[text](run, network())
+        list(run.steps(1))
+
+
+def test_a_sharded_checkpoint_needs_a_sharded_model(tmp_path):
+    with running(checkpoint=tmp_path) as run:
+        sharded.train(run, "fsdp")
+    with pytest.raises(OptionsError, match="its run had fully_shard"), running(restore=tmp_path) as run:
+        sharded.train(run, "plain")
+
+
+@pytest.mark.parametrize(
+    ("shape", "bias", "text"), [((2, 3), True, "shapes differ for 'weight'"), ((2, 2), False, "model has no 'bias'")]
+)
+def test_the_weights_of_another_model_are_refused(shape, bias, text, tmp_path):
+    with pytest.raises(OptionsError, match=text), running() as run:
+        run.save(nn.Linear(2, 2), tmp_path / "other.safetensors")
+        run.load(fully_shard(nn.Linear(*shape, bias=bias)), tmp_path / "other.safetensors")
