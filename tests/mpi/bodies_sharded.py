@@ -166,7 +166,7 @@ def body_a_model_from_the_meta_device(comm, has_own_seed):
             model = Model()
         sharded.distribute(model, "hybrid", 4).to_empty(device=run.device)
         torch.manual_seed(run.worker * has_own_seed)
-        for tensor in (*model.parameters(), model.shift):
+        for tensor in (model.shift, *reversed(list(model.parameters()))):
             nn.init.normal_(tensor)
         loops.assert_alike_on_all(run, whole_weights(run.prepare(model)))
     assert any("same random numbers" in text for text in warnings) == (run.is_main and not has_own_seed)

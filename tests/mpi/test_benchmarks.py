@@ -20,6 +20,7 @@ RESULTS = {
     "allocation": r"^freed memory kept +\d",
     "faults": r"[1-9]\d* workers lost, 0 faults",
     "gans": r"^gan3d: error \d",
+    "sharded": r"the weights differ by 0$",
     "soak": r"400 updates in",
 }
 TABLE_ROW = r"^\|.*\| \d[^|]*\|"

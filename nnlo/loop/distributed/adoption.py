@@ -140,9 +140,10 @@ class Adoption:
             for name, parameter in sharded.items()
             if is_first_replica(parameter) and parameter.is_floating_point()
         }
-        first, *others = (answer.value for answer in self.joins.exchange("prepares a sharded model", own))
-        for name, weights in first.items():
-            if len(set(weights)) > 2 and any(other.get(name) == weights for other in others):
+        answers = self.joins.exchange("prepares a sharded model", own)
+        for name in sharded:
+            starts = [tuple(answer.value[name]) for answer in answers if len(set(answer.value.get(name, ()))) > 2]
+            if len(set(starts)) < len(starts):
                 self.joins.meetings.warn(
                     f"the shards of '{name}' begin with the same random numbers, so its rows repeat: if you initialise "
                     "the model after fully_shard, call torch.manual_seed(seed + run.worker) before that"
