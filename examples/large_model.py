@@ -6,6 +6,8 @@ It needs the package transformers, and downloads gpt2 (550 MB) once. `from_pretr
 """
 
 import argparse
+import ctypes
+import platform
 import resource
 from pathlib import Path
 from pydoc_data.topics import topics
@@ -19,6 +21,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import nnlo
 
 LENGTH = 32
+M_MMAP_THRESHOLD = -3
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("model", nargs="?", default="openai-community/gpt2", help="a GPT-2 on the model hub, or a folder")
@@ -47,6 +50,8 @@ config = model.config
 if args.ddp:
     model = DistributedDataParallel(model.to(run.device))
 else:
+    if platform.libc_ver()[0] == "glibc":  # which would keep the memory of each layer that FSDP has gathered and freed
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 20)
     for block in model.transformer.h:
         fully_shard(block)
     fully_shard(model)

@@ -25,6 +25,7 @@ class OwnLoop(ABC):
         sends_settings: Whether these end with the optimizer's settings, for whoever applies the update.
         optimizer: Stands for the script's optimizers in an algorithm; None if a copy takes the steps.
         has_several_optimizers: Whether the script has prepared more than one.
+        has_shards: Whether it has prepared a model that torch shards.
         has_dataset: Whether the job's data stand for the script's; otherwise they are a placeholder.
         monitored: The names that callbacks and options follow.
         finished_reason: On rank 0, why the checkpoint leaves nothing to train; None if it does.
@@ -34,6 +35,7 @@ class OwnLoop(ABC):
     sends_settings: bool
     optimizer: FlatOptimizer | None
     has_several_optimizers: bool
+    has_shards: bool
     has_dataset: bool
     monitored: list[str]
     finished_reason: str | None = None

@@ -37,6 +37,8 @@ class Model(nn.Module):
         self.register_buffer("shift", torch.randn(12))
         self.blocks[0][0].bias.requires_grad = False
         self.double()
+        for tensor in self.state_dict().values():  # random numbers differ in their last bits between machines
+            tensor.mul_(64).round_().div_(64)
 
     def forward(self, tokens):
         x = self.words(tokens) + self.shift

@@ -261,3 +261,11 @@ def test_no_other_file_uses_a_private_name(private_names):
     files.remove(ROOT / "nnlo/torch_compat.py")
     uses = {(path.name, name) for path in files for name in find_uses(path.read_text(), private_names)}
     assert uses == {("tables.py", "_values")}  # the ending of a name in an HDF5 file
+
+
+def test_a_backward_pass_is_noticed():
+    seen = [torch_compat.is_in_backward_pass()]
+    x = torch.ones(1, requires_grad=True)
+    x.register_hook(lambda _: seen.append(torch_compat.is_in_backward_pass()))
+    x.sum().backward()
+    assert seen == [False, True]

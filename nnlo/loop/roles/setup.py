@@ -111,6 +111,7 @@ class LoopRoles(OwnLoop):
     def __post_init__(self) -> None:
         self.monitored = LoggedNames()
         self.has_several_optimizers = len(self.state.objects.optimizers) > 1
+        self.has_shards = self.state.objects.distributed.mesh is not None
         self.sends_settings = self.handover.stepping is Stepping.SENT
         self.optimizer = None if self.sends_settings else self.optimizers.stand_in
         further = self.logs_steps * STEP_LOG_SUMS + self.sends_settings * self.optimizers.settings.size
@@ -167,7 +168,7 @@ class LoopRoles(OwnLoop):
         """
         assert isinstance(job.data, DatasetData)
         job.data.processes.close()
-        if self.state.objects.distributed.mesh is not None and job.config.checkpoints.checkpoint:
+        if self.has_shards and job.config.checkpoints.checkpoint:
             await check_shared_folder(transport, job.config.checkpoints.checkpoint)
         if self.handover.stepping is Stepping.AVERAGED:
             layout = replace(context.layout, parameters=())

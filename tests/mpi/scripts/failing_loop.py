@@ -18,7 +18,10 @@ loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x, x[:, :3].
 model = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 3))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 
-run = nnlo.init(mode=mode, checkpoint=f"{folder}/checkpoints", restore="auto", verbose=False)
+is_wrapped = event == "break"
+run = nnlo.init(mode=mode, checkpoint=f"{folder}/checkpoints", restore="auto", verbose=False, process_group=is_wrapped)
+if is_wrapped:
+    model = torch.nn.parallel.DistributedDataParallel(model)
 model, optimizer, loader = run.prepare(model, optimizer, loader)
 is_chosen = run.worker == int(worker)
 steps = 0
@@ -29,6 +32,8 @@ for epoch in run.epochs(3):
             raise ValueError("a fault of the script")
         if is_chosen and steps == 4 and event == "exit":
             sys.exit(0)
+        if is_chosen and steps == 4 and event == "break":
+            break
         if is_chosen and steps == 4 and event == "mean":
             run.mean(1.0)
         if is_chosen and steps == 4 and event == "diverge":
