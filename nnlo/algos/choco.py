@@ -47,6 +47,7 @@ class Choco(GossipAlgorithm):
     both_ways = True
     keeps_estimates = True
     keeps_missing = True
+    mixes_in_turn = True
 
     def __init__(self, options: ChocoOptions) -> None:
         super().__init__(options, options.sync_every)
@@ -85,11 +86,8 @@ class Choco(GossipAlgorithm):
         return torch.sub(x, state["known"], out=state["sent"])
 
     def mix(self, x: Tensor, values: Sequence[Value], own: int, state: State) -> None:
-        gamma = self.gamma
-        weights = [value.weight for value in values]
-        vectors = iter_blocks(x, state["known"], state["around"], *(value.vectors[0] for value in values))
-        for mine, known, around, *parts in vectors:
-            known.add_(parts[own])
-            for part, weight in zip(parts, weights, strict=True):
-                around.add_(part, alpha=weight)
-            mine.add_(around - known, alpha=gamma)
+        state["known"].add_(values[own].vectors[0])
+        for value in values:
+            state["around"].add_(value.vectors[0], alpha=value.weight)
+        for mine, known, around in iter_blocks(x, state["known"], state["around"]):
+            mine.add_(around - known, alpha=self.gamma)

@@ -35,6 +35,8 @@ class GossipAlgorithm(Algorithm):
     one_graph = False
     #: A node keeps a weighted sum of what its neighbours hold: see `estimate` and `reweigh`.
     keeps_estimates = False
+    #: `mix` is done with each of its values before it takes the next, so that all can be decoded into one vector.
+    mixes_in_turn = False
 
     def __init__(self, graph: GraphOptions, batches: int = 1) -> None:
         self.graph = graph

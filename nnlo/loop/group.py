@@ -6,6 +6,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from torch import Tensor
+
 from nnlo.comm import tags
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.messages import Header, Kind
@@ -85,6 +87,14 @@ class WorkerGroup:
         self.peers = [answer.peer for answer in answers]
         self._calls += 1
         return answers
+
+    async def add_up(self, vector: Tensor) -> bool:
+        """Replace `vector` by its sum over the workers; False if one is lost, which the others may not notice."""
+        try:
+            await self.transport.wait([self.transport.all_reduce(vector)])
+        except PeerLost:
+            return False
+        return True
 
     async def _gather(self, data: bytes) -> list[bytes]:
         lost: set[int] = set()

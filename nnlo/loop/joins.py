@@ -33,6 +33,9 @@ from nnlo.training.recorder import NON_METRIC_KEYS
 
 #: After so many steps in a row with a sync point, the script is told what that costs.
 _MOST_MEETINGS_IN_A_ROW = 10
+#: A longer tensor is averaged by an all-reduce, whose bytes do not grow with the workers.
+_MOST_GATHERED_NUMBERS = 4096
+_MEAN = "calls run.mean()"
 
 
 @dataclass(eq=False)
@@ -132,7 +135,16 @@ class Joins:
     def mean(self, value: float | Tensor, weight: float | Tensor) -> float | Tensor:
         """See `Run.mean`."""
         own = torch.as_tensor(value, dtype=None if isinstance(value, Tensor) else torch.float64).detach()
-        answers = self._join("calls run.mean()", [own, float(weight)])
+        is_long = own.numel() > _MOST_GATHERED_NUMBERS and self.driver.place.workers > 2
+        mean = self._mean_by_sum(own, float(weight)) if is_long else None
+        if mean is None:
+            mean = self._mean_by_gather(own, float(weight))
+        if not isinstance(value, Tensor):
+            return mean.numpy() if mean.numel() > 1 else mean.item()  # type: ignore[return-value]
+        return mean.to(value.device, value.dtype if value.is_floating_point() else torch.get_default_dtype())
+
+    def _mean_by_gather(self, own: Tensor, weight: float) -> Tensor:
+        answers = self._join(_MEAN, [own, weight])
         total = torch.zeros(own.shape, dtype=torch.float64)
         total_weight = 0.0
         for answer in answers:
@@ -140,10 +152,22 @@ class Joins:
             if answer.counts and part_weight:
                 total += part.cpu().double() * part_weight
                 total_weight += part_weight
-        mean = total / total_weight
-        if not isinstance(value, Tensor):
-            return mean.numpy() if mean.numel() > 1 else mean.item()  # type: ignore[return-value]
-        return mean.to(value.device, value.dtype if value.is_floating_point() else torch.get_default_dtype())
+        return total / total_weight
+
+    def _mean_by_sum(self, own: Tensor, weight: float) -> Tensor | None:
+        """The mean by an all-reduce; None on all workers if one is lost, which only an all-gather bears."""
+        call = f"{_MEAN} with the shape {tuple(own.shape)}"
+        answers = self._join(call, weight)
+        group = self.driver.group
+        if group is None or len(answers) != group.transport.size:
+            return None
+        weights = [answer.value if answer.counts else 0.0 for answer in answers]
+        total = torch.zeros(own.shape, dtype=torch.float64)
+        if weights[group.transport.rank]:
+            total.copy_(own.cpu()).mul_(weight)
+        has_sum = self.driver.ask(partial(group.add_up, total.view(-1)))
+        is_complete = [answer.value for answer in self.exchange(call, has_sum)] == [True] * len(answers)
+        return total.div_(sum(weights)) if is_complete else None
 
     def gather(self, tensor: object) -> Tensor:
         """See `Run.gather`."""

@@ -85,6 +85,14 @@ def body_large_collectives(comm):
             await finish(transport, transport.all_gather(mine.float(), everyone))
             assert torch.equal(everyone, rows.float())
 
+            table = torch.zeros_like(rows)
+            await finish(transport, transport.all_to_all(rows + transport.rank, table))
+            assert torch.equal(table, torch.stack([mine + rank for rank in ranks]))
+
+            table[transport.rank] = mine
+            await finish(transport, transport.all_gather_in_place(table))
+            assert torch.equal(table, rows)
+
             texts = [rows[rank].numpy().tobytes() * rank for rank in ranks]
             assert await transport.all_gather_bytes(texts[transport.rank]) == texts
             assert transport._tolerant_gather.gather(texts[transport.rank]) == texts
@@ -98,6 +106,8 @@ def body_a_failed_trial_discards_large_messages(comm):
             raise ArithmeticError("on purpose")
         transport.channel(0, 3, bodies.LARGE).send(bodies.header(bodies.LARGE))
         transport.all_reduce(torch.ones(LIMIT, dtype=torch.bfloat16))
+        transport.all_to_all(*torch.ones(2, transport.size, LIMIT))
+        transport.all_gather_in_place(torch.ones(transport.size, LIMIT))
         await finish(transport, transport.all_reduce(torch.ones(LIMIT)))
 
     world = TrialWorld(SmallCounts(comm))

@@ -199,13 +199,13 @@ class GossipWorker(PeerWorker):
 
     async def _reduce(self, stats: list[RoundStats]) -> Tensor:
         await self._mail.wait(self._reducer.pending)
-        self._reducer.collect(self.model.update)
         return self.model.update
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
-        if self._reducer.estimates:
-            self._job.gossip.reweigh(self._reducer.estimates, self._reducer.own_index, self.model.state)
-        self._job.gossip.mix(self.model.x, self._reducer.values, self._reducer.own_index, self.model.state)
+        values, estimates = self._reducer.collect(self.model.update)
+        if estimates:
+            self._job.gossip.reweigh(estimates, self._reducer.own_index, self.model.state)
+        self._job.gossip.mix(self.model.x, values, self._reducer.own_index, self.model.state)
         self.progress.version += 1
 
     # After a round.

@@ -93,6 +93,20 @@ class NeighbourChannels:
         return self._channels[peer].incoming[HEADER_BYTES : self._end]
 
 
+class _LazyValues(Sequence[Value]):
+    """`count` values, each of which `read` gives only when it is asked for."""
+
+    def __init__(self, read: Callable[[int], Value], count: int) -> None:
+        self._read = read
+        self._indices = range(count)
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._read(self._indices[index])
+
+
 class NeighbourExchange(Exchange):
     """Exchanges a node's update with its neighbours on the graph of each round.
 
@@ -108,9 +122,7 @@ class NeighbourExchange(Exchange):
         staging: Copies between the host and the device of `update`.
 
     Attributes:
-        values: What this node and its neighbours sent in the last round, in the order of nodes.
-        estimates: The estimates of the same nodes, if this node has to `reweigh` them; otherwise empty.
-        own_index: Where this node's own value is among them.
+        own_index: Where this node's own value is among those that `collect` returns.
     """
 
     def __init__(
@@ -141,8 +153,6 @@ class NeighbourExchange(Exchange):
         self._shape = (update.numel() // init.layout.numel, init.layout.numel)
         self._row: list[tuple[int, float]] = []  # the peer id and the weight of each value
         self._destinations: list[int] = []
-        self.values: list[Value] = []
-        self.estimates: list[Value] = []
         self.own_index = 0
 
     def reset_codec(self, init: InitContext) -> None:
@@ -227,21 +237,29 @@ class NeighbourExchange(Exchange):
             sources += self._estimate_channels.pending()
         return sources
 
-    def collect(self, vector: Tensor) -> None:
-        """Fill `values` and `estimates`; `vector` is what this node has submitted."""
-        own = self._compressor.sent if self._compressor else vector  # as the neighbours decode it
-        self.values = self._take(self._channels, own, self._decode)
-        self.estimates = []
-        if self._reweighs and (channels := self._estimate_channels):
-            self.estimates = self._take(channels, self._estimate, lambda memory, _: memory.view(self._dtype))
+    def collect(self, vector: Tensor) -> tuple[Sequence[Value], Sequence[Value]]:
+        """Take the messages of the round; `vector` is what this node has submitted.
 
-    def _take(self, channels: NeighbourChannels, own: Tensor, decode: Callable[[Tensor, int], Tensor]) -> list[Value]:
-        values = []
-        for index, (peer, weight) in enumerate(self._row):
-            received = None if index == self.own_index else channels.take(peer)
+        Returns:
+            What this node and its neighbours have sent, in the order of nodes, and the estimates of the same nodes.
+            There are no estimates unless this node has to `reweigh` them.
+        """
+        own = self._compressor.sent if self._compressor else vector  # as the neighbours decode it
+        values = self._take(self._channels, own, self._decode)
+        estimates = []
+        if self._reweighs and (channels := self._estimate_channels):
+            estimates = list(self._take(channels, self._estimate, lambda memory, _: memory.view(self._dtype)))
+        return values if self._algorithm.mixes_in_turn else list(values), estimates
+
+    def _take(self, channels: NeighbourChannels, own: Tensor, decode: Callable[[Tensor, int], Tensor]) -> _LazyValues:
+        messages = [None if peer == self._id else channels.take(peer) for peer, _ in self._row]
+
+        def read(index: int) -> Value:
+            received = messages[index]
             vectors = own if received is None else decode(self._to_device(received), index)
-            values.append(Value(weight, vectors.view(-1, self._shape[1])))
-        return values
+            return Value(self._row[index][1], vectors.view(-1, self._shape[1]))
+
+        return _LazyValues(read, len(messages))
 
     def _to_device(self, received: Tensor) -> Tensor:
         memory = self._staging.mirror(received)
@@ -252,6 +270,8 @@ class NeighbourExchange(Exchange):
     def _decode(self, memory: Tensor, index: int) -> Tensor:
         if not self._compressor:
             return memory.view(self._dtype)
+        if self._algorithm.mixes_in_turn:
+            index = 0
         if index not in self._decoded:
             self._decoded[index] = torch.zeros(self._shape, dtype=self._dtype, device=memory.device).view(-1)
         self._compressor.codec.decode(memory, self._decoded[index])
