@@ -11,10 +11,12 @@ not converge with larger ones.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from torch import Tensor
 
 from nnlo.compress.base import Scope, State
+from nnlo.compress.fitted import WIDTHS, FittedBins
 from nnlo.compress.norms import as_divisor, max_abs, mean_abs
 from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels, store_codes
@@ -38,6 +40,9 @@ class Bins(ScaledLevels[BinsOptions]):
     def __init__(self, settings: BinsOptions, layout: Layout) -> None:
         super().__init__(settings, layout, settings.bits, half=max(1, 2**settings.bits - 2) / 2)
         self._scale = mean_abs if settings.bits == 1 else max_abs
+
+    def for_means(self) -> ScaledLevels[Any]:
+        return FittedBins(self.layout, self.bits) if self.bits in WIDTHS else self
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         scales, packed = self._split_message(memory)

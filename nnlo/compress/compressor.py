@@ -10,6 +10,8 @@ rank i with the share b_i of the whole has
     p_i = b_i v_i + e_i;  all get C(sum p_i), which is the sum of C_i(p_i);  e_i = p_i - C_i(p_i)
 
 and the same holds for the sums over all ranks, even if the shares change from round to round.
+
+A codec whose `feedback_rate` a is below 1 gets only that share of what is left out: e = (1 - a) e + a (p - C(p)).
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ import torch
 from torch import Tensor
 
 from nnlo.compress.base import Codec, Reduction, State
+from nnlo.compress.fitted import FittedBins
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import flag_finite
 from nnlo.tensors.structure import map_tensors
@@ -49,6 +52,7 @@ class Compressor:
         in_place: bool = False,
     ) -> None:
         self.codec = codec
+        self._feedback_rate = codec.feedback_rate if isinstance(codec, FittedBins) else 1
         self._in_place = in_place
         self._carries_error = feedback or tells
         self._keeps_sent = tells or (feedback and not in_place)
@@ -69,7 +73,7 @@ class Compressor:
         """
         residual = self._prepare_residual()
         if residual is not None:
-            vector = residual.add_(vector)
+            vector = residual.add_(vector) if self._feedback_rate == 1 else residual + vector
             if not is_all_finite(vector):
                 residual.zero_()
                 return False
@@ -77,7 +81,7 @@ class Compressor:
         if self._keeps_sent:
             self.codec.decode(memory, self.sent)
         if residual is not None:
-            self._subtract_sent(residual, memory)
+            residual.copy_(self._next_residual(vector, memory, residual))
         return True
 
     def encode_if(self, is_finite: Tensor, vector: Tensor, memory: Tensor) -> Tensor:
@@ -104,15 +108,17 @@ class Compressor:
         if self._keeps_sent:
             self.codec.decode(memory, self.sent)
         if residual is not None:
-            self._subtract_sent(vector, memory)
-            torch.where(is_finite, vector, residual, out=residual)
+            torch.where(is_finite, self._next_residual(vector, memory, residual), residual, out=residual)
         return is_sent
 
-    def _subtract_sent(self, vector: Tensor, memory: Tensor) -> None:
+    def _next_residual(self, vector: Tensor, memory: Tensor, residual: Tensor) -> Tensor:
+        """The residual after `vector` has been encoded into `memory`; overwrites `vector` with it."""
         if self._keeps_sent:
             vector.sub_(self.sent)
         else:
             self.codec.add_decoded(memory, vector, -1)
+        rate = self._feedback_rate
+        return vector if rate == 1 else vector.mul_(rate).add_(residual, alpha=1 - rate)
 
     def reduce(self, vector: Tensor, share: float) -> Iterator[Tensor]:
         """Overwrite `vector` with the compressed mean of all ranks' vectors, each weighted by its `share`.

@@ -13,6 +13,7 @@ al. 2020, arXiv 2002.12410).
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import torch
@@ -49,9 +50,9 @@ class Qsgd(ScaledLevels[QsgdOptions]):
     def __init__(self, settings: QsgdOptions, layout: Layout) -> None:
         super().__init__(settings, layout, (2 * settings.levels).bit_length(), half=settings.levels)
 
-    def for_means(self) -> Bins:
+    def for_means(self) -> ScaledLevels[Any]:
         """Bins of the same size, since a second random rounding would bring back the noise that a mean has lost."""
-        return Bins(BinsOptions(bits=self.bits), self.layout)
+        return Bins(BinsOptions(bits=self.bits), self.layout).for_means()
 
     def init(self, seed: int, feedback: bool = False) -> State:
         return {"seed": seed, "step": 0, "feedback": feedback}

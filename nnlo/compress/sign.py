@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from nnlo.compress.base import Scope, State
+from nnlo.compress.fitted import FittedBins
 from nnlo.compress.norms import mean_abs
 from nnlo.compress.packing import pack
 from nnlo.compress.scaled import ScaledLevels
@@ -26,6 +27,9 @@ class ScaledSign(ScaledLevels[Options]):
 
     def __init__(self, settings: Options, layout: Layout) -> None:
         super().__init__(settings, layout, bits=1, half=0.5)
+
+    def for_means(self) -> FittedBins:
+        return FittedBins(self.layout, self.bits)
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         scales, packed = self._split_message(memory)

@@ -10,6 +10,8 @@ from typing import Any
 from torch import Tensor
 
 from nnlo.compress.base import Codec, SliceableCodec, State
+from nnlo.compress.bins import Bins, BinsOptions
+from nnlo.compress.topk import Topk
 from nnlo.options import Options
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.slices import LayoutSlice
@@ -34,6 +36,8 @@ class SlicedCodec(Codec[Options]):
     @classmethod
     def of(cls, codec: SliceableCodec[Any], count: int) -> SlicedCodec:
         """`codec` for `count` slices whose encodings are about equally long; there must be as many elements."""
+        if isinstance(codec, Topk):
+            return _SlicedTopk(codec, count)
         slices = (LayoutSlice.of(codec.layout, start, stop) for start, stop in pairwise(_find_edges(codec, count)))
         return cls(codec.layout, [type(codec)(codec.settings, part.layout) for part in slices])
 
@@ -64,6 +68,21 @@ class SlicedCodec(Codec[Options]):
         rows = memory.view(-1, self.row_bytes)
         for part, values, row in zip(self.parts, self.split(vector), rows, strict=True):
             yield part, values, row[: part.nbytes]
+
+
+class _SlicedTopk(SlicedCodec):
+    """The largest elements of the whole vector, and zeros, in bins of 8 bits.
+
+    The largest elements crowd in a few slices, and an equal number from each slice trains worse. The mean of many
+    workers' elements is dense anyway.
+    """
+
+    def __init__(self, codec: Topk, count: int) -> None:
+        super().__init__(codec.layout, SlicedCodec.of(Bins(BinsOptions(), codec.layout), count).parts)
+        self._topk = codec
+
+    def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
+        super().encode(self._topk.sparsify(vector), memory, state)
 
 
 def _find_edges(codec: SliceableCodec[Any], count: int) -> list[int]:

@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.compress.base import Codec, SliceableCodec, State
-from nnlo.compress.bins import Bins, BinsOptions
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
@@ -81,9 +80,10 @@ class Topk(SliceableCodec[TopkOptions]):
         places = indices.long()
         out.index_copy_(0, places, out.index_select(0, places).add_(values, alpha=factor))
 
-    def for_means(self) -> Bins:
-        """A mean of many sparse vectors is dense, and its k largest elements would leave out most of it."""
-        return Bins(BinsOptions(), self.layout)
+    def sparsify(self, vector: Tensor) -> Tensor:
+        """A copy of `vector` in which all but the k largest elements are 0."""
+        chosen = self.select_indices(vector)
+        return torch.zeros_like(vector).index_copy_(0, chosen, vector.index_select(0, chosen))
 
     def cut(self, memory: Tensor, part: LayoutSlice, out: Tensor) -> int:
         values, indices = self._split_message(memory)

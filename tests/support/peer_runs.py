@@ -98,6 +98,12 @@ def main(device):
         here = run(comm, "cpu", algo, bad_row=bad_row)
         if not comm.rank:
             assert_same(there, here)
+    if device in ("cpu", "standin") or torch.accelerator.device_count() > 2:  # three workers exchange slices
+        algo = {"mode": "allreduce", "compress": "bins"}
+        there = run(comm, device, algo, master_trains=True, collective_backend="torch")
+        here = run(comm, "cpu", algo, master_trains=True)
+        if not comm.rank:
+            assert_same(there, here)
     if device == "standin":
         check_counts(comm)
 
