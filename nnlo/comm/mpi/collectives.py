@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from functools import partial
+from functools import partial, reduce
 from typing import Any
 
 import numpy as np
@@ -16,14 +16,21 @@ from torch import Tensor
 
 from nnlo.comm.base import Waitable
 from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
-from nnlo.comm.mpi.lifecycle import MPI
+from nnlo.comm.mpi.lifecycle import MPI, loaded_library
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
+from nnlo.runtime.mpi_library import OPEN_MPI
 
 #: A collective in plain JSON: the name of the communicator's method, and a description of each argument.
 Signature = list[Any]
 
-#: How many collectives are remembered. No rank is further behind: a gradient in that many buckets would have 4 GiB.
-LOG_LENGTH = 4096
+#: How many collectives are remembered. No rank is further behind: the buckets of a gradient of 4 GiB take that many.
+LOG_LENGTH = 3 * 4096
+
+#: Open MPI's non-blocking sum goes up a tree and down again, and so uses each link in one direction at a time. It sums
+#: in slices only if it is not in place, and has at least these ranks and bytes.
+_SUMS_BY_TREE = loaded_library().family == OPEN_MPI
+_FEWEST_SLICING_RANKS = 4
+_FEWEST_SLICED_BYTES = 1 << 16
 
 
 def _add_as(dtype: torch.dtype, term: Any, total: Any, datatype: object) -> None:
@@ -121,9 +128,30 @@ class MpiGroup:
         self._in_place = in_place
 
     def all_reduce(self, memory: Tensor) -> Waitable:
+        return _AllOf([self._sum(piece) for piece in split_for_reduction(memory)])
+
+    def _sum(self, memory: Tensor) -> Waitable:
+        terms = self._in_place
+        if _SUMS_BY_TREE and self.log.comm.size > 1 and memory.nbytes >= _FEWEST_SLICED_BYTES:
+            if self.log.comm.size < _FEWEST_SLICING_RANKS:
+                return self._sum_by_broadcasts(memory)
+            terms = _as_array(memory.clone())
         operation = [HALF_SUMS[memory.dtype]] if memory.dtype in HALF_SUMS else []
-        pieces = map(_as_array, split_for_reduction(memory))
-        return _AllOf([self.log.add("Iallreduce", self._in_place, piece, *operation) for piece in pieces])
+        return self.log.add("Iallreduce", terms, _as_array(memory), *operation)
+
+    def _sum_by_broadcasts(self, memory: Tensor) -> Waitable:
+        """Every rank gets the vectors of all others at once, and adds them in the order of the ranks."""
+        comm = self.log.comm
+        terms = [memory if rank == comm.rank else torch.empty_like(memory) for rank in range(comm.size)]
+        broadcasts = [self.log.add("Ibcast", _as_array(term), rank) for rank, term in enumerate(terms)]
+
+        def add_up() -> None:
+            if not any(broadcast.is_posted for broadcast in broadcasts):
+                torch.add(reduce(Tensor.add_, terms[:-1]), terms[-1], out=memory)
+
+        for broadcast in broadcasts:
+            broadcast.on_complete = add_up
+        return _AllOf(broadcasts)
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self.log.add("Iallgather", _as_array(local), _as_array(table))

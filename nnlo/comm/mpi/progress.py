@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -67,6 +67,14 @@ class MpiCollective(MpiRequest):
         self._liveness = liveness
         self.comm = comm
         self._peers = peers
+        self.on_complete: Callable[[], None] | None = None
+
+    def complete(self) -> None:
+        super().complete()
+        self._buffers = ()
+        if self.on_complete:
+            self.on_complete()
+            self.on_complete = None
 
     @property
     def lost(self) -> frozenset[int]:

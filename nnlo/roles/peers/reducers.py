@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -94,7 +95,9 @@ class Reducer(Exchange, ABC):
 
 
 class AllReduceMean(Reducer):
-    """The mean weighted by samples, computed by an all-reduce."""
+    """The mean weighted by samples, computed by an all-reduce. Two pieces of a long vector travel at a time."""
+
+    _later_pieces: Sequence[Tensor] = ()
 
     def __init__(self, transport: CollectiveTransport, layout: Layout) -> None:
         self._transport = transport
@@ -110,9 +113,21 @@ class AllReduceMean(Reducer):
         self._start(vector, 0)
 
     def _start(self, vector: Tensor, samples: int) -> None:
-        self.started = [self._transport.all_reduce(multiply_by_samples(vector, samples))]
+        first, *self._later_pieces = vector.split(PIECE_BYTES // vector.itemsize)
+        self._weight = samples
+        self.started = [self._start_piece(first)]
+
+    def _start_piece(self, piece: Tensor) -> Waitable:
+        return self._transport.all_reduce(multiply_by_samples(piece, self._weight))
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
+        sums: deque[Waitable] = deque()
+        for piece in self._later_pieces:
+            sums.append(self._start_piece(piece))
+            if len(sums) > 1:
+                await wait_for(self._transport, sums.popleft())
+        if sums:
+            await wait_for(self._transport, sums.pop())
         return divide_by_samples(vector, sum(samples))
 
 
