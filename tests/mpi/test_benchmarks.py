@@ -14,7 +14,7 @@ from tests.mpi.launch import IMPLEMENTATIONS, available, forking_prefix, launch
 FOLDER = Path(__file__).parents[2] / "benchmarks"
 PROGRAMS = {path.stem for path in FOLDER.glob("*.py") if '__name__ == "__main__"' in path.read_text()}
 SCRIPTS = sorted(PROGRAMS - {"scaling_ranks"})  # the ranks of master_scaling.py
-NEED_HOSTS = ("bandwidth", "restarts", "servers")
+NEED_HOSTS = ("bandwidth", "links", "restarts", "servers")
 #: What a script prints last, if that is not a row of a table.
 RESULTS = {
     "allocation": r"^freed memory kept +\d",
