@@ -180,7 +180,9 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message="--error-feedback does not apply to --mode choco, which keeps what is left out: drop it"),
         Rule("--bucket-mib", beside="--sync-every",
              message="--bucket-mib has no effect with --sync-every {sync_every}: drop one of them"),
-        Rule("--bucket-mib", beside="--compress",
+        Rule("--bucket-mib", beside="--error-feedback",
+             message="--bucket-mib has no effect with --error-feedback: drop one of them"),
+        Rule("--bucket-mib", beside="--compress", without="--compress fp16 | --compress bf16",
              message="--bucket-mib has no effect with --compress {compress}: drop one of them"),
     ),
     "Ranks and devices": (

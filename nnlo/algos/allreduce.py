@@ -3,9 +3,9 @@
     all   g = sum b_i g_i / sum b_i;  x <- Opt(x, g)
 
 b_i is the number of samples behind worker i's gradient, so M workers with batch size b step like one process with batch
-size M b. With tau batches per update, g_i is their mean weighted by samples, all of them computed at the same x. An
-uncompressed gradient of a single batch can be reduced in buckets, the first of them while the backward pass still
-computes the others (Li et al. 2020, "PyTorch Distributed", arXiv 2006.15704, section 3.2.3).
+size M b. With tau batches per update, g_i is their mean weighted by samples, all of them computed at the same x. The
+gradient of a single batch, uncompressed or cast to 16 bits, can be reduced in buckets, the first of them while the
+backward pass still computes the others (Li et al. 2020, "PyTorch Distributed", arXiv 2006.15704, section 3.2.3).
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ class AllreduceOptions(SyncEveryOptions, CompressOptions):
     def bucket_bytes(self) -> int:
         """The size of a bucket; 0 if the gradient is reduced in one piece."""
         mib = BUCKET_MIB if self.bucket_mib is None else self.bucket_mib
-        return 0 if self.sync_every > 1 or self.codec else math.ceil(mib * MIB)
+        needs_whole = self.codec is not None and (self.feedback or not self.codec.is_cast)
+        return 0 if self.sync_every > 1 or needs_whole else math.ceil(mib * MIB)
 
 
 class Allreduce(MeanGradient, CollectiveAlgorithm):

@@ -46,6 +46,7 @@ class Codec(ABC, Generic[SettingsT]):
     Attributes:
         Settings: the class of its settings.
         needs_feedback: whether error feedback is used unless the user says otherwise.
+        is_cast: whether it only converts each element to another type, so that parts can be encoded at any time.
         types: the types of vectors that it accepts.
         scope: what the encoding of an element depends on.
         nbytes: the size of an encoded vector.
@@ -53,6 +54,7 @@ class Codec(ABC, Generic[SettingsT]):
 
     Settings: ClassVar[type[Options]] = Options
     needs_feedback: ClassVar[bool] = True
+    is_cast: ClassVar[bool] = False
     types: ClassVar[tuple[torch.dtype, ...]] = (torch.float32, torch.float64)
     scope: ClassVar[Scope] = Scope.VECTOR
     nbytes: int
@@ -165,6 +167,10 @@ class CodecSpec:
     @property
     def needs_feedback(self) -> bool:
         return CODECS[self.name].needs_feedback
+
+    @property
+    def is_cast(self) -> bool:
+        return CODECS[self.name].is_cast
 
     @property
     def reduces(self) -> bool:

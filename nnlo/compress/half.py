@@ -18,6 +18,7 @@ class Half(SliceableCodec[Options]):
     """The vector in a narrower type; values out of its range become the largest that it has."""
 
     needs_feedback = False
+    is_cast = True
     scope = Scope.ELEMENT
     narrow: ClassVar[torch.dtype]
 

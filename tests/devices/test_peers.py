@@ -26,6 +26,7 @@ from tests.support.peer_runs import (
 
 ROOT = Path(__file__).parents[2]
 SETUPS = COLLECTIVES | {
+    "fp16 buckets": {"mode": "allreduce", "compress": "fp16", "bucket_mib": 1e-6},
     "sync-every": {"mode": "allreduce", "sync_every": 2},
     "sign": {"mode": "sign", "exchange": "collective", "lr": 0.01},
     "lbfgs": {"mode": "allreduce", "optimizer": "lbfgs", "max_iter": 2},
@@ -44,7 +45,7 @@ def test_the_result_is_that_of_the_cpu(setup, device):
     assert_same(there, here)
 
 
-@pytest.mark.parametrize("setup", ["allreduce", "buckets", "local", "fp16", "powersgd", "vote", "dsgd"])
+@pytest.mark.parametrize("setup", ["allreduce", "buckets", "local", "fp16", "fp16 buckets", "powersgd", "vote", "dsgd"])
 def test_an_update_that_is_not_finite_is_left_out_as_on_the_cpu(setup, device):
     there, here = (run(three_ranks(), place, SETUPS[setup], bad_row=20) for place in (device, "cpu"))
     assert there.last["refused"] > 0

@@ -181,17 +181,29 @@ def body_shards_of_different_lengths(comm):
     assert sorted(comm.allreduce(seen)) == sorted(2 * list(range(24)))
 
 
+def loss_in_two_parts(model, batch):
+    """From the third step on, the last layer gets its gradient in two parts."""
+    hidden = model[:-1](batch[0])
+    again = checkpoint(model[-1], hidden, use_reentrant=True) if batch[2][0] >= 12 else 0
+    return nn.functional.cross_entropy(model[-1](hidden) + again, batch[1])
+
+
 @pytest.mark.parametrize("options", [{"transport": "mpi"}, {"collective_backend": "torch"}])
 def body_buckets_leave_during_the_backward_pass(comm, options):
-    def loss(model, batch):
-        """From the third step on, the last layer gets its gradient in two parts."""
-        hidden = model[:-1](batch[0])
-        again = checkpoint(model[-1], hidden, use_reentrant=True) if batch[2][0] >= 12 else 0
-        return nn.functional.cross_entropy(model[-1](hidden) + again, batch[1])
-
-    expected = train(Alone(), network(), batches(6, 26), loss=loss)
+    expected = train(Alone(), network(), batches(6, 26), loss=loss_in_two_parts)
     with running(comm, bucket_mib=1e-5, **options) as run:
-        assert_close(train(run, network(), batches(2, 26), loss=loss), expected)
+        assert_close(train(run, network(), batches(2, 26), loss=loss_in_two_parts), expected)
+
+
+@pytest.mark.parametrize("options", [{}, {"transport": "mpi"}, {"collective_backend": "torch"}])
+def body_buckets_of_16_bits_give_the_result_of_the_whole(comm, options):
+    model = network(nn.Linear(8, 70), nn.Linear(70, 8))
+
+    def train_with(bucket_mib):
+        with running(comm, compress="fp16", bucket_mib=bucket_mib, **options) as run:
+            return train(run, copy.deepcopy(model), batches(2, 26), loss=loss_in_two_parts)
+
+    assert_same(train_with(1e-5), train_with(0))
 
 
 def body_a_long_gradient_is_averaged_in_shared_memory(comm):

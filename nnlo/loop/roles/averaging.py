@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import reduce
+from itertools import compress
 from typing import Any
 
 import torch
@@ -14,6 +15,8 @@ from nnlo.comm.base import Waitable
 from nnlo.errors import PeerLost
 from nnlo.loop.roles.collectives import RECORD, WEIGHT, Call, TurnCollectives
 from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
+from nnlo.roles.peers.buckets import BucketQueue
+from nnlo.roles.peers.cast_buckets import BucketedCast
 from nnlo.roles.peers.device_link import DeviceLink
 from nnlo.roles.peers.reducers import Exchange, Reducer
 from nnlo.tensors.flat import Layout, make_slots
@@ -50,15 +53,14 @@ class GradientMean(Exchange):
         self._transport = transport = collectives.transport
         self._link = link
         self._codec = codec
-        self._bucket_bytes = bucket_bytes
+        self._bucket_bytes = bucket_bytes if codec is None or isinstance(codec, BucketedCast) else 0
         self._averaging = None if link or codec or bucket_bytes else transport.averaging
         self._buckets: list[GradientVector] = []
         self._tracker: GradientTracker | None = None
         self._weights: list[Any] = []  # of all workers, in the mean under way
-        self._started = 0
+        self._queue = BucketQueue(0, self._start_bucket, None)
         self._sums: list[Waitable] = []
         self._is_tracking = False
-        self._is_outdated = False
         self.parameters: dict[nn.Parameter, None] = {}
         self.is_needed = transport.size > 1 or codec is not None
         self.bytes_up = self.bytes_down = 0
@@ -66,7 +68,7 @@ class GradientMean(Exchange):
     def add_parameters(self, added: Sequence[nn.Parameter]) -> None:
         """Average the gradients of these parameters too; all workers have to add the same."""
         self.parameters |= dict.fromkeys(added)
-        if not self.is_needed:
+        if not (self.is_needed and self.parameters):
             return
         self.close()
         parameters = list(self.parameters)
@@ -87,13 +89,20 @@ class GradientMean(Exchange):
             start = 0 if takes_turns else slots[run[0]].offset
             self._buckets.append(GradientVector({parameters[index]: slots[index] for index in run}, memory[start:]))
         self._collectives.short_gradient = self._buckets[0] if is_short else None
+        self._vector = memory
+        if isinstance(self._codec, BucketedCast):
+            buckets = self._buckets
+            self._queue = self._codec.attach(memory, lambda number: buckets[number].pack())
+        else:
+            progress = None if self._link else self._transport.progress
+            self._queue = BucketQueue(len(runs), self._start_bucket, progress, self._has_room)
         if self._bucket_bytes and len(runs) > 1:
             self._track(parameters, layout)
 
     def _track(self, parameters: list[nn.Parameter], layout: Layout) -> None:
         frozen = nn.ParameterList(parameter for parameter in parameters if not parameter.requires_grad)
         frozen.requires_grad_(True)  # torch gives no hook to a frozen parameter
-        self._tracker = GradientTracker(parameters, layout, self._bucket_bytes, self._on_gradient)
+        self._tracker = self._queue.tracker = GradientTracker(parameters, layout, self._bucket_bytes, self._on_gradient)
         frozen.requires_grad_(False)
 
     @property
@@ -115,7 +124,7 @@ class GradientMean(Exchange):
         """Begin the mean by each worker's `weight`: before the backward pass of `loss`, or without one after it."""
         rows = await self._collectives.call(Call.AVERAGE, weight) or []
         self._weights = [row[WEIGHT] for row in rows]
-        self._started = 0
+        self._queue.started = 0
         if self._tracker and loss is not None and rows and weight:
             self._tracker.begin()
             self._tracker.skip_unused(loss)
@@ -126,7 +135,7 @@ class GradientMean(Exchange):
         if self._tracker and self._is_tracking:
             self._tracker.end()
             self._is_tracking = False
-        if any(self._weights):
+        if any(self._weights) and self._buckets:
             await self._collectives.attempt(self._reduce)
 
     async def average(self, weight: float) -> None:
@@ -149,7 +158,7 @@ class GradientMean(Exchange):
     async def _reduce(self) -> None:
         if self._codec:
             self.bytes_up = self.bytes_down = self.bytes_up + self._codec.bytes_up
-            await self._reduce_encoded(self._codec, self._buckets[0])
+            await self._reduce_encoded(self._codec)
             return
         self.bytes_up = self.bytes_down = self.bytes_up + round(2 * (1 - 1 / self._transport.size) * self._nbytes)
         if self._collectives.short_gradient:
@@ -160,8 +169,8 @@ class GradientMean(Exchange):
                 await self._collectives.wait([self._averaging.average(bucket.vector, self._weights)])
                 self._unpack(bucket)
         else:
-            while not await self._sum_buckets():
-                self._started = 0
+            if not await self._sum_buckets():
+                await self._sum_buckets()
             for bucket in self._buckets:
                 divide_by_samples(bucket.vector, sum(self._weights))
                 self._unpack(bucket)
@@ -172,36 +181,28 @@ class GradientMean(Exchange):
         bucket.unpack(bucket.find_marked(lacking))
 
     def _on_gradient(self, index: int) -> None:
-        tracker = self._tracker
-        assert tracker is not None
-        self._is_outdated |= tracker.part_of[index] < self._started
         if self._collectives.lost:
             return
         try:
-            while self._started < len(self._buckets) and tracker.is_complete(self._started) and self._has_room():
-                self._start_bucket()
-            if self._started and not self._link:
-                self._transport.progress()
+            self._queue.on_gradient(index)
         except PeerLost as lost:
             self._collectives.lost = lost
 
     def _has_room(self) -> bool:
         return len(self._sums) < _MOST_OPEN_SUMS or self._sums[-_MOST_OPEN_SUMS].ready
 
-    def _start_bucket(self) -> None:
-        bucket = self._buckets[self._started]
-        self._started += 1
+    def _start_bucket(self, number: int) -> None:
+        bucket = self._buckets[number]
         bucket.pack()
         self._start_sum(multiply_by_samples(bucket.vector, self._weights[self._transport.rank]))
 
     async def _sum_buckets(self) -> bool:
         """Returns False if a worker's backward pass has added to a bucket that had left, so that all leave again."""
-        while self._started < len(self._buckets):
+        while self._queue.started < len(self._buckets):
             if not self._has_room():
                 await self._collectives.wait([self._sums[-_MOST_OPEN_SUMS]])
-            self._start_bucket()
-        outdated = torch.tensor([float(self._is_outdated)])
-        self._is_outdated = False
+            self._queue.start_next()
+        outdated = torch.tensor([float(self._queue.finish())])
         if self._tracker:
             self._sums.append(self._transport.all_reduce(outdated))
         await self._finish_sums()
@@ -222,15 +223,16 @@ class GradientMean(Exchange):
         if self._link:
             self._link.finish()
 
-    async def _reduce_encoded(self, codec: Reducer, gradients: GradientVector) -> None:
+    async def _reduce_encoded(self, codec: Reducer) -> None:
         """Average with a codec. That keeps neither missing gradients nor inf and nan, so workers gather flags too."""
         transport = self._transport
-        vector = gradients.vector
-        missing = gradients.pack()
-        own = torch.zeros(1 + len(gradients.parameters), dtype=torch.uint8)
+        vector = self._vector
+        if not isinstance(codec, BucketedCast):
+            self._buckets[0].pack()
+        parameters = [parameter for bucket in self._buckets for parameter in bucket.parameters]
+        own = torch.zeros(1 + len(parameters), dtype=torch.uint8)
         if weight := self._weights[transport.rank]:
-            own[:-1] = 1
-            own[missing] = 0
+            own[:-1] = torch.tensor([parameter.grad is not None for parameter in parameters])
             own[-1] = not codec.submit(vector, vector[:0], weight)
         else:
             codec.submit_empty(vector)
@@ -243,7 +245,9 @@ class GradientMean(Exchange):
             vector.fill_(math.nan)
         else:
             vector.copy_(await codec.reduce(vector, self._weights, 0))
-        gradients.unpack({index for index, is_present in enumerate(are_present) if not is_present})
+        present = set(compress(parameters, are_present))
+        for bucket in self._buckets:
+            bucket.unpack({index for index, parameter in enumerate(bucket.parameters) if parameter not in present})
 
     # At the end of a round.
 
@@ -262,6 +266,7 @@ class GradientMean(Exchange):
             self._codec.load_state_dict(own, replicated)
 
     def close(self) -> None:
+        self._queue.close()
         if self._tracker:
             self._tracker.close()
         self._tracker = None

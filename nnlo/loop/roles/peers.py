@@ -23,7 +23,7 @@ from nnlo.loop.roles.sync_points import IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.manager.sharing import broadcast_tensors
 from nnlo.roles.compute.engine import ComputeResult
-from nnlo.roles.peers.collective import DEVICE_BUCKET_BYTES, CollectiveWorker
+from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.node_mail import Load
 from nnlo.roles.peers.recovery import NewGroup
@@ -138,19 +138,12 @@ class AllreduceWorker(LoopCollectiveWorker):
     _has_turn = False
     _equal_rounds = 0
 
-    def _uses_buckets(self) -> bool:
-        return False
-
     def _make_exchange(self) -> Exchange:
         codec = self._make_reducer() if self._job.algorithm.codec else None
         self._buffer_sum = None
-        bucket_bytes = 0
-        if super()._uses_buckets():
-            is_default = self._link and not self._plan.forces_buckets
-            bucket_bytes = DEVICE_BUCKET_BYTES if is_default else self._plan.bucket_bytes
         distributed = self._state.objects.distributed
         self.collectives = TurnCollectives(self._workers, self._engine, row_size(len(self._job.sum_names)), distributed)
-        self.mean = GradientMean(self.collectives, self._link, codec, bucket_bytes)
+        self.mean = GradientMean(self.collectives, self._link, codec, self._bucket_bytes)
         slots = self._context.optimized.layout.parameters
         parameters = [find_parameter(self._context.module, slot.name) for slot in slots]
         if averaged := [parameter for parameter in parameters if parameter not in distributed.parameters]:

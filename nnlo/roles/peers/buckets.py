@@ -8,17 +8,21 @@ one before it, and those that have not started when the backward pass is over ar
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, TypeVar
 
 from torch import Tensor
 
 from nnlo.errors import TrainingError
 from nnlo.model.backward.flat_grad import FlatGradients
+from nnlo.model.backward.gradient_tracker import GradientTracker
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import multiply_by_samples
 
 T = TypeVar("T")
+
+#: How often the transport is polled when a bucket has started: MPI may take only one step of one sum in a poll.
+POLLS = 16
 
 
 class BucketSource(NamedTuple):
@@ -35,6 +39,58 @@ class BucketSource(NamedTuple):
     buffers: Tensor
     nbytes: int
     get_weight: Callable[[], float | None] | None = None
+
+
+@dataclass(eq=False)
+class BucketQueue:
+    """Starts buckets in their order: during the backward pass those that are complete, and the rest at `finish`.
+
+    Attributes:
+        count: The number of buckets.
+        start: Starts the bucket with this number.
+        progress: Keeps buckets moving while the backward pass occupies the processor; None if they move by themselves.
+        may_start: During the pass, whether the next bucket may start now.
+        tracker: Knows which buckets are complete, and calls `on_gradient`.
+        started: The number of buckets that have started.
+        is_outdated: Whether the pass has added to a bucket that had started.
+    """
+
+    count: int
+    start: Callable[[int], None]
+    progress: Callable[[], None] | None
+    may_start: Callable[[], object] = field(default=lambda: True)
+    tracker: GradientTracker | None = None
+    started: int = 0
+    is_outdated: bool = False
+
+    def on_gradient(self, index: int) -> None:
+        """Called when the parameter with this index has got a gradient."""
+        assert self.tracker is not None
+        before = self.started
+        self.is_outdated |= self.tracker.part_of[index] < before
+        while self.started < self.count and self.tracker.is_complete(self.started) and self.may_start():
+            self.start_next()
+        if self.started and self.progress:
+            for _ in range(POLLS if self.started > before else 1):
+                self.progress()
+
+    def start_next(self) -> None:
+        self.started += 1
+        self.start(self.started - 1)
+
+    def finish(self) -> bool:
+        """Start the remaining buckets, and prepare for the next pass; returns whether a bucket is outdated."""
+        while self.started < self.count:
+            self.start_next()
+        is_outdated = self.is_outdated
+        self.started = 0
+        self.is_outdated = False
+        return is_outdated
+
+    def close(self) -> None:
+        """Drop the functions, whose cycle with their owner would hold its memory."""
+        self.start = lambda number: None
+        self.may_start = lambda: False
 
 
 @dataclass(eq=False)
@@ -59,14 +115,15 @@ class Buckets(Generic[T]):
 
     def __post_init__(self) -> None:
         self.poisoned_sum = False
-        self._tracker = self.source.gradients.track(self.source.nbytes, self._on_gradient)
-        self._buckets = [self.source.gradients.vector[part] for part in self._tracker.parts]
-        self._samples = 0
+        tracker = self.source.gradients.track(self.source.nbytes, self._on_gradient)
+        self._buckets = [self.source.gradients.vector[part] for part in tracker.parts]
+        self._queue = BucketQueue(len(self._buckets), self._start, self.progress, self._may_start, tracker)
+        self._weight: float = 0
         self._started: list[T] = []
 
     def begin(self, samples: int) -> None:
         """Prepare for the backward pass of a batch of `samples`."""
-        self._samples = samples
+        self._weight = samples
 
     def finish(self, weight: float) -> tuple[list[T], bool]:
         """Start the remaining buckets of a batch of this `weight`; 0 if this worker has no batch.
@@ -79,38 +136,35 @@ class Buckets(Generic[T]):
             if weight and not all(map(self.is_finite, (self.source.gradients.vector, self.source.buffers))):
                 weight = 0
             self._started = [self.reduce(multiply_by_samples(bucket, weight)) for bucket in self._buckets]
-        while len(self._started) < len(self._buckets):
-            self._start_next(weight)
+        else:
+            self._weight = weight
+            self._queue.finish()
         started = self._started
         self._started = []
         return started, weight > 0 and not self.poisoned_sum
 
     def close(self) -> None:
         """Remove the hooks from the module."""
+        self._queue.close()
         self.source.gradients.stop_tracking()
 
     def _on_gradient(self, index: int) -> None:
-        if self._tracker.part_of[index] < len(self._started):
+        self._queue.on_gradient(index)
+        if self._queue.is_outdated:
             name = self.source.gradients.layout.parameters[index].name
             raise TrainingError(
                 f"the backward pass adds to the gradient of '{name}' in several steps, when it is on its way already: "
                 "give --bucket-mib 0"
             )
-        while len(self._started) < len(self._buckets) and self._tracker.is_complete(len(self._started)):
-            weight = self.source.get_weight() if self.source.get_weight else self._samples
-            if not weight:  # the gradient of a mean over nothing is replaced after the pass
-                break
-            if self._started:
-                self._start_next(weight)
-            elif self.is_finite(self._buckets[0]) and self.is_finite(self.source.buffers):
-                self.poisoned_sum = False
-                self._started.append(self.reduce(multiply_by_samples(self._buckets[0], weight)))
-            else:
-                break
-        if self._started:
-            self.progress()
 
-    def _start_next(self, weight: float) -> None:
-        bucket = self._buckets[len(self._started)]
-        self.poisoned_sum = self.poisoned_sum or not self.is_finite(bucket)
-        self._started.append(self.reduce(multiply_by_samples(bucket, weight)))
+    def _may_start(self) -> bool:
+        if self.source.get_weight:
+            self._weight = self.source.get_weight() or 0
+        if not self._weight:  # the gradient of a mean over nothing is replaced after the pass
+            return False
+        return bool(self._started) or (self.is_finite(self._buckets[0]) and self.is_finite(self.source.buffers))
+
+    def _start(self, number: int) -> None:
+        bucket = self._buckets[number]
+        self.poisoned_sum = number > 0 and (self.poisoned_sum or not self.is_finite(bucket))
+        self._started.append(self.reduce(multiply_by_samples(bucket, self._weight)))

@@ -15,10 +15,12 @@ from nnlo.comm.messages import Flag
 from nnlo.compress import Codec, Compressor, Reduction
 from nnlo.compress.identity import Identity
 from nnlo.data.scheduler import BatchSpan
+from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.step_engines import PausingEngine
 from nnlo.roles.peers.buckets import Buckets, BucketSource
+from nnlo.roles.peers.cast_buckets import BucketedCast
 from nnlo.roles.peers.device_link import CpuLink, DeviceLink, DirectLink, HostLink
 from nnlo.roles.peers.device_reducers import (
     BucketedDeviceMean,
@@ -80,7 +82,10 @@ class CollectiveWorker(PeerWorker):
         return lambda updates: algorithm.merge(updates, model.x, model.state)
 
     def _make_exchange(self) -> Exchange:
-        return self._make_reducer()
+        reducer = self._make_reducer()
+        if isinstance(reducer, BucketedCast):
+            reducer.follow(self._bucket_source())
+        return reducer
 
     def _make_reducer(self) -> Reducer:
         workers = self._workers
@@ -95,8 +100,8 @@ class CollectiveWorker(PeerWorker):
             compressor = Compressor(codec, self._plan.error_feedback, stream, device=model.x.device)
         if self._link:
             return self._make_device_reducer(self._link, compressor)
-        if self._uses_buckets():
-            buckets = Buckets(self._bucket_source(self._plan.bucket_bytes), workers.all_reduce, workers.progress)
+        if self._bucket_bytes:
+            buckets = Buckets(self._bucket_source(), workers.all_reduce, workers.progress)
             return BucketedAllReduce(workers, layout, buckets)
         if compressor:
             return CompressedAllReduce(workers, compressor, self._add_up)
@@ -110,46 +115,57 @@ class CollectiveWorker(PeerWorker):
         link = self._link or CpuLink(self._workers, self.model.staging)
         algorithm = self._job.collective
         feedback = self._plan.error_feedback
+        self._buffer_sum = BufferSum(link, self.model.arena.buffers) if self._link else None
         if not self._plan.gathers and getattr(algorithm.merge, "__func__", None) is Algorithm.merge:
+            if codec.is_cast and not feedback and self._has_several_buckets:
+                # Plain memory: that of the transport takes a segment, or whole huge pages, for each bucket.
+                link = self._link or DirectLink(self._workers, self.model.staging, self._workers)
+                return BucketedCast(link, codec, self._bucket_bytes, self._buffer_sum)
             scheme = choose_mean(link, codec, feedback, seed)
         elif isinstance(algorithm, SlicewiseMerge) and (sliced := slice_if_cheaper(codec, self._workers.size)):
             scheme = SlicedMerge(link, sliced, algorithm, self.model.state)
         else:
             scheme = GatheredMerge(link, codec, self._merge)
-        if not self._link:
+        if not self._buffer_sum:
             return EncodedReducer(scheme, feedback, seed)
-        self._buffer_sum = BufferSum(link, self.model.arena.buffers)
         return EncodedDeviceReducer(scheme, feedback, seed, self._buffer_sum)
 
     def _make_device_reducer(self, link: DeviceLink, compressor: Compressor | None) -> Reducer:
         layout = self._context.optimized.layout
         self._buffer_sum = buffers = BufferSum(link, self.model.arena.buffers)
-        if self._uses_buckets():
-            nbytes = self._plan.bucket_bytes if self._plan.forces_buckets else DEVICE_BUCKET_BYTES
-            if self.model.gradient.nbytes > nbytes:
-                return BucketedDeviceMean(link, layout, buffers, self._bucket_source(nbytes))
+        if 0 < self._bucket_bytes < self.model.gradient.nbytes:
+            return BucketedDeviceMean(link, layout, buffers, self._bucket_source())
         if compressor:
             return CompressedDeviceMean(link, buffers, compressor)
         return DeviceMean(link, layout, buffers)
 
-    def _bucket_source(self, nbytes: int) -> BucketSource:
+    def _bucket_source(self) -> BucketSource:
         gradient = self._engine.batch_gradient
-        source = BucketSource(gradient.gradients, self.model.arena.buffers, nbytes)
+        source = BucketSource(gradient.gradients, self.model.arena.buffers, self._bucket_bytes)
         if self._plan.weight_index is None:
             return source
         return source._replace(get_weight=lambda: gradient.step.batch_weight)
 
-    def _uses_buckets(self) -> bool:
-        """Whether the gradient is reduced during the backward pass.
+    @property
+    def _has_several_buckets(self) -> bool:
+        return self._bucket_bytes > 0 and len(split_into_runs(self._context.optimized.layout, self._bucket_bytes)) > 1
+
+    @property
+    def _bucket_bytes(self) -> int:
+        """The size of the buckets that are reduced during the backward pass; 0 if none are.
 
         In fp16, a gradient may have to be computed twice. That of a team arrives here only after the backward
         pass. CPUs that share memory sum it themselves, so that they gain nothing by doing so early.
         """
         if not self._plan.bucket_bytes or self._workers.size == 1:
-            return False
-        if self._workers.has_shared_memory and not (self._plan.forces_buckets or self._link):
-            return False
-        return not (self._job.amp is torch.float16 or self._job.loss.step.loss_scale or self._context.team)
+            return 0
+        if self._job.amp is torch.float16 or self._job.loss.step.loss_scale or self._context.team:
+            return 0
+        if self._plan.forces_buckets:
+            return self._plan.bucket_bytes
+        if self._link:
+            return DEVICE_BUCKET_BYTES
+        return 0 if self._workers.has_shared_memory else self._plan.bucket_bytes
 
     # Batches.
 

@@ -134,9 +134,8 @@ class _Sliced(Scheme):
     def send(self) -> None:
         self.link.all_to_all(self.message.view(self._size, -1), self._incoming)
 
-    async def _gather_results(self, out: Tensor) -> Tensor:
-        self.link.all_gather_in_place(self._results)
-        await self.link.complete()
+    def decode_results(self, out: Tensor) -> Tensor:
+        """Decode the results of all workers into `out`, once the link's exchange is complete."""
         self._result_codec.decode(self._results, out)
         return out
 
@@ -153,6 +152,12 @@ class SlicedMean(_Sliced):
         self.slice_compressor = Compressor(own, feedback or own.needs_feedback, seed, device=device, in_place=True)
 
     async def merge(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
+        self.send_mean(vector, samples)
+        await self.link.complete()
+        return self.decode_results(vector)
+
+    def send_mean(self, vector: Tensor, samples: Sequence[int]) -> None:
+        """Add the mean of this worker's slice to the link's exchange; overwrites that slice of `vector`."""
         mean = self._result_codec.split(vector)[self._rank].zero_()
         total = sum(samples)
         for row, count in zip(self._slices, samples, strict=True):
@@ -162,7 +167,7 @@ class SlicedMean(_Sliced):
             self.slice_compressor.encode_if(flag_finite(mean), mean, self._own_result)
         elif not self.slice_compressor.encode(mean, self._own_result):  # it overflows with the residual
             self.slice_compressor.encode(mean.zero_(), self._own_result)
-        return await self._gather_results(vector)
+        self.link.all_gather_in_place(self._results)
 
 
 class SlicedMerge(_Sliced):
@@ -184,7 +189,9 @@ class SlicedMerge(_Sliced):
         skipped = await self._sum_over_earlier(algorithm.count_draws(own)) if algorithm.draws_in_merge else 0
         algorithm.finish_slice(own, skipped, self._state)
         self._slice_codec.encode(own, self._own_result, {})
-        return await self._gather_results(merged)
+        self.link.all_gather_in_place(self._results)
+        await self.link.complete()
+        return self.decode_results(merged)
 
     async def _sum_over_earlier(self, count: int) -> int:
         """The sum of `count` over the workers before this one."""

@@ -75,7 +75,8 @@ def test_the_worker_optimizer_brings_the_rate_that_schedules_change() -> None:
         ("allreduce --outer-lr 0.7", "--outer-lr is not read by --mode allreduce, but by local"),
         ("allreduce --worker-optimizer sgd", "--worker-optimizer is not read by --mode allreduce"),
         ("allreduce --bucket-mib 1 --sync-every 2", "--bucket-mib has no effect with --sync-every 2: drop one of them"),
-        ("allreduce --bucket-mib 1 --compress fp16", "--bucket-mib has no effect with --compress fp16: drop one of"),
+        ("allreduce --bucket-mib 1 --compress topk", "--bucket-mib has no effect with --compress topk: drop one of"),
+        ("allreduce --bucket-mib 1 --compress fp16 --error-feedback", "has no effect with --error-feedback: drop one"),
         (
             "sign --clip-norm 1",
             "--clip-norm, --clip-value are for gradients; --mode sign steps by something else: drop them",

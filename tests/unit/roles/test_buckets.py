@@ -13,7 +13,7 @@ from nnlo.comm.base import Waitable
 from nnlo.errors import TrainingError
 from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.model.backward.gradient_tracker import split_into_runs
-from nnlo.roles.peers.buckets import Buckets, BucketSource
+from nnlo.roles.peers.buckets import POLLS, Buckets, BucketSource
 from nnlo.tensors.flat import FlatModel, Layout
 from nnlo.tensors.missing import is_missing
 
@@ -288,7 +288,7 @@ def test_pending_reductions_progress_with_every_gradient() -> None:
     rank.round(X)
     assert rank.moves == 0
     rank.round(X)
-    assert rank.moves == len(LAST_FIRST)
+    assert rank.moves == POLLS * len(LAST_FIRST)
 
 
 def test_the_module_is_left_as_it_was() -> None:

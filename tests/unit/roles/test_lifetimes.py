@@ -19,6 +19,7 @@ from tests.support.jobs import Rows, labelled, on_one_host, train_here
         (on_one_host, {}, {}),
         (on_one_host, {"synchronous": True}, {}),
         (VirtualWorld, {"mode": "allreduce", "bucket_mib": 1e-5}, {}),
+        (VirtualWorld, {"mode": "allreduce", "bucket_mib": 1e-5, "compress": "fp16"}, {}),
         (VirtualWorld, {"mode": "allreduce", "compress": "sign"}, {}),
         (VirtualWorld, {"mode": "allreduce", "compress": "powersgd"}, {}),
         (VirtualWorld, {}, {"num_servers": 2}),
