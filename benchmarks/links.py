@@ -100,15 +100,17 @@ def run_rank(table: str, names: list[str], layers: int, steps: int, folder: str)
     """One process of a job; the first prints the seconds of each program's step."""
     comm = world_comm()
     keep_freed_memory()  # which nnlo would do only for the programs after its first
-    dist.init_process_group("gloo", f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
     results = {}
-    for name in names:
+    for number, name in enumerate(names):
         train, _, period = PROGRAMS[name]
+        if name.startswith("DDP"):
+            dist.init_process_group("gloo", f"file://{folder}/{number}", rank=comm.rank, world_size=comm.size)
         timed = steps + period - 1
         model, data, loss = TABLES[table].make_workload(layers, (UNTIMED_STEPS + timed + 1) * comm.size * BATCH)
         train(model, data, BATCH, loss)
         results[name] = {"seconds": max(comm.allgather(loss.median_seconds(timed, period)))}
-    dist.destroy_process_group()
+        if name.startswith("DDP"):
+            dist.destroy_process_group()
     if comm.rank == 0:
         print(json.dumps(results))
 

@@ -8,12 +8,12 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from large import LR
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
+from nnlo.comm import world_comm
 
 UNTIMED_STEPS = 2
 """AdamW creates its state in the first step, and DDP rebuilds its buckets in the second."""
@@ -46,8 +46,9 @@ def make_optimizer(model: nn.Module) -> torch.optim.Optimizer:
 
 
 def train_alone(model: nn.Module, data: TensorDataset, batch: int, loss: Loss) -> None:
+    comm = world_comm()
     optimizer = make_optimizer(model)
-    for x, y in DataLoader(data, batch, sampler=range(dist.get_rank(), len(data), dist.get_world_size())):
+    for x, y in DataLoader(data, batch, sampler=range(comm.rank, len(data), comm.size)):
         optimizer.zero_grad()
         loss(model(x), y).backward()
         optimizer.step()

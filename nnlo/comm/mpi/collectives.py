@@ -18,7 +18,7 @@ from nnlo.comm.base import Waitable
 from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
 from nnlo.comm.mpi.lifecycle import MPI, loaded_library
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
-from nnlo.runtime.mpi_library import OPEN_MPI
+from nnlo.runtime.launcher import OPEN_MPI
 
 #: A collective in plain JSON: the name of the communicator's method, and a description of each argument.
 Signature = list[Any]

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from nnlo.comm.base import Averaging, CollectiveTransport, Transport, Waitable
@@ -113,7 +114,7 @@ class AllReduceMean(Reducer):
         self._start(vector, 0)
 
     def _start(self, vector: Tensor, samples: int) -> None:
-        first, *self._later_pieces = vector.split(PIECE_BYTES // vector.itemsize)
+        first, *self._later_pieces = torch.split(vector, PIECE_BYTES // vector.itemsize)
         self._weight = samples
         self.started = [self._start_piece(first)]
 
@@ -142,7 +143,7 @@ class SharedMemoryMean(AllReduceMean):
         """Start nothing: the exchange of statistics tells the others that this rank is ready."""
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
-        for piece in vector.split(PIECE_BYTES // vector.itemsize):
+        for piece in torch.split(vector, PIECE_BYTES // vector.itemsize):
             await wait_for(self._transport, self._averaging.average(piece, samples))
         return vector
 

@@ -148,7 +148,7 @@ class PeerWorker(ABC):
             message[-1] = bool(self._control.number)
             for name, values in parts.items():
                 getattr(arena, name).copy_(values)
-        for index, piece in enumerate(message.split(PIECE_BYTES)):
+        for index, piece in enumerate(torch.split(message, PIECE_BYTES)):
             if index:  # shared memory can then reuse the room of the piece before
                 await self._barrier()
             await wait_for(self._workers, self._workers.broadcast(piece, 0))
