@@ -13,6 +13,7 @@ from torch import nn
 
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, World
+from nnlo.comm.torch_group import count_group_ranks
 from nnlo.errors import Finished, NnloError, Preempted, TrainingError
 from nnlo.logs import LOG
 from nnlo.loop.data.deals import Place
@@ -77,6 +78,7 @@ class RoleDriver:
         process_group: bool,
     ) -> None:
         self._process_group = process_group
+        self._had_group = False  # when the training began
         self._world = world
         self._topology = topology
         self._devices = devices
@@ -113,6 +115,12 @@ class RoleDriver:
         return Place(self.group.index, len(self.group.peers))
 
     @property
+    def has_scripts_group(self) -> bool:
+        """Whether there is a group in torch.distributed that the script has started or asked for."""
+        is_training = self.handover.stage in (Stage.TRAINING, Stage.SYNC_POINT)
+        return self._had_group if is_training else count_group_ranks() > 0
+
+    @property
     def engine(self) -> LoopEngine:
         """The worker's engine, during the training."""
         assert self.roles.follower is not None
@@ -133,6 +141,7 @@ class RoleDriver:
     def start(self, length: Length, seed: int) -> None:
         """Set the training up, and let the worker run until it waits for its first turn."""
         self._wanted = (length, seed)
+        self._had_group = self.has_scripts_group
         self.resume()
 
     def resume(self) -> None:

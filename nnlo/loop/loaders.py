@@ -111,7 +111,6 @@ class Fetcher:
         self._open: dict[Pass, None] = {}
         self._resuming: dict[LoaderSource, WeakSet[Pass]] = {}  # the only passes that may go on from a checkpoint
         self._knows_fillers = False
-        self._has_group = False  # in torch.distributed, when a loader was last prepared
         self._has_trained = False  # since the last fetch
         self.first: LoaderSource | None = None
         self.before_end: Callable[[], None] = lambda: None
@@ -127,8 +126,7 @@ class Fetcher:
         else:
             source = LoaderSource(loader, f"{when}, {self._prepared[when]}", trains, ahead)
         self._passes.add_source(source)
-        self._has_group = count_group_ranks() > 0
-        source.follow_group(self._driver.place.workers)
+        source.follow_group(self._driver.place.workers, is_scripts=self._driver.has_scripts_group)
         return PreparedLoader(source, self)
 
     def count_batches(self, source: LoaderSource) -> int:
@@ -228,6 +226,12 @@ class Fetcher:
             one.number = saved["number"]
             if self._course.clock is not Clock.EPOCHS:
                 source.set_epoch(one.number)
+        elif source.is_resumed and self._course.clock is not Clock.EPOCHS and source.read_epoch() in range(one.number):
+            source.is_resumed = False
+            self._meetings.warn(
+                f"--restore: the sampler has the epoch {source.read_epoch()} in pass {one.number}, and repeats an "
+                "earlier order, since a counter of your own starts over: leave set_epoch to nnlo"
+            )
         first_step = self._state.step
         with suppress(TypeError, NotImplementedError):  # a stream or a sampler may have no length
             first_step = one.number * source.count_batches(place)
@@ -240,32 +244,39 @@ class Fetcher:
             # A prefetcher may come to the last step before the first backward pass.
             one.is_in_step |= bool(saved or source.ahead or one.is_threaded)
         if saved is not None:
-            one.is_resumed = True
-            one.fetched = saved["index"]
-            old_size = saved.get("batch_size")
-            if old_size and source.batch_size not in (0, old_size):
-                one.deal.load_state_dict(one.deal.convert_states(saved["all"], old_size, source.batch_size), None)
-            else:
-                one.deal.load_state_dict(saved["all"], saved["own"])
-            if one.epoch is not None and not saved["spans_epochs"]:
-                self._course.reload()
-                self._meetings.warn(
-                    f"--restore: the epoch goes on with batch {one.fetched}, as run.batch_index does; enumerate() and "
-                    "sums of your own start over. An inner loop over range(n) takes all n steps again, unless it is "
-                    "range(run.step, (epoch + 1) * n)"
-                )
-            one.note_contents()
-            for name in find_differences(saved.get("contents", {}), one.list_steady_contents())[:1]:
-                self._meetings.warn(
-                    f"--restore: {name} is not as it was at the checkpoint, so this pass may repeat some samples and "
-                    "miss others: make it depend on the epoch alone, as by sorting it before each shuffle"
-                )
+            self._resume(one, saved)
+
+    def _resume(self, one: Pass, saved: Tree) -> None:
+        source = one.source
+        source.is_resumed = True
+        if source.has_own_batches and saved["own"] is None:
+            self._meetings.warn("--restore: a loader that shards itself starts its pass over, since the workers differ")
+        one.is_resumed = True
+        one.fetched = saved["index"]
+        old_size = saved.get("batch_size")
+        if old_size and source.batch_size not in (0, old_size):
+            one.deal.load_state_dict(one.deal.convert_states(saved["all"], old_size, source.batch_size), None)
+        else:
+            one.deal.load_state_dict(saved["all"], saved["own"])
+        if one.epoch is not None and not saved["spans_epochs"]:
+            self._course.reload()
+            self._meetings.warn(
+                f"--restore: the epoch goes on with batch {one.fetched}, as run.batch_index does; enumerate() and "
+                "sums of your own start over. An inner loop over range(n) takes all n steps again, unless it is "
+                "range(run.step, (epoch + 1) * n)"
+            )
+        one.note_contents()
+        for name in find_differences(saved.get("contents", {}), one.list_steady_contents())[:1]:
+            self._meetings.warn(
+                f"--restore: {name} is not as it was at the checkpoint, so this pass may repeat some samples and "
+                "miss others: make it depend on the epoch alone, as by sorting it before each shuffle"
+            )
 
     def _follow_start(self, _: object) -> None:
         """Passes that have begun before the training go on with its seed, and from their places in its checkpoint."""
-        if not self._has_group:  # the workers of GPUs have one now
+        if not self._driver.has_scripts_group:  # the workers of GPUs have one now
             for source in list(self._passes.sources.values()):
-                source.follow_group(self._driver.place.workers)
+                source.follow_group(self._driver.place.workers, is_scripts=False)
         for one in self._open:
             saved = self._find_saved(one, 0)
             if one.is_threaded or not (saved["spans_epochs"] if saved else one.seed != self._seeding.seed):

@@ -220,12 +220,18 @@ class GroupStream(IterableDataset):
         return ((torch.tensor([float(number)]), torch.zeros(1)) for number in range(rank, 18, size))
 
 
-@pytest.mark.parametrize("process_group", [True, False])
-def body_a_stream_that_shards_itself_loses_no_sample(comm, process_group):
+class GroupSampler:
+    def __iter__(self):
+        return iter(torch.randperm(18)[dist.get_rank() :: dist.get_world_size()].tolist())
+
+
+@pytest.mark.parametrize(("process_group", "by_sampler"), [(True, True), (True, False), (False, False)])
+def body_a_loader_that_shards_itself_loses_no_sample(comm, process_group, by_sampler):
     seen = []
+    loader = DataLoader(list(GroupStream()), 2, sampler=GroupSampler()) if by_sampler else DataLoader(GroupStream(), 2)
     with running(comm, process_group=process_group, collective_backend="torch") as run:
         model = sharded.fully_shard(nn.Linear(1, 4)) if process_group else nn.Linear(1, 4)
-        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), DataLoader(GroupStream(), 2))
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), loader)
         for _ in run.epochs(1):
             for x, _ in loader:
                 run.backward(model(x).mean())

@@ -6,7 +6,7 @@ import copy
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence, Sized
 from dataclasses import dataclass, replace
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Any
 
 import numpy as np
@@ -23,7 +23,7 @@ from torch.utils.data import (
 )
 
 from nnlo.data.arrays.rows import Rows
-from nnlo.data.datasets.samplers import without_shards
+from nnlo.data.datasets.samplers import digest_batches, without_shards
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import iterate_isolated, mix_seed
@@ -35,6 +35,7 @@ from nnlo.training.seeds import SeedPurpose, derive_seed
 #: A sampler is listed up to so many keys, or so many for each sample of its dataset.
 _LISTED_KEYS = 1 << 18
 _LISTED_KEYS_PER_SAMPLE = 4
+_COMPARED_BATCHES = 8
 _TORCHS_SAMPLERS = (RandomSampler, WeightedRandomSampler, DistributedSampler)
 
 
@@ -100,6 +101,26 @@ class LoaderOrders:
     def _has_torchs_sampler(self) -> bool:
         batching: Any = self._loader.batch_sampler
         return type(batching) is BatchSampler and type(batching.sampler) in _TORCHS_SAMPLERS
+
+    @property
+    def has_users_sampler(self) -> bool:
+        """Whether the user's code or indices choose the samples."""
+        batching: Any = self._loader.batch_sampler
+        return type(batching) is not BatchSampler or type(batching.sampler) not in (
+            SequentialSampler,
+            *_TORCHS_SAMPLERS,
+        )
+
+    def describe_start(self) -> list[float]:
+        """A digest of the first batches of a copy of the sampler; empty if it cannot be copied."""
+        dataset = self._loader.dataset
+        try:
+            sampler = copy.deepcopy(find_batch_sampler(self._loader), {id(dataset): dataset})
+        except (TypeError, RuntimeError):
+            return []
+        with isolated_rng(0):
+            batches = [list(keys) if np.iterable(keys) else [keys] for keys in islice(sampler, _COMPARED_BATCHES)]
+        return list(digest_batches(batches).to_bytes(4))
 
     def draw(self, seed: int, number: int) -> PassOrder:
         """The batches of all workers."""

@@ -62,6 +62,7 @@ class LoaderSource:
         passes: The number of its next pass, from which the order follows. Only training on a pass raises it.
         last_samples: The samples of the last batch that it has given.
         spans_epochs: Whether the loop has carried a pass from one epoch into the next; None until that shows.
+        is_resumed: Whether one of its passes has gone on from a checkpoint.
         caches: The tables of the dataset that have changed within a pass, and so may differ between workers.
     """
 
@@ -73,6 +74,7 @@ class LoaderSource:
         self.passes = 0
         self.last_samples = 0
         self.spans_epochs: bool | None = None
+        self.is_resumed = False
         self.caches: set[str] = set()
         self.orders = LoaderOrders(loader)
         self._copy: tuple[DataLoader[Any], Feed] | None = None
@@ -81,7 +83,8 @@ class LoaderSource:
 
     @property
     def is_stream(self) -> bool:
-        return isinstance(self.loader.dataset, IterableDataset)
+        """Whether the batches are known only by reading them."""
+        return isinstance(self.loader.dataset, IterableDataset) or self._shards_by_group
 
     @property
     def batch_size(self) -> int:
@@ -96,16 +99,40 @@ class LoaderSource:
             return batches
         return len(range(0 if self.trains else place.worker, batches, place.workers))
 
-    def follow_group(self, workers: int) -> None:
-        """All workers call this. If they have a group in torch.distributed, a stream may take its share by that."""
-        is_declared = hasattr(self.loader.dataset, "shards_itself") or self._shards_itself
-        if is_declared or not self.is_stream or workers == 1 or count_group_ranks() != workers:
+    def follow_group(self, workers: int, is_scripts: bool) -> None:
+        """Find out whether the stream or the sampler takes its share by torch.distributed; all workers call this.
+
+        Args:
+            workers: Their number.
+            is_scripts: Whether the script has the group already. If nnlo has started it later, the script may have
+                been written without one, and a stream that is merely unseeded is still dealt out.
+        """
+        loader = self.loader
+        is_declared = hasattr(loader.dataset, "shards_itself")
+        if workers == 1 or count_group_ranks() != workers or self.has_own_batches or is_declared:
             return
-        loader = copy_loader(self.loader, None, dataset=copy.copy(self.loader.dataset), generator=None)
+        if self.is_stream:
+            loader = copy_loader(loader, None, dataset=copy.copy(loader.dataset), generator=None)
+            first = _fingerprint_first_batch(loader, 0, workers)
+            if not is_scripts and first != _fingerprint_first_batch(loader, 0, workers):
+                first = []
+        elif is_scripts and self.orders.has_users_sampler:
+            first = self.orders.describe_start()
+        else:
+            return
         firsts: list[Any] = [None] * workers
-        torch.distributed.all_gather_object(firsts, _fingerprint_first_batch(loader, 0, workers))
-        if not np.allclose(firsts, firsts[0]):
-            self._shards_itself = self._shards_by_group = True
+        torch.distributed.all_gather_object(firsts, first)
+        self._shards_by_group = all(firsts) and not np.allclose(firsts, firsts[0])
+
+    @property
+    def has_own_batches(self) -> bool:
+        """Whether each worker's loader yields other batches, which are not dealt out."""
+        return bool(self._shards_itself) or self._shards_by_group
+
+    def read_epoch(self) -> int | None:
+        """The epoch that the sampler was last given, if it tells."""
+        epochs = (getattr(one, "epoch", None) for one in (self.loader.sampler, self.loader.batch_sampler))
+        return next((epoch for epoch in epochs if isinstance(epoch, int)), None)
 
     def set_epoch(self, epoch: int) -> None:
         """Call `set_epoch` of the sampler and the dataset. A later call by the script overrides that."""
@@ -178,14 +205,14 @@ class LoaderSource:
 
     def _deal_stream(self, loader: DataLoader[Any], number: int, seed: int, info: WorkerInfo, may_seed: bool) -> Deal:
         if self._shards_itself is None:
-            may_probe = self.key == FIRST and info.num_workers > 1
+            may_probe = self.key == FIRST and info.num_workers > 1 and not self._shards_by_group
             self._shards_itself = may_probe and _shards_by_worker_info(loader, info.num_workers)
         seed = mix_seed(derive_seed(seed, SeedPurpose.SHUFFLE, info.id if self._shards_itself else 0), number)
         if not may_seed:
             loader.generator = torch.Generator().manual_seed(seed)
         batches = iterate_isolated(loader, seed) if may_seed else iter(loader)
-        step_batches = 1 if self._shards_itself else info.num_workers
-        return StreamDeal(_locate(batches, info, step_batches), Place(info.id, info.num_workers), self._shards_itself)
+        step_batches = 1 if self.has_own_batches else info.num_workers
+        return StreamDeal(_locate(batches, info, step_batches), Place(info.id, info.num_workers), self.has_own_batches)
 
 
 def _locate(batches: Iterator[Any], info: WorkerInfo, step_batches: int) -> Iterator[Any]:

@@ -17,7 +17,7 @@ from nnlo.loop.logs import LOOP_SUMS, VALIDATION_PREFIX, merge_logs
 from nnlo.loop.roles.dealer import Dealer
 from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.accounting import ReceivedUpdate, StepRecorder
+from nnlo.roles.coordinator.accounting import ReceivedUpdate, StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.peers.coordinator import PeerCoordinator
@@ -99,6 +99,16 @@ class LoopStepRecorder(StepRecorder):
         logs = super()._logs(updates, samples_done)
         logs["epoch"] = self._clock.locate(samples_done)
         return logs
+
+
+class LossFilter(UpdateFilter):
+    """In `allreduce`, the script has stepped already, and losses that are not finite are only counted."""
+
+    def _describe_one(self, peer: int) -> str:
+        return f"a loss of worker {peer - 1} is inf or nan"
+
+    def _describe_row(self, peer: int) -> str:
+        return f"{self._in_a_row} losses of the workers in a row were inf or nan: lower the learning rate"
 
 
 class LoopFailureDetector(FailureDetector):

@@ -36,6 +36,7 @@ from nnlo.loop.roles.rank_zero import (
     LoopRecorder,
     LoopStepRecorder,
     LoopValidation,
+    LossFilter,
     ScriptLinks,
     TurnScheduler,
 )
@@ -48,7 +49,7 @@ from nnlo.model.inspect.state import list_declared
 from nnlo.reporting.loggers.progress import ProgressLogger
 from nnlo.roles.compute.engine import GradientEngine
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.accounting import StepRecorder
+from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.coordinator.step_log import StepLog
@@ -211,6 +212,7 @@ class LoopRoles(OwnLoop):
         return {
             EpochRecorder: partial(LoopRecorder, links.arrived),
             StepRecorder: partial(LoopStepRecorder, clock, self.length.steps is not None),
+            UpdateFilter: LossFilter if self.handover.stepping is Stepping.AVERAGED else UpdateFilter,
             StepLog: partial(LoopStepLog, transport, list(announcer.channels), clock.locate),
             FailureDetector: partial(LoopFailureDetector, links.arrived),
             ValidationScheduler: partial(LoopValidation, links),

@@ -132,12 +132,15 @@ class UpdateFilter:
         self._in_a_row += 1
         self._non_finite += 1
         if self._non_finite.bit_count() == 1:  # only the 1st, 2nd, 4th, 8th, ..., not to flood the log
-            LOG.warning("an update of rank %d is inf or nan and refused: %d until now", peer, self._non_finite)
+            LOG.warning("%s: %d until now", self._describe_one(peer), self._non_finite)
         if self._in_a_row == self._max_in_a_row:
-            self.failure = (
-                f"{self._in_a_row} updates in a row were inf or nan, the last from rank {peer}: "
-                f"lower {self._rate_flag}, or look for such values in the data"
-            )
+            self.failure = f"{self._describe_row(peer)}, or look for such values in the data"
+
+    def _describe_one(self, peer: int) -> str:
+        return f"an update of rank {peer} is inf or nan and refused"
+
+    def _describe_row(self, peer: int) -> str:
+        return f"{self._in_a_row} updates in a row were inf or nan, the last from rank {peer}: lower {self._rate_flag}"
 
     def state_dict(self) -> dict[str, int]:
         return {"in_a_row": self._in_a_row, "bad": self._non_finite}

@@ -90,7 +90,9 @@ class Coordinator(ABC):
         self._failure_detector = context.choose(FailureDetector)(
             transport, job.config.fault_tolerance, self.plan.sync_every, history, seconds
         )
-        self._update_filter = UpdateFilter(self.recorder, job.config.training.max_bad_updates, job.algorithm.rate_flag)
+        self._update_filter = context.choose(UpdateFilter)(
+            self.recorder, job.config.training.max_bad_updates, job.algorithm.rate_flag
+        )
         this = weakref.proxy(self)  # a reference cycle would keep shared memory open after the training
         self.controller = TrainingController(job, context, callbacks, lambda: this._lr_samples())
         if callbacks.may_change_steps:
