@@ -46,6 +46,7 @@ class Codec(ABC, Generic[SettingsT]):
     Attributes:
         Settings: the class of its settings.
         needs_feedback: whether error feedback is used unless the user says otherwise.
+        feedback_rate: the share of all that was left out which error feedback adds to the next vector.
         is_cast: whether it only converts each element to another type, so that parts can be encoded at any time.
         types: the types of vectors that it accepts.
         scope: what the encoding of an element depends on.
@@ -54,6 +55,7 @@ class Codec(ABC, Generic[SettingsT]):
 
     Settings: ClassVar[type[Options]] = Options
     needs_feedback: ClassVar[bool] = True
+    feedback_rate: ClassVar[float] = 1.0
     is_cast: ClassVar[bool] = False
     types: ClassVar[tuple[torch.dtype, ...]] = (torch.float32, torch.float64)
     scope: ClassVar[Scope] = Scope.VECTOR

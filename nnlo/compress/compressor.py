@@ -23,7 +23,6 @@ import torch
 from torch import Tensor
 
 from nnlo.compress.base import Codec, Reduction, State
-from nnlo.compress.fitted import FittedBins
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import flag_finite
 from nnlo.tensors.structure import map_tensors
@@ -52,7 +51,6 @@ class Compressor:
         in_place: bool = False,
     ) -> None:
         self.codec = codec
-        self._feedback_rate = codec.feedback_rate if isinstance(codec, FittedBins) else 1
         self._in_place = in_place
         self._carries_error = feedback or tells
         self._keeps_sent = tells or (feedback and not in_place)
@@ -73,7 +71,7 @@ class Compressor:
         """
         residual = self._prepare_residual()
         if residual is not None:
-            vector = residual.add_(vector) if self._feedback_rate == 1 else residual + vector
+            vector = residual.add_(vector) if self.codec.feedback_rate == 1 else residual + vector
             if not is_all_finite(vector):
                 residual.zero_()
                 return False
@@ -117,7 +115,7 @@ class Compressor:
             vector.sub_(self.sent)
         else:
             self.codec.add_decoded(memory, vector, -1)
-        rate = self._feedback_rate
+        rate = self.codec.feedback_rate
         return vector if rate == 1 else vector.mul_(rate).add_(residual, alpha=1 - rate)
 
     def reduce(self, vector: Tensor, share: float) -> Iterator[Tensor]:

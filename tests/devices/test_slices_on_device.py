@@ -27,9 +27,11 @@ def test_an_update_that_is_not_finite_is_left_out(device):
     assert_same(there, here)
 
 
-def test_ties_get_the_coins_that_a_server_draws(device):
-    algos = ({"mode": "sign", "rand_zero": True, "exchange": exchange} for exchange in ("collective", "server"))
-    assert same_bits(*(run(VirtualWorld(5), device, algo, 4, make=network).state for algo in algos))
+def test_ties_get_the_coins_of_the_whole_vote(device, monkeypatch):
+    algo = {"mode": "sign", "rand_zero": True, "exchange": "collective"}
+    sliced = run(VirtualWorld(5), device, algo, 4, make=network)
+    monkeypatch.setattr("nnlo.roles.peers.collective.slice_if_cheaper", lambda codec, workers: None)
+    assert same_bits(sliced.state, run(VirtualWorld(5), device, algo, 4, make=network).state)
 
 
 def test_a_round_through_the_host_blocks_twice(device, count):

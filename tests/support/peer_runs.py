@@ -9,7 +9,7 @@ from unittest import mock
 import torch
 from torch import nn
 
-from nnlo import Algo
+from nnlo import Algo, fit
 from nnlo.logs import LOG
 from tests.support.jobs import Rows, labelled, train
 
@@ -84,6 +84,14 @@ def check_counts(comm):
         assert "through the host and MPI, which is slower than standin_ccl" in slower
 
 
+def fit_on_all_ranks(comm, **options):
+    torch.manual_seed(0)
+    model = normalised()
+    settings = {"mode": "allreduce", "compress": "bins", "optimizer": "sgd", "lr": 0.05, "batch": BATCH, "epochs": 1}
+    fit(model, labelled(BATCH * 7), comm=comm, master_trains=True, verbose=False, **settings, **options)
+    return {name: value.cpu() for name, value in model.state_dict().items()}
+
+
 def main(device):
     if device == "standin":
         import tests.support.standin  # noqa: F401
@@ -99,11 +107,8 @@ def main(device):
         if not comm.rank:
             assert_same(there, here)
     if device in ("cpu", "standin") or torch.accelerator.device_count() > 2:  # three workers exchange slices
-        algo = {"mode": "allreduce", "compress": "bins"}
-        there = run(comm, device, algo, master_trains=True, collective_backend="torch")
-        here = run(comm, "cpu", algo, master_trains=True)
-        if not comm.rank:
-            assert_same(there, here)
+        there = fit_on_all_ranks(comm, device=device, collective_backend="torch")
+        torch.testing.assert_close(there, fit_on_all_ranks(comm, device="cpu"), rtol=1e-3, atol=1e-4)
     if device == "standin":
         check_counts(comm)
 

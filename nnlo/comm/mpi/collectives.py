@@ -6,7 +6,7 @@ MPI cannot cancel a collective: it completes only once all ranks of its communic
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial, reduce
 from typing import Any
 
@@ -15,9 +15,10 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import Waitable
-from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
+from nnlo.comm.mpi.large_messages import call_mpi, is_large, split_for_reduction
 from nnlo.comm.mpi.lifecycle import MPI, loaded_library
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
+from nnlo.comm.mpi.steps import STEPPED
 from nnlo.runtime.launcher import OPEN_MPI
 
 #: A collective in plain JSON: the name of the communicator's method, and a description of each argument.
@@ -31,6 +32,9 @@ LOG_LENGTH = 3 * 4096
 _SUMS_BY_TREE = loaded_library().family == OPEN_MPI
 _FEWEST_SLICING_RANKS = 4
 _FEWEST_SLICED_BYTES = 1 << 16
+#: MPICH exchanges long rows in steps by itself. For shorter rows, the steps would cost more than they gain.
+_NEEDS_STEPS = loaded_library().family == OPEN_MPI
+_FEWEST_STEPPED_BYTES = 1 << 16
 
 
 def _add_as(dtype: torch.dtype, term: Any, total: Any, datatype: object) -> None:
@@ -48,6 +52,31 @@ def _as_array(memory: Tensor) -> Any:
     return memory.numpy()
 
 
+class _LoggedCollective(MpiCollective):
+    """A collective whose requests `steps` starts one after another; `after_steps` is called when it is complete."""
+
+    steps: Iterator[Any]
+    after_steps: Callable[[], None] | None = None
+
+    def start_step(self) -> bool:
+        """Start the next step; False if there is none."""
+        try:
+            self.request = next(self.steps)
+        except StopIteration:
+            return False
+        except self._liveness.errors:  # MPI refuses if it knows already that a rank has died
+            if not (self._liveness.poll_failures() or self._liveness.lost):
+                raise
+        return True
+
+    def complete(self) -> None:
+        if self.start_step():
+            return
+        super().complete()
+        if self.after_steps:
+            self.after_steps()
+
+
 class CollectiveLog:
     """Starts and records the collectives of `comm`, whose ranks are `peers`; `count` is how many there were so far.
 
@@ -61,22 +90,40 @@ class CollectiveLog:
         self._in_place = in_place
         self.count = 0
         self._signatures = deque[Signature](maxlen=LOG_LENGTH)
+        self._queue = deque[_LoggedCollective]()  # a collective in steps, and all that have to start after it
 
     def add(self, method: str, *parts: Any) -> MpiCollective:
-        """Start a collective: call this method of mpi4py's communicator with `parts` as arguments."""
-        liveness = self._engine.liveness
-        try:
-            request = call_mpi(getattr(self.comm, method), *parts, has_rows=method in ("Iallgather", "Ialltoall"))
-        except liveness.errors:
-            if not (liveness.poll_failures() or liveness.lost):
-                raise
-            request = None  # MPI refuses, since it knows already that a rank has died
+        """Start a collective: this method of mpi4py's communicator, or one of `STEPPED`, with `parts` as arguments."""
         self.count += 1
         self._signatures.append([method, *map(_signature_of, parts)])
-        collective = MpiCollective(request, liveness, self.comm, self._peers, parts)
-        if request:
-            self._engine.begin(collective)
+        collective = _LoggedCollective(None, self._engine.liveness, self.comm, self._peers, parts)
+        if method in STEPPED:
+            collective.steps = STEPPED[method](self.comm, *parts)
+            collective.after_steps = self._start_next
+        else:
+            collective.steps = self._start_whole(method, parts)
+        self._queue.append(collective)
+        if len(self._queue) == 1:
+            self._start_queued()
         return collective
+
+    def _start_whole(self, method: str, parts: Sequence[Any]) -> Iterator[Any]:
+        yield call_mpi(getattr(self.comm, method), *parts, has_rows=method in ("Iallgather", "Ialltoall"))
+
+    def _start_queued(self) -> None:
+        """Start collectives up to the first that has steps, since all ranks have to keep the same order."""
+        while self._queue:
+            collective = self._queue[0]
+            collective.start_step()
+            if collective.request:
+                self._engine.begin(collective)
+            if collective.after_steps:
+                return
+            self._queue.popleft()
+
+    def _start_next(self) -> None:
+        self._queue.popleft()
+        self._start_queued()
 
     def signatures_after(self, count: int) -> list[Signature]:
         """The collectives after the first `count`."""
@@ -90,6 +137,7 @@ class CollectiveLog:
     def abandon(self) -> None:
         """Abandon pending collectives, so that they touch no memory any more; this makes the communicator unusable."""
         self.comm.Revoke()
+        self._queue.clear()
         self._engine.abandon(self.comm)
 
 
@@ -107,6 +155,11 @@ def _argument_for(signature: Any) -> Any:
     if isinstance(signature, str):
         return next(operation for dtype, operation in HALF_SUMS.items() if str(dtype) == signature)
     return np.zeros(signature[1], signature[0]) if isinstance(signature, list) else signature
+
+
+def _goes_in_steps(table: Tensor) -> bool:
+    row_bytes = table[0].nbytes
+    return _NEEDS_STEPS and len(table) > 2 and row_bytes >= _FEWEST_STEPPED_BYTES and not is_large(row_bytes)
 
 
 class _AllOf(Waitable):
@@ -157,10 +210,13 @@ class MpiGroup:
         return self.log.add("Iallgather", _as_array(local), _as_array(table))
 
     def all_gather_in_place(self, table: Tensor) -> Waitable:
+        if _goes_in_steps(table):
+            return self.log.add("ring", _as_array(table))
         return self.log.add("Iallgather", self._in_place, _as_array(table))
 
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
-        return self.log.add("Ialltoall", _as_array(outgoing), _as_array(incoming))
+        method = "pairwise" if _goes_in_steps(outgoing) else "Ialltoall"
+        return self.log.add(method, _as_array(outgoing), _as_array(incoming))
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         return self.log.add("Ibcast", _as_array(memory), root)

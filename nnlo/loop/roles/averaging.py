@@ -244,7 +244,8 @@ class GradientMean(Exchange):
         if is_spoilt:
             vector.fill_(math.nan)
         else:
-            vector.copy_(await codec.reduce(vector, self._weights, 0))
+            with self._collectives.waiting():
+                vector.copy_(await codec.reduce(vector, self._weights, 0))
         present = set(compress(parameters, are_present))
         for bucket in self._buckets:
             bucket.unpack({index for index, parameter in enumerate(bucket.parameters) if parameter not in present})

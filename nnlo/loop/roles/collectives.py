@@ -67,6 +67,7 @@ class TurnCollectives:
         loader: Stands for the loader whose batch the script has; 0 without one.
         short_gradient: A gradient that is short enough to be averaged within `meet`.
         table: The rows of the last call.
+        waiting: Gives a context for time that is spent on waiting for other workers.
         lost: The error, if a worker has been lost in this turn.
         is_cut_short: Whether a worker has left its loop, so that nobody trains before the next sync point.
     """
@@ -76,7 +77,7 @@ class TurnCollectives:
     ) -> None:
         self._distributed = distributed
         self.transport = transport
-        self._engine = engine
+        self.waiting = engine.waiting
         self._padding = [0.0] * record_size
         self._row = torch.zeros(RECORD + record_size, dtype=torch.float64)
         self.table = torch.zeros(transport.size, len(self._row), dtype=torch.float64)
@@ -91,7 +92,7 @@ class TurnCollectives:
 
     async def wait(self, sources: Iterable[Waitable]) -> None:
         """Wait for other workers, which the watchdog does not time."""
-        with self._engine.waiting():
+        with self.waiting():
             while sources := [source for source in sources if not source.ready]:
                 await self.transport.wait(sources)
 
@@ -154,5 +155,5 @@ class TurnCollectives:
     async def exchange(self, call: Call, data: bytes) -> list[bytes] | None:
         """The `data` of all workers; None if the turn is void."""
         await self.call(call)
-        with self._engine.waiting():
+        with self.waiting():
             return await self.attempt(lambda: self.transport.all_gather_bytes(data))

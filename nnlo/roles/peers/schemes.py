@@ -10,7 +10,7 @@ A sliced mean is encoded twice. With the shares b_i of the samples, the decoded 
 
     z_j = sum b_i q_i[slice j] + r_j;  all get C(z_j);  r_j = z_j - C(z_j)
 
-Worker j decodes C(z_j) as the others do, so all end with the same bits.
+C is the codec's `for_means`. Worker j decodes C(z_j) as the others do, so all end with the same bits.
 """
 
 from __future__ import annotations
@@ -30,8 +30,6 @@ from nnlo.roles.peers.device_link import DeviceLink
 from nnlo.roles.peers.reducers import wait_for
 from nnlo.tensors.ops import flag_finite
 
-#: Slices take the memory of two encoded updates, so they are for codecs that leave at most this share of a vector.
-_MOST_SLICED_SHARE = 0.75
 #: Codecs need their memory aligned to so many bytes.
 _ALIGNMENT = 8
 
@@ -205,8 +203,7 @@ def choose_mean(link: DeviceLink, codec: Codec[Any], feedback: bool, seed: int) 
     """The scheme that sends the least for the mean of updates that `codec` encodes."""
     workers = link.transport.size
     summed = _summed_bytes(codec, workers)
-    is_small = codec.nbytes <= _MOST_SLICED_SHARE * codec.layout.numel * codec.layout.dtype.itemsize
-    if is_small and (sliced := slice_if_cheaper(codec, workers)) and _sliced_bytes(sliced) < summed:
+    if (sliced := slice_if_cheaper(codec, workers)) and _sliced_bytes(sliced) < summed:
         return SlicedMean(link, sliced, feedback, seed)
     if _gathered_bytes(codec, workers) <= summed:
         return GatheredMean(link, codec)
