@@ -59,6 +59,8 @@ class _Group(dist.ProcessGroup):
         work = self._gloo.alltoall_base(rows, source.clone(), incoming_sizes, outgoing_sizes, options)
         return _Work(work, [target], [rows])
 
+    all_to_all_single = alltoall_base  # its name in newer versions of torch
+
 
 def register_backend():
     dist.Backend.register_backend(BACKEND, _Group, devices=[NAME])
