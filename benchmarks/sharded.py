@@ -89,7 +89,7 @@ def run_rank(program: str, layers: int, words: int, steps: int, epochs: int, fol
     result = {
         SPEED: comm.size * BATCH / max(comm.allgather(seconds)),
         "copies": max(comm.allgather(peak)) / sum(parameter.nbytes for parameter in model.parameters()),
-        "weights": sum(parameter.detach().double().sum().full_tensor().item() for parameter in model.parameters()),
+        "weights": comm.allreduce(sum(parameter.to_local().double().sum().item() for parameter in model.parameters())),
     }
     dist.destroy_process_group()
     if comm.rank == 0:

@@ -75,6 +75,7 @@ SEVERAL_OPTIMIZERS = "several optimizers, outside allreduce, local and easgd"
 STEP_CLOSURE = "a closure, outside allreduce, local and easgd"
 EXTRA_STEP = "a step without a backward pass, outside allreduce, local and easgd"
 LATE_PARAMETERS = "training further parameters, outside allreduce without a codec"
+LATE_LOAD = "training on after run.load(), where a copy of the optimizer takes the steps"
 OWN_BACKWARD = "a step after loss.backward()"
 UNSYNCED_STEP = "a step within an accumulation"
 UNPREPARED_STEP = "a step of an optimizer that is not prepared"
@@ -101,6 +102,8 @@ ZERO_OPTIMIZER = "ZeroRedundancyOptimizer"
 META_MODEL = "preparing a sharded model that is still on the meta device"
 LATE_SHARDING = "FSDP or DDP that run.prepare() has not seen"
 EARLY_OPTIMIZER = "an optimizer from before fully_shard"
+CONSTANT_LOSS = "a loss that does not come from the model"
+ENDED_GROUP = "saving shards after destroy_process_group()"
 LOCAL_FOLDER = "shards in a checkpoint folder that not all workers reach"
 DIVIDED_STATE = "resuming at another size, if each worker's optimizer has a state of its own"
 
@@ -341,6 +344,9 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(LATE_PARAMETERS,
              "--mode {mode} exchanges only the parameters that an optimizer had, unfrozen, at run.prepare(): give "
              "it all, and freeze some after that call; or choose allreduce without compress"),
+        Rule(LATE_LOAD,
+             "--mode {mode} loses the weights that run.load() gives during the training: load them before it, or "
+             "choose allreduce"),
         Rule(OWN_BACKWARD, "the loop calls loss.backward() itself: call run.backward(loss) instead"),
         Rule(UNSYNCED_STEP,
              "optimizer.step(): its gradients are not averaged yet: call the last run.backward() before it outside "
@@ -397,7 +403,11 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(LATE_SHARDING,
              "run.prepare() has got the model without fully_shard or DistributedDataParallel: apply these first, "
              "and prepare the result"),
-        Rule(EARLY_OPTIMIZER, "the optimizer has no parameter of the sharded model: create it after fully_shard"),
+        Rule(EARLY_OPTIMIZER, "the optimizer has parameters that no model uses: create it after fully_shard"),
+        Rule(CONSTANT_LOSS,
+             "run.backward(): torch waits for this worker's backward pass through the model: to leave a batch out, "
+             "give its real loss with samples=0"),
+        Rule(ENDED_GROUP, "{path} needs the shards of all workers: call run.finish() before destroy_process_group()"),
         Rule(LOCAL_FOLDER,
              "checkpoint='{folder}': each worker writes its own shard, and not all see this folder: name one on a "
              "shared file system"),

@@ -134,7 +134,11 @@ async def find_obstacle(world: Transport, backend: str, device: torch.device | N
 
 
 async def create_torch_group(
-    world: Transport, group: Transport | None, backend: str, device: torch.device | None = None
+    world: Transport,
+    group: Transport | None,
+    backend: str,
+    device: torch.device | None = None,
+    timeout: timedelta = COLLECTIVE_TIMEOUT,
 ) -> TorchGroup | None:
     """Form a torch.distributed group of the ranks of `group`, each with its `device`, by default the CPU.
 
@@ -158,12 +162,12 @@ async def create_torch_group(
     try:
         interface = on_loopback() if is_local else nullcontext()
         with interface:
-            await _await_joining(world, backend, _start_joining(backend, group, store, device))
+            await _await_joining(world, backend, _start_joining(backend, group, store, device, timeout))
     except OptionsError:
         if dist.is_initialized():
             dist.destroy_process_group()
         raise
-    store.set_timeout(COLLECTIVE_TIMEOUT)  # a rank may come late to a further group
+    store.set_timeout(timeout)  # a rank may come late to a further group
     return TorchGroup(device)
 
 
@@ -212,16 +216,16 @@ def _reach_store(address: str, port: int) -> Any:
         raise OptionsError(f"cannot reach {address}:{port} ({_first_line(error)})") from error
 
 
-def _start_joining(backend: str, group: Transport, store: Any, device: torch.device) -> futures.Future[str]:
+def _start_joining(
+    backend: str, group: Transport, store: Any, device: torch.device, timeout: timedelta
+) -> futures.Future[str]:
     """Join the group on another thread, since that may never return. The result says why it failed, or is empty."""
     outcome: futures.Future[str] = futures.Future()
 
     def join() -> None:
         try:
             use_device(device)
-            dist.init_process_group(
-                backend, store=store, rank=group.rank, world_size=group.size, timeout=COLLECTIVE_TIMEOUT
-            )
+            dist.init_process_group(backend, store=store, rank=group.rank, world_size=group.size, timeout=timeout)
             trial = torch.ones(1, device=device)
             dist.all_reduce(trial)  # NCCL connects only at the first collective
             trial.item()

@@ -47,7 +47,7 @@ class RoleDriver:
         handover: Where the script and its worker meet.
         objects: What the script prepares.
         build_manager: Builds the manager for a length and the script's seed.
-        process_group: Whether to start torch's default group.
+        group_timeout: The seconds that a collective of torch's default group may take, or 0; None to start no group.
 
     Attributes:
         device: That of this rank's worker; the CPU on a server.
@@ -75,9 +75,9 @@ class RoleDriver:
         handover: Handover,
         objects: LoopObjects,
         build_manager: Callable[[Length, int], MPIManager],
-        process_group: bool,
+        group_timeout: float | None,
     ) -> None:
-        self._process_group = process_group
+        self._group_timeout = group_timeout
         self._had_group = False  # when the training began
         self._world = world
         self._topology = topology
@@ -223,10 +223,9 @@ class RoleDriver:
             self.device = torch.device(assignment.devices[transport.rank])
             self.group = WorkerGroup(workers, self._objects.distributed)
             self.stream = topology.rank_with_one_server(transport.id)
-        if self._process_group:
-            await start_process_group(
-                transport, is_worker, has_script, self.device if is_worker else torch.device("cpu")
-            )
+        if self._group_timeout is not None:
+            device = self.device if is_worker else torch.device("cpu")
+            await start_process_group(transport, is_worker, has_script, device, self._group_timeout)
         if has_script:
             self.servers = ServerLink(transport, self._list_linked_peers(transport))
             await self.handover.pause(Stage.SETUP)

@@ -340,7 +340,8 @@ class Fetcher:
         if one.is_in_step and deal.steps is not None:
             is_needed = deal.position < deal.steps
         else:
-            is_unknown = one.is_in_step or (deal.is_short and not (one.is_trained or one.is_resumed))
+            may_be_awaited = deal.is_short or (one.is_evaluated_together and not deal.has_equal_counts)
+            is_unknown = one.is_in_step or (may_be_awaited and not (one.is_trained or one.is_resumed))
             is_needed = is_unknown and not one.is_threaded and self._meetings.is_followed(one)
         if not is_needed:
             return None

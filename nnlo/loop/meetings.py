@@ -101,6 +101,7 @@ class Meetings:
 
     def leave(self, report: Report) -> None:
         """Leave a sync point."""
+        report.is_resumable &= report.stops or not self._state.objects.distributed.holds_gradients
         self._handover.report = report
         self._driver.resume()
 

@@ -101,11 +101,11 @@ class LoopObjects:
         """The parameters that an optimizer trains, and that each worker holds whole."""
         return [one for one in self.list_optimized() if one.requires_grad and not is_sharded(one)]
 
-    def sum_optimizer_states(self) -> list[list[float]]:
-        """The sum and the norm of each tensor that the optimizers hold whole."""
+    def measure_optimizer_states(self) -> list[float]:
+        """The norm of each tensor that the optimizers hold whole."""
         states = [state for one in self.optimizers for state in one.state.values() if isinstance(state, dict)]
         values = (value for state in states for value in state.values())
-        return [sum_tensors([value])[0] for value in values if type(value) is Tensor]
+        return [sum_tensors([value])[0][1] for value in values if type(value) is Tensor]
 
     def begin_training(self) -> None:
         """Set `module`: the model itself, if nothing else is trained."""

@@ -23,7 +23,7 @@ from nnlo.loop.course import Clock, Course
 from nnlo.loop.distributed.adoption import Adoption
 from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.driver import RoleDriver
-from nnlo.loop.handover import Handover, Stepping
+from nnlo.loop.handover import Handover, Stage, Stepping
 from nnlo.loop.job import build_loop_manager
 from nnlo.loop.joins import Joins
 from nnlo.loop.loaders import Fetcher
@@ -47,6 +47,7 @@ from nnlo.tensors.structure import map_leaves
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.history import History
 from nnlo.training.seeds import SeedPurpose, derive_seed, keep_random_state, read_script_seed, seed_everything
@@ -140,8 +141,9 @@ class Run:
         self._has_process_group = process_group
         self._state = state = LoopState()
         handover = Handover(Stepping.of(algo.algorithm))
+        group_timeout = build_options(FaultToleranceArguments, options).stall_timeout if process_group else None
         self._driver = driver = RoleDriver(
-            self._world, topology, devices, handover, state.objects, self._build_manager, process_group
+            self._world, topology, devices, handover, state.objects, self._build_manager, group_timeout
         )
         seeding = Seeding(options.get("seed"), driver.stream)
         sharing = choose_sharing(options, algo.algorithm, driver.place)
@@ -217,7 +219,7 @@ class Run:
         Models move to `device`, and get the first worker's weights. They stay the objects that they are, as do
         optimizers. A DataLoader yields this worker's share of its batches. Checkpoints hold all of these, and any other
         object with `state_dict` and `load_state_dict`. In `allreduce`, a model may be one of `fully_shard` or
-        `DistributedDataParallel`, whose gradients torch then averages.
+        `DistributedDataParallel`, whose gradients torch then averages. Each worker keeps its own shards.
 
         A parameter server serves within the call that completes a model, an optimizer and a loader, or else within the
         last call before the training. It then ends its process.
@@ -409,6 +411,8 @@ class Run:
         A sharded model needs a .safetensors file, of which each worker reads only its own part.
         """
         self._joins.run_together("calls run.load()", partial(read_weights, model, Path(path)))
+        is_training = self._driver.handover.stage in (Stage.TRAINING, Stage.SYNC_POINT)
+        self._steps.has_loaded_weights |= is_training and model in self._state.objects.list_trained()
 
     # The end.
 

@@ -26,6 +26,7 @@ from nnlo.loop.loaders import Fetcher
 from nnlo.loop.meetings import Meetings, name_loader
 from nnlo.loop.roles.peers import AllreduceWorker
 from nnlo.loop.state import LoopState
+from nnlo.tensors.sharded import is_sharded
 from nnlo.torch_compat import mark_stepped
 
 #: A turn ends after so many steps even if the script fetches no other batch, so that workers exchange and report.
@@ -40,6 +41,7 @@ class Steps:
     Attributes:
         has_gathered: Whether backward passes may lead through `Run.gather` or a `SyncBatchNorm`.
         has_loaded_state: Whether the script has loaded a state into its optimizer that the server's copy lacks.
+        has_loaded_weights: Whether it has called `Run.load` during the training.
         trainable: The parameters that were trainable when they were prepared.
         mean: `Run.mean`, for the result of a closure.
     """
@@ -77,6 +79,7 @@ class Steps:
         self._has_unsynced_gradients = False
         self._resumes_at_step = 0
         self.has_loaded_state = False
+        self.has_loaded_weights = False
         self._syncs = True
         self.has_gathered = False
         self.trainable: dict[Tensor, None] = {}
@@ -165,6 +168,8 @@ class Steps:
         return one.is_threaded or one.deal.steps in (None, one.deal.position)
 
     def _note_gradient(self, parameter: Tensor) -> None:
+        if self._state.objects.distributed.holds_gradients and is_sharded(parameter):
+            self._state.objects.distributed.holds_gradients = False
         if not self._is_in_backward:
             self._has_foreign_gradients = True
 
@@ -176,6 +181,8 @@ class Steps:
         self._driver.repeat_swallowed_error()
         if samples is not None and not samples >= 0:
             raise OptionsError(f"run.backward(): samples must be 0 or more, not {samples}")
+        if self.has_loaded_weights and self._stepping is Stepping.SENT:
+            refuse(terms.LATE_LOAD, mode=self._mode)
         self._check_lost_changes()
         self._check_validated_weights()
         sources = state.passes.find_sources()
@@ -224,6 +231,9 @@ class Steps:
         ask = self._driver.ask
         mean = worker.mean
         distributed = self._state.objects.distributed
+        distributed.holds_gradients = any(one.requires_grad and is_sharded(one) for one in distributed.parameters)
+        if distributed.roots and mean.is_needed and loss.grad_fn is None:
+            refuse(terms.CONSTANT_LOSS)
         if not mean.is_needed:
             if weight:
                 self._differentiate(loss, None, keywords)
@@ -342,6 +352,7 @@ class Steps:
             self._driver.roles.optimizers.note_step(optimizer)
         state.has_stepped |= course.clock is not Clock.STEPS and state.has_pending_gradients
         state.has_pending_gradients = False
+        state.objects.distributed.holds_gradients = False
         if turn is None:
             course.note_step()
             state.count_step()

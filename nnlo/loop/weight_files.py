@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,8 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from nnlo.comm.torch_group import count_group_ranks
+from nnlo.compatibility import ENDED_GROUP, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.distributed.models import unwrap
 from nnlo.model.weight_files import load_weights
@@ -20,21 +23,31 @@ from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.weights import copy_state_dict, drop_tied_tensors, safetensors_metadata, write_pt
 from nnlo.tensors.named import saved_name
 from nnlo.tensors.sharded import has_shards, is_sharded
-from nnlo.torch_compat import COMPILED_MODULE
+from nnlo.torch_compat import own_modules
 
 _SAFETENSORS = ".safetensors"
 
 
-def _strip_wrappers(model: nn.Module) -> nn.Module:
-    inner = getattr(model, COMPILED_MODULE, model)
-    return unwrap(inner) if isinstance(inner, DistributedDataParallel) else model
+@contextmanager
+def _without_wrappers(model: nn.Module) -> Iterator[nn.Module]:
+    """A context in which no part of the model lies in a `DistributedDataParallel`, which would add to its names."""
+    with ExitStack() as undo:
+        for owner in list(model.modules()):
+            for name, child in owner.named_children():
+                if isinstance(child, DistributedDataParallel):
+                    own_modules(owner)[name] = child.module
+                    undo.callback(own_modules(owner).__setitem__, name, child)
+        yield unwrap(model)
 
 
 def save_weights(model: nn.Module, path: Path, writes: bool) -> None:
     """All workers call this, and one `writes`. Sharded tensors are gathered one at a time. Raises WriteError."""
     if not (writes or has_shards(model)):
         return
-    state = copy_state_dict(_strip_wrappers(model), borrows=True, keeps_shards=True)
+    if has_shards(model) and not count_group_ranks():
+        refuse(ENDED_GROUP, path=path)
+    with _without_wrappers(model) as bare:
+        state = copy_state_dict(bare, borrows=True, keeps_shards=True)
     unique = drop_tied_tensors(state, is_alphabetical=False)
     tensors = dict(sorted(unique.items(), key=lambda item: -item[1].itemsize))  # so that all are aligned
     wholes = map(_gather, tensors.values())
@@ -71,10 +84,12 @@ def read_weights(model: nn.Module, path: Path) -> None:
     Raises:
         OptionsError, DataError: If the file does not fit the model, or cannot be read.
     """
-    model = _strip_wrappers(model)
-    if not has_shards(model):
-        load_weights(model, path)
-        return
+    read = _read_shards if has_shards(model) else load_weights
+    with _without_wrappers(model) as bare:
+        read(bare, path)
+
+
+def _read_shards(model: nn.Module, path: Path) -> None:
     if path.suffix != _SAFETENSORS:
         raise OptionsError(f"{path}: a sharded model reads its parts from a {_SAFETENSORS} file: save it as one")
     stored, _ = read_header(path)

@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 from nnlo.runtime.accelerator import has_float64
 from nnlo.tensors.named import list_places
-from nnlo.tensors.sharded import is_sharded
+from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.torch_compat import MODULE_INTERNALS, accumulation_hooks, backward_hooks
 
 T = TypeVar("T")
@@ -95,6 +95,10 @@ def move_module(module: nn.Module, device: torch.device) -> nn.Module:
     """As `module.to(device)`, but tied tensors stay tied, and parameters keep their hooks and attributes."""
     before = [(*place, tensor) for place, tensor in list_places(module) if not (is_lazy(tensor) or is_sharded(tensor))]
     if all(tensor.device == device for _, _, tensor in before):
+        return module
+    if has_shards(module):  # which may be offloaded to the CPU, and stay there
+        for _, _, tensor in before:
+            tensor.data = tensor.data.to(device)
         return module
     module.to(device)
     moved: dict[int, Tensor] = {}

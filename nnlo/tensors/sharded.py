@@ -74,12 +74,13 @@ def is_first_replica(tensor: Any) -> bool:
     return not any(index for placement, index in places if placement.is_replicate())
 
 
-def make_sharded(shape: Sequence[int], dtype: torch.dtype, axis: int | None, mesh: Any) -> Tensor:
-    """A DTensor without values."""
+def make_sharded(shape: Sequence[int], dtype: torch.dtype, axis: int | None, like: Any) -> Tensor:
+    """A DTensor without values, on the mesh and the device of another, which may be offloaded to the CPU."""
     from torch.distributed import tensor
 
+    mesh = like.device_mesh
     last = tensor.Replicate() if axis is None else tensor.Shard(axis)
     placements = [*[tensor.Replicate()] * (mesh.ndim - 1), last]
     local = torch.empty(list(map(len, locate_shard(shape, axis, mesh))), dtype=dtype)
     whole = torch.empty(shape, device="meta")
-    return tensor.DTensor.from_local(local, mesh, placements, shape=whole.shape, stride=whole.stride())
+    return tensor.DTensor.from_local(local, mesh, placements, shape=whole.shape, stride=whole.stride()).to(like.device)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import errno
 import os
+import signal
 from contextlib import nullcontext
 from unittest import mock
 
@@ -51,6 +52,7 @@ def body_an_evaluation_sees_each_sample_once(comm, kind, samples):
         plain.load_state_dict(whole_weights(model))
         expected = plain(texts(samples))
         own = torch.cat([expected[:0], *map(model, loader)])
+        dist.barrier()
         torch.testing.assert_close(run.mean(own.mean(), len(own)), expected.mean())
         torch.testing.assert_close(torch.cat([run.gather(model(batch)) for batch in loader]), expected)
         if run.is_main:
@@ -103,6 +105,30 @@ def body_a_run_resumes_at_another_size(comm, first_kind, first_size, second_kind
                     assert_equal_to_plain(whole_weights(train(run, kind, stop=stop)))
                 assert (run.step == 8) == (stop is None)
             loops.rest_until_all_come(comm)
+
+
+def body_a_checkpoint_waits_for_gradients_that_are_held_back(comm):
+    def accumulate(run, stop=None):
+        model, optimizer, *_ = sharded.prepare(run, "fsdp")
+        for step in run.steps(6):
+            model.set_requires_gradient_sync(step % 2 == 1)
+            run.backward(model(texts(2 + step)).mean())
+            if step % 2:
+                optimizer.step()
+                optimizer.zero_grad(set_to_none=False)
+            if step == stop:
+                signal.raise_signal(signal.SIGUSR1)
+            run.log(val_step=step)
+        return whole_weights(model)
+
+    with running(comm) as run:
+        expected = accumulate(run)
+    with shared_folder(comm) as folder:
+        with running(comm, checkpoint=folder) as run:
+            accumulate(run, stop=2)
+        assert run.step == 4
+        with running(comm, restore=folder) as run:
+            assert_same(accumulate(run), expected)
 
 
 def body_a_damaged_shard_gives_way_to_the_checkpoint_before(comm):

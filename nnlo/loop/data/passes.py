@@ -39,6 +39,7 @@ class Pass:
         batch_size: The samples of the largest.
         is_fresh: Whether the next backward pass belongs to a new batch.
         is_in_step: Whether the workers make a common call for each batch, so that each needs one in every step.
+        is_evaluated_together: Whether a model that needs all workers has run on a batch, so that none may leave early.
         is_threaded: Whether another thread than the script's fetches.
         is_uneven: Whether the workers have got batches of different sizes in a step.
         earlier_reads: The passes over the same loader that have begun before it in its epoch.
@@ -57,6 +58,7 @@ class Pass:
     is_resumed = False
     is_fresh = False
     is_in_step = False
+    is_evaluated_together = False
     is_threaded = False
     _ahead_when_joined: int | None = None
     is_uneven = False

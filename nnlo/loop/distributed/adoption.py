@@ -88,7 +88,10 @@ class Adoption:
         prepared = nn.ModuleList(objects.modules)
         if not known.issuperset(find_roots(prepared)):
             refuse(terms.LATE_SHARDING)
-        if objects.distributed.mesh is not None and not objects.list_trained():
+        optimized = set(objects.list_optimized())
+        stray_shapes = {one.shape for one in optimized - set(prepared.parameters())}
+        idle = (one for one in objects.distributed.parameters if is_sharded(one) and one not in optimized)
+        if any(one.requires_grad and one.shape in stray_shapes for one in idle):
             refuse(terms.EARLY_OPTIMIZER)
         parts = set(prepared.modules())
         for one in gc.get_objects():
@@ -172,6 +175,10 @@ class Adoption:
         if torch.is_grad_enabled():
             self.joins.exchange(FORWARD)
             return
+        if isinstance(root, DistributedDataParallel) and not root.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+            return
+        if one := self.joins.fetcher.find_reading():
+            one.is_evaluated_together = True
         distributed.inputs = (arguments, keywords)
         self.joins.meetings.announce_evaluation(distributed.roots.index(root) + 1)
         distributed.inputs = None

@@ -35,8 +35,8 @@ async def save_shards(workers: Transport, base: Path, objects: LoopObjects, stat
         The state with references to the shards, and the drafts of all workers for rank 0 to adopt.
     """
     weights = {name: parameter for name, parameter in objects.module.named_parameters() if is_sharded(parameter)}
-    if workers.rank == 0 and weights and "gradients" in state and not any(map(is_sharded, state["gradients"])):
-        warn_once("a checkpoint lacks the gradients that FSDP holds back within no_sync: end each epoch with a step")
+    if workers.rank == 0 and objects.distributed.holds_gradients:
+        warn_once("the last checkpoint lacks the gradients that FSDP holds back within no_sync: end with a step")
     shards: dict[str, Tree] = {}
     state = split_shards(state | {"sharded_weights": weights}, shards)
     return state, await all_gather_object(workers, write_shard(base, workers.rank + 1, shards))
@@ -47,4 +47,4 @@ def load_shards(paths: list[str], objects: LoopObjects, saved: Tree) -> None:
     reader = ShardReader(map(Path, paths))
     for name, reference in saved.pop("sharded_weights").items():
         reader.fill(find_parameter(objects.module, name), reference)
-    saved.update(reader.join(saved, objects.distributed.mesh))
+    saved.update(reader.join(saved, next(filter(is_sharded, objects.distributed.parameters))))

@@ -17,10 +17,13 @@ from nnlo.errors import TrainingError
 from nnlo.runtime.rng import isolated_rng
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.tensors.sharded import is_sharded, list_sharded_modules
+from nnlo.torch_compat import COMPILED_MODULE
 
 
 def unwrap(model: nn.Module) -> nn.Module:
-    inner: nn.Module = model.module if isinstance(model, DistributedDataParallel) else model
+    """The model within a `DistributedDataParallel`, which may be compiled; any other model as it is."""
+    wrapper = getattr(model, COMPILED_MODULE, model) if isinstance(model, nn.Module) else model
+    inner: nn.Module = wrapper.module if isinstance(wrapper, DistributedDataParallel) else model
     return inner
 
 
@@ -46,6 +49,7 @@ class DistributedModels:
         roots: The outermost of these parts. The number of a root is its index plus 1.
         parameters: The parameters whose gradients torch averages.
         mesh: The device mesh of the sharded parameters; None if there are none.
+        holds_gradients: Whether FSDP keeps gradients that are in no `.grad` yet, and so in no checkpoint.
         inputs: The arguments and keywords of the evaluation that this worker is about to run.
         is_following: Whether this worker runs another one's evaluation.
     """
@@ -54,6 +58,7 @@ class DistributedModels:
         self.roots: list[Any] = []
         self.parameters: dict[nn.Parameter, None] = {}
         self.mesh: Any = None
+        self.holds_gradients = False
         self.inputs: Any = None
         self.is_following = False
         self._sharded: list[Any] = []

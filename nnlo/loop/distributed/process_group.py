@@ -6,7 +6,9 @@ import atexit
 import os
 import socket
 import sys
+import time
 from contextlib import ExitStack
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -14,6 +16,7 @@ import torch.distributed as dist
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.torch_group import (
+    COLLECTIVE_TIMEOUT,
     count_group_ranks,
     create_torch_group,
     default_backend,
@@ -23,13 +26,19 @@ from nnlo.comm.torch_group import (
 from nnlo.compatibility import NO_GROUP, OTHER_GROUP, refuse
 from nnlo.errors import OptionsError
 
+#: Time for gloo's threads to free their last tensors. If they do that while Python exits, the process aborts.
+_EXIT_SECONDS = 0.1
 #: The workers for which nnlo has started the present group; empty if it has not.
 _started_for: list[int] = []
 _environment = ExitStack()
 
 
-async def start_process_group(transport: Transport, is_worker: bool, has_script: bool, device: torch.device) -> None:
+async def start_process_group(
+    transport: Transport, is_worker: bool, has_script: bool, device: torch.device, seconds: float
+) -> None:
     """Start the group over the workers, unless there is one. A server's script gets a group of itself alone.
+
+    A collective fails after `seconds`, unless these are 0: a script that has exited no longer takes part.
 
     Raises:
         OptionsError: On every rank, all of which call this, if there cannot be such a group.
@@ -48,7 +57,9 @@ async def start_process_group(transport: Transport, is_worker: bool, has_script:
     group = await transport.split(0 if is_worker else 1 + transport.rank if has_script else None)
     if obstacle is None:
         try:
-            await create_torch_group(transport, group, backend, device)
+            await create_torch_group(
+                transport, group, backend, device, timedelta(seconds=seconds) or COLLECTIVE_TIMEOUT
+            )
         except OptionsError as error:
             obstacle = str(error)
     await run_on_all(transport, lambda: obstacle and refuse(NO_GROUP, reason=obstacle))
@@ -85,5 +96,7 @@ def end_process_group() -> None:
 
 @atexit.register
 def _end_at_exit(process: int = os.getpid()) -> None:
-    if os.getpid() == process and not hasattr(sys, "last_value"):  # after an error, collectives may never end
+    has_failed = hasattr(sys, "last_value")  # so that collectives may never end
+    if _started_for and os.getpid() == process and not has_failed:
         end_process_group()
+        time.sleep(_EXIT_SECONDS)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 from torch import Tensor
 
 from nnlo.comm.agreement import all_gather_object
@@ -215,8 +216,9 @@ class AllreduceWorker(LoopCollectiveWorker):
         if objects.distributed.mesh is not None and (base := self._job.config.checkpoints.checkpoint):
             computing["loop"], self.shard_drafts = await save_shards(self._workers, base, objects, computing["loop"])
         if count_group_ranks():
-            sums = await all_gather_object(self._workers, objects.sum_optimizer_states())
-            computing["loop"]["has_own_optimizers"] = sums.count(sums[0]) < len(sums)
+            norms = await all_gather_object(self._workers, objects.measure_optimizer_states())
+            are_alike = all(len(own) == len(norms[0]) and np.allclose(own, norms[0], 1e-3, 0) for own in norms)
+            computing["loop"]["has_own_optimizers"] = not are_alike
         if self._workers.rank and not computing["loop"].get("has_own_optimizers"):
             for name in LARGE_ENTRIES:
                 del computing["loop"]["objects"][name]

@@ -74,12 +74,12 @@ class ShardReader:
             raise DataError(f"--restore: the shards do not add up to {key}: all workers have to hold a part of it")
         return tensor
 
-    def join(self, tree: Tree, mesh: Any) -> Tree:
-        """The tree with new sharded tensors on `mesh` in the place of its references."""
+    def join(self, tree: Tree, like: Tensor) -> Tree:
+        """The tree with new sharded tensors in the place of its references, on the mesh and device of `like`."""
 
         def read(reference: Tree) -> Tensor:
             dtype = self._parts[reference[_KEY]][0]["values"].dtype
-            return self.fill(make_sharded(reference["shape"], dtype, reference["axis"], mesh), reference)
+            return self.fill(make_sharded(reference["shape"], dtype, reference["axis"], like), reference)
 
         return map_leaves(tree, lambda part: isinstance(part, dict) and _KEY in part, read)
 

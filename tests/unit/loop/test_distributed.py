@@ -47,12 +47,18 @@ def wrap_later(run, model):
         wrapped(torch.ones(1, 6))
 
 
+def shard_a_layer_later(run, model):
+    optimizer = plain_sgd(model)
+    fully_shard(model[0])
+    run.prepare(model, optimizer)
+
+
 MISTAKES = {
     "tensor parallelism": split_columns,
     "ZeroRedundancyOptimizer": divide_the_optimizer,
     "prepare the result": wrap_later,
     "apply these first": lambda run, model: fully_shard(run.prepare(model)),
-    "create it after fully_shard": lambda run, model: run.prepare(plain_sgd(model), fully_shard(model)),
+    "create it after fully_shard": shard_a_layer_later,
     "to_empty": lambda run, model: run.prepare(fully_shard(model.to("meta"))),
     "model is sharded": lambda run, model: nnlo.fit(fully_shard(model), loops.dataset()),
     "give the whole model": lambda run, model: nnlo.predict(fully_shard(model), torch.ones(1, 6)),
@@ -81,3 +87,19 @@ def test_the_weights_of_another_model_are_refused(shape, bias, text, tmp_path):
     with pytest.raises(OptionsError, match=text), running() as run:
         run.save(nn.Linear(2, 2), tmp_path / "other.safetensors")
         run.load(fully_shard(nn.Linear(*shape, bias=bias)), tmp_path / "other.safetensors")
+
+
+def test_saved_names_have_nothing_of_a_wrapper(tmp_path):
+    with running() as run:
+        models = nn.ModuleDict({"generator": DistributedDataParallel(nn.Linear(2, 2))})
+        run.save(models, tmp_path / "models.pt")
+        run.load(models, tmp_path / "models.pt")
+    assert list(torch.load(tmp_path / "models.pt")) == ["generator.weight", "generator.bias"]
+    assert isinstance(models.generator, DistributedDataParallel)
+
+
+def test_weights_that_a_server_would_lose_are_refused(tmp_path):
+    with pytest.raises(OptionsError, match="loses the weights"), loops.running(mode="downpour") as run:
+        model = network()
+        run.save(model, tmp_path / "first.pt")
+        loops.train(run, model, loops.batches(9), each_step=lambda _: run.load(model, tmp_path / "first.pt"))
