@@ -5,8 +5,8 @@
         subprocess.run(hosts.mpirun(4, ["TrainingDriver", "--model", "mnist"]), check=True)
 
 The machine's own network is not involved: the switch is in a namespace too. Hosts share all files except those in
-/dev/shm. The rate applies to each host, in each direction; bursts of up to 64 kB are not limited. Needs Linux, root and
-the commands listed below.
+/dev/shm. The rate applies to each host, in each direction; bursts, by default of up to 64 kB, are not limited. Needs
+Linux, root and the commands listed below.
 """
 
 from __future__ import annotations
