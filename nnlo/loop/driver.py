@@ -115,6 +115,11 @@ class RoleDriver:
         return Place(self.group.index, len(self.group.peers))
 
     @property
+    def is_like_torchrun(self) -> bool:
+        """Whether the script has asked for a process group, or has prepared a model that torch distributes."""
+        return self._group_timeout is not None or bool(self._objects.distributed.roots)
+
+    @property
     def has_scripts_group(self) -> bool:
         """Whether there is a group in torch.distributed that the script has started or asked for."""
         is_training = self.handover.stage in (Stage.TRAINING, Stage.SYNC_POINT)

@@ -19,6 +19,7 @@ from torch import Tensor
 from nnlo.algos import Algorithm, Pattern
 from nnlo.algos.allreduce import Allreduce
 from nnlo.comm.base import Pause
+from nnlo.errors import NnloError
 
 #: Something that the script has the paused role await.
 Request: TypeAlias = Callable[[], Awaitable[Any]]
@@ -119,4 +120,8 @@ class Handover:
         """Pause the role until the script resumes it, and await its requests meanwhile."""
         self.stage = stage
         while (request := await Pause()) is not None:
-            self.answer = await request()
+            try:
+                self.answer = await request()
+            except NnloError as error:
+                error.agreed = False  # only among the workers: rank 0 would wait on
+                raise

@@ -127,6 +127,8 @@ class Fetcher:
             source = LoaderSource(loader, f"{when}, {self._prepared[when]}", trains, ahead)
         self._passes.add_source(source)
         source.follow_group(self._driver.place.workers, is_scripts=self._driver.has_scripts_group)
+        if self._driver.is_like_torchrun and not (source.is_stream or self._sharing.split):
+            source.drops_last_step = getattr(loader.batch_sampler, "drop_last", False)
         return PreparedLoader(source, self)
 
     def count_batches(self, source: LoaderSource) -> int:

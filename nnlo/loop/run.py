@@ -138,7 +138,6 @@ class Run:
         devices = options_for_algorithm(build_options(DeviceArguments, options), algo.algorithm, warns=False)
         self._options = options
         self._keywords = keywords
-        self._has_process_group = process_group
         self._state = state = LoopState()
         handover = Handover(Stepping.of(algo.algorithm))
         group_timeout = build_options(FaultToleranceArguments, options).stall_timeout if process_group else None
@@ -163,7 +162,7 @@ class Run:
     def _build_manager(self, length: Length, seed: int) -> MPIManager:
         for parameter in self._steps.trainable:  # one that the loop has frozen since may be trained later
             parameter.requires_grad = True
-        if self.num_workers > 1 and (self._has_process_group or self._state.objects.distributed.roots):
+        if self.num_workers > 1 and self._driver.is_like_torchrun:
             self._options["on_worker_loss"] = "stop"
         arguments = (self._world, self._options, self._keywords, self._driver.handover, self._state)
         return build_loop_manager(*arguments, self._fetcher.first, length, seed)

@@ -124,7 +124,9 @@ def load_checkpoint(
         files.overwrite = False
         files.check()
     epoch = restored.checkpoint.manifest["epoch"]
-    announce(f"goes on from checkpoint {restored.checkpoint.folder}: epoch {epoch:.4g}", job.config.verbose)
+    step = restored.master["marks"].get("step")
+    place = f"step {step}" if step and not epoch else f"epoch {epoch:.4g}"
+    announce(f"goes on from checkpoint {restored.checkpoint.folder}: {place}", job.config.verbose)
     return restored
 
 

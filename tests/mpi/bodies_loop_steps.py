@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.training.callbacks import Callback
 from tests.support import loops
+from tests.support.habits.script import Variables
 from tests.support.loops import (
     Alone,
     assert_alike_on_all,
@@ -381,7 +382,8 @@ def body_the_batch_size_may_follow_the_number_of_workers(comm, name):
         for size in (3, 2):
             part = comm.Split(comm.rank < size)
             if comm.rank < size:
-                with running(part, checkpoint=folder, restore="auto") as run:
+                with warnings_of_nnlo() as texts, running(part, checkpoint=folder, restore="auto") as run:
+                    run.prepare(Variables(worker=run.worker))
                     model, optimizer, loader = prepare(run, RESIZED_LOADERS[name](6 // size))
                     for _ in run.epochs(1):
                         for batch in loader:
@@ -390,5 +392,6 @@ def body_the_batch_size_may_follow_the_number_of_workers(comm, name):
                             if run.step == 1:
                                 signal.raise_signal(signal.SIGUSR1)
             loops.rest_until_all_come(comm)
+    assert comm.rank or any("Variables has another state on each worker" in text for text in texts)
     seen = comm.allreduce(seen)
     assert len(seen) == len(set(seen)) == (45 if name == "shuffled" else 47)

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file, load_model
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.utils.data import DataLoader, IterableDataset
 
 import nnlo
@@ -31,6 +32,20 @@ def body_the_weights_are_those_of_one_process(comm, kind, accumulation):
     with running(comm) as run:
         assert_equal_to_plain(whole_weights(train(run, kind, accumulation)), accumulation=accumulation)
         assert run.finish()["parameters"] == sum(one.numel() for one in Model().parameters() if one.requires_grad)
+
+
+def body_blocks_may_be_wrapped_after_sharding(comm):
+    with running(comm) as run:
+        model = sharded.distribute(Model(), "fsdp", 4)
+        model.blocks[0] = checkpoint_wrapper(model.blocks[0])
+        assert_same(whole_weights(run.prepare(model)), dict(Model().state_dict()))
+
+
+def body_drop_last_leaves_only_whole_steps(comm):
+    with running(comm) as run:
+        loader = run.prepare(DataLoader(range(23), 2, drop_last=True))
+        assert len(loader) == 2
+        assert torch.cat([run.gather(batch) for batch in loader]).tolist() == list(range(16))
 
 
 def body_no_sync_reduces_nothing(comm):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from itertools import count, islice
 from typing import Any
@@ -62,6 +62,7 @@ class LoaderSource:
         passes: The number of its next pass, from which the order follows. Only training on a pass raises it.
         last_samples: The samples of the last batch that it has given.
         spans_epochs: Whether the loop has carried a pass from one epoch into the next; None until that shows.
+        drops_last_step: Whether a last step is left out unless it has a batch for each worker.
         is_resumed: Whether one of its passes has gone on from a checkpoint.
         caches: The tables of the dataset that have changed within a pass, and so may differ between workers.
     """
@@ -74,6 +75,7 @@ class LoaderSource:
         self.passes = 0
         self.last_samples = 0
         self.spans_epochs: bool | None = None
+        self.drops_last_step = False
         self.is_resumed = False
         self.caches: set[str] = set()
         self.orders = LoaderOrders(loader)
@@ -97,6 +99,8 @@ class LoaderSource:
         batches = len(self.loader if self.is_stream else find_batch_sampler(self.loader))
         if self._shards_by_group:
             return batches
+        if self.drops_last_step:
+            return batches // place.workers
         return len(range(0 if self.trains else place.worker, batches, place.workers))
 
     def follow_group(self, workers: int, is_scripts: bool) -> None:
@@ -180,6 +184,8 @@ class LoaderSource:
         if order.later:
             return LongDeal(order, reader, place)
         if sharing.split is None or not is_first:
+            if self.drops_last_step:
+                order = replace(order, batches=order.batches[: len(order.batches) // place.workers * place.workers])
             return SharedDeal(order, reader, place)
         return self._deal_parts(order, reader, seed, sharing.split, sharing)
 

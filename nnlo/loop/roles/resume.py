@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from nnlo.algos import Pattern
 from nnlo.compatibility import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
 from nnlo.data.scheduler import UNBOUNDED
+from nnlo.logs import LOG
 from nnlo.loop.data.deals import Place, list_pool
 from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.distributed.checkpoints import load_shards
@@ -16,7 +17,7 @@ from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.contents import RestoredCheckpoint
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.checkpoint.serialize import Tree, serialize
 from nnlo.storage.checkpoint.shards import SHARD_PREFIX
 from nnlo.tensors.named import as_real, find_parameter
 
@@ -68,9 +69,21 @@ class ScriptStates:
             self._positions = {number: self._read(number)["computing"]["loop"]["position"] for number in numbers}
         else:
             self._positions = self._migrate_positions(numbers, batches)
+        if not self._has_same_workers:
+            self._warn_of_own_states(self._read(numbers[-1]))
         self.for_roles = LoopCheckpoint(
             restored.checkpoint, restored.master, restored.record, {numbers[0]: self._first}
         )
+
+    def _warn_of_own_states(self, last: Tree) -> None:
+        states = (saved["computing"]["loop"]["objects"]["others"] for saved in (self._first, last))
+        for (name, first), (_, other) in zip(*states, strict=False):
+            if serialize(first) != serialize(other):
+                LOG.warning(
+                    "--restore: the prepared %s has another state on each worker, and their number has changed: new "
+                    "workers get the first one's, and that of missing workers is dropped",
+                    name,
+                )
 
     def _read(self, number: int) -> Tree:
         return self._first if number == self._first_number else self._restored.read_worker(number)

@@ -19,6 +19,7 @@ from nnlo.data.loader import GeneratorLoader
 from nnlo.data.plan import BatchRange, TrainingDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchScheduler
 from nnlo.errors import Finished
+from nnlo.loop.data.source import FIRST
 from nnlo.loop.distributed.checkpoints import check_shared_folder
 from nnlo.loop.handover import OPEN_END, Handover, Stepping
 from nnlo.loop.logs import LOOP_SUMS, LoggedNames
@@ -136,6 +137,8 @@ class LoopRoles(OwnLoop):
             if data.sampler:
                 self.batches = data.sampler.count_batches(0)
         workers = job.topology.workers
+        if (first := self.state.passes.sources.get(FIRST)) and first.drops_last_step:
+            self.batches -= self.batches % workers
         locator = BatchLocator(max(0, job.topology.nodes[transport.rank].worker - 1), workers, self.batches)
         no_loader = partial(GeneratorLoader, data)
         return TrainingDataPlan(

@@ -20,6 +20,8 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 
 is_wrapped = event == "break"
 run = nnlo.init(mode=mode, checkpoint=f"{folder}/checkpoints", restore="auto", verbose=False, process_group=is_wrapped)
+if event == "shape" and run.worker == int(worker):
+    model[0] = torch.nn.Linear(5, 8)
 if is_wrapped:
     model = torch.nn.parallel.DistributedDataParallel(model)
 model, optimizer, loader = run.prepare(model, optimizer, loader)
