@@ -16,8 +16,8 @@ from nnlo.errors import PeerLost
 from nnlo.loop.roles.collectives import RECORD, WEIGHT, Call, TurnCollectives
 from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
 from nnlo.roles.peers.buckets import BucketQueue
-from nnlo.roles.peers.cast_buckets import BucketedCast
 from nnlo.roles.peers.device_link import DeviceLink
+from nnlo.roles.peers.encoded.cast_buckets import BucketedCast
 from nnlo.roles.peers.reducers import Exchange, Reducer
 from nnlo.tensors.flat import Layout, make_slots
 from nnlo.tensors.gradients import GradientVector

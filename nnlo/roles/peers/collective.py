@@ -20,7 +20,6 @@ from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.step_engines import PausingEngine
 from nnlo.roles.peers.buckets import Buckets, BucketSource
-from nnlo.roles.peers.cast_buckets import BucketedCast
 from nnlo.roles.peers.device_link import CpuLink, DeviceLink, DirectLink, HostLink
 from nnlo.roles.peers.device_reducers import (
     BucketedDeviceMean,
@@ -28,7 +27,9 @@ from nnlo.roles.peers.device_reducers import (
     CompressedDeviceMean,
     DeviceMean,
 )
-from nnlo.roles.peers.encoded import EncodedDeviceReducer, EncodedReducer
+from nnlo.roles.peers.encoded.cast_buckets import BucketedCast
+from nnlo.roles.peers.encoded.reducers import EncodedDeviceReducer, EncodedReducer
+from nnlo.roles.peers.encoded.schemes import GatheredMerge, SlicedMerge, choose_mean, slice_if_cheaper
 from nnlo.roles.peers.reducers import (
     AllReduceMean,
     BucketedAllReduce,
@@ -40,7 +41,6 @@ from nnlo.roles.peers.reducers import (
     Sum,
     wait_for,
 )
-from nnlo.roles.peers.schemes import GatheredMerge, SlicedMerge, choose_mean, slice_if_cheaper
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.sync_norm import SyncNorms
 from nnlo.roles.peers.worker import PeerWorker

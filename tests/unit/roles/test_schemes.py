@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from nnlo.roles.peers.device_link import CpuLink
-from nnlo.roles.peers.encoded import EncodedReducer
-from nnlo.roles.peers.schemes import choose_mean
+from nnlo.roles.peers.encoded.reducers import EncodedReducer
+from nnlo.roles.peers.encoded.schemes import choose_mean
 from nnlo.runtime.memory import zeros
 from tests.support.codecs import ALL, codec_of, layout_of
 from tests.support.growth import held_bytes, most_bytes

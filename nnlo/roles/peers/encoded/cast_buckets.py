@@ -18,8 +18,8 @@ from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.roles.peers.buckets import BucketQueue, BucketSource
 from nnlo.roles.peers.device_link import DeviceLink, HostFlag
 from nnlo.roles.peers.device_reducers import BufferSum, flag_summable
+from nnlo.roles.peers.encoded.schemes import Scheme, SlicedMean, choose_mean
 from nnlo.roles.peers.reducers import Reducer
-from nnlo.roles.peers.schemes import Scheme, SlicedMean, choose_mean
 from nnlo.tensors.ops import flag_finite, samples_per_unit
 from nnlo.tensors.slices import LayoutSlice
 

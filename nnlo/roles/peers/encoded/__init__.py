@@ -1,0 +1,1 @@
+"""How the workers of a collective combine updates that a codec encodes."""
