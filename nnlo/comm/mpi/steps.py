@@ -6,7 +6,7 @@ links. Each step is itself a collective, so that it ends like any other after an
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 
@@ -34,4 +34,4 @@ def _start_shift(comm: Any, sent: Any, received: Any, distance: int) -> Any:
 
 
 #: The collectives by the names under which they are logged.
-STEPPED = {"pairwise": start_pairwise_steps, "ring": start_ring_steps}
+STEPPED: dict[str, Callable[..., Iterator[Any]]] = {"pairwise": start_pairwise_steps, "ring": start_ring_steps}
