@@ -155,7 +155,7 @@ def set_model_state(model: nn.Module, state: dict[str, Any]) -> None:
         own = model.state_dict()
         shards = {name: value for name, value in own.items() if is_sharded(value)}
         result = model.load_state_dict(shards | state, strict=False)
-        if missing := [name for name in result.missing_keys if not is_lazy(own.get(name))]:
+        if missing := [name for name in result.missing_keys if not (name in own and is_lazy(own[name]))]:
             raise OptionsError(f"the model of rank 0 has no '{missing[0]}': build the same model on all ranks")
 
 
