@@ -152,7 +152,8 @@ def test_a_refused_round_of_several_batches_is_forgotten() -> None:
         ({"bucket_mib": 1e-9}, 1),
         ({"bucket_mib": 0}, 0),
         ({"sync_every": 2}, 0),
-        ({"compress": "bf16"}, 0),
+        ({"compress": "bf16"}, 2**20),
+        ({"compress": "sign"}, 0),
     ],
     ids=str,
 )
@@ -444,7 +445,7 @@ def test_training_goes_on_from_a_saved_state_within_a_round() -> None:
         ("local", {"worker_optimizer_params": {"beta": 1}}, "--worker-optimizer-params.*no setting 'beta'"),
         ("allreduce", {"bucket_mib": -1}, "--bucket-mib must be at least 0"),
         ("allreduce", {"bucket_mib": 2, "sync_every": 4}, "--bucket-mib has no effect with --sync-every 4"),
-        ("allreduce", {"bucket_mib": 0, "compress": "fp16"}, "--bucket-mib has no effect with --compress fp16"),
+        ("allreduce", {"bucket_mib": 0, "compress": "sign"}, "--bucket-mib has no effect with --compress sign"),
     ],
 )
 def test_settings_that_make_no_sense(mode: str, options: dict[str, Any], message: str) -> None:
