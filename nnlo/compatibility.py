@@ -77,6 +77,7 @@ EXTRA_STEP = "a step without a backward pass, outside allreduce, local and easgd
 LATE_PARAMETERS = "training further parameters, outside allreduce without a codec"
 LATE_LOAD = "training on after run.load(), where a copy of the optimizer takes the steps"
 OWN_BACKWARD = "a step after loss.backward()"
+STEP_IN_BACKWARD = "a step within the backward pass in allreduce, unless the model is sharded"
 UNSYNCED_STEP = "a step within an accumulation"
 UNPREPARED_STEP = "a step of an optimizer that is not prepared"
 UNEVEN_MEETING = "a call of all workers within a pass whose shares differ, outside allreduce"
@@ -348,6 +349,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "--mode {mode} loses the weights that run.load() gives during the training: load them before it, or "
              "choose allreduce"),
         Rule(OWN_BACKWARD, "the loop calls loss.backward() itself: call run.backward(loss) instead"),
+        Rule(STEP_IN_BACKWARD,
+             "optimizer.step(): within the backward pass, gradients are not averaged yet: step after run.backward()"),
         Rule(UNSYNCED_STEP,
              "optimizer.step(): its gradients are not averaged yet: call the last run.backward() before it outside "
              "run.no_sync()"),

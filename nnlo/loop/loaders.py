@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import OTHER_SPLIT, refuse
+from nnlo.logs import warn_once
 from nnlo.loop.course import Clock, Course
 from nnlo.loop.data.contents import find_differences
 from nnlo.loop.data.deals import SharedDeal
@@ -46,7 +48,16 @@ class PreparedLoader:
     def __getattr__(self, name: str) -> Any:
         if name == "loader":  # while the object is being copied
             raise AttributeError(name)
+        if name == "state_dict" and hasattr(self.loader, name):
+            return self._read_state
         return getattr(self.loader, name)
+
+    def _read_state(self) -> Any:
+        warn_once(
+            "state_dict() of a prepared loader does not have its position, since nnlo deals the batches out: to "
+            "resume, give nnlo.init() checkpoint= and restore="
+        )
+        return copy.copy(self.loader).state_dict()  # which may begin a pass of its own
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self.loader, name, value)
@@ -260,6 +271,8 @@ class Fetcher:
             one.deal.load_state_dict(one.deal.convert_states(saved["all"], old_size, source.batch_size), None)
         else:
             one.deal.load_state_dict(saved["all"], saved["own"])
+        if saved["own"] is None and type(one.deal) is SharedDeal:
+            one.fetched = one.deal.fit_rest(source.drops_last_step)
         if one.epoch is not None and not saved["spans_epochs"]:
             self._course.reload()
             self._meetings.warn(

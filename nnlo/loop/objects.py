@@ -110,7 +110,7 @@ class LoopObjects:
     def begin_training(self) -> None:
         """Set `module`: the model itself, if nothing else is trained."""
         trained = self.list_trained()
-        untrained = [module for module in self.modules if module not in trained]
+        untrained = [module for module in self.modules if id(module) not in map(id, trained)]  # metrics overload ==
         self._at_start = {"modules": untrained, "optimizers": list(self.optimizers), "others": list(self.others)}
         known = set(nn.ModuleList(trained).parameters())
         loose = [parameter for parameter in dict.fromkeys(self.list_optimized()) if parameter not in known]
@@ -162,6 +162,7 @@ class LoopObjects:
         state: Tree = {"initial_settings": self._initial_settings}
         for kind, objects in self._at_start.items():
             state[kind] = [[type(one).__name__, one.state_dict()] for one in objects]
+        state["meters"] = [[type(one).__name__, one.state_dict()] for one in self._list_meters()]
         state["late"] = {name: _describe_late(moments) for name, moments in self._late.items()}
         state["attached"] = self.list_attached()
         state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
@@ -173,18 +174,26 @@ class LoopObjects:
         self.is_internal = False
         return state
 
+    def _list_meters(self) -> list[nn.Module]:
+        """The modules without parameters, such as metrics, of which each worker has a state of its own."""
+        return [module for module in self._at_start["modules"] if next(module.parameters(), None) is None]
+
     def load_state_dict(self, state: Tree) -> None:
         """Raises OptionsError if the state is that of other objects."""
         self._initial_settings = state.get("initial_settings", {})
         for optimizer, groups in zip(self._at_start["optimizers"], state.get("groups", ()), strict=False):
             self._add_groups(optimizer, groups[len(optimizer.param_groups) :])
         for kind, objects in self._at_start.items():
+            if kind == "modules" and "meters" not in state:  # such a checkpoint has no module that overloads ==
+                objects = [one for one in objects if type(one).__eq__ is object.__eq__]
             saved_names = ", ".join(name for name, _ in state[kind]) or "nothing"
             names = ", ".join(type(one).__name__ for one in objects) or "nothing"
             if names != saved_names:
                 refuse(OTHER_OBJECTS, saved=saved_names, prepared=names)
             for one, (_, saved) in zip(objects, state[kind], strict=True):
                 self._load(one, saved)
+        for one, (_, saved) in zip(self._list_meters(), state.get("meters", ()), strict=False):
+            self._load(one, saved)
         self._saved_late = dict(state.get("late", {}))
         for path, value in state.get("attached", {}).items():
             name, _, key = path.rpartition(".")

@@ -411,7 +411,7 @@ class Run:
         """
         self._joins.run_together("calls run.load()", partial(read_weights, model, Path(path)))
         is_training = self._driver.handover.stage in (Stage.TRAINING, Stage.SYNC_POINT)
-        self._steps.has_loaded_weights |= is_training and model in self._state.objects.list_trained()
+        self._steps.has_loaded_weights |= is_training and id(model) in map(id, self._state.objects.list_trained())
 
     # The end.
 

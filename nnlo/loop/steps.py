@@ -74,6 +74,7 @@ class Steps:
         self._sizes: list[int] = []  # the samples of its batches
         self._final_buffers: Callable[[], None] | None = None
         self._is_in_backward = False
+        self._stepped_in_backward: list[Optimizer] = []
         self._is_in_step = False
         self._has_foreign_gradients = False
         self._has_unsynced_gradients = False
@@ -214,7 +215,12 @@ class Steps:
             turn.weight = weight
         elif weight and not is_evaluated_again:
             turn.loss = turn.loss + self._unscale(loss.detach())
-        if not state.objects.optimizers and self._syncs:
+        if self._stepped_in_backward:
+            *earlier, last = self._stepped_in_backward
+            self._stepped_in_backward = []
+            turn.steps += earlier
+            self._end_step(turn, last)
+        elif not state.objects.optimizers and self._syncs:
             self._end_step(turn, None)
 
     def _differentiate(self, loss: Tensor, factor: float | None, keywords: dict[str, Any]) -> None:
@@ -315,6 +321,12 @@ class Steps:
             mark_stepped(optimizer)
             self._end_step(self._handover.turn, optimizer)
             return None
+        if self._is_in_backward and self._stepping is Stepping.AVERAGED:  # by a hook of a parameter
+            parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+            if self._driver.place.workers > 1 and not all(map(is_sharded, parameters)):
+                refuse(terms.STEP_IN_BACKWARD)
+            self._stepped_in_backward.append(optimizer)
+            return original(*args, **kwargs)
         closure = args[0] if args else kwargs.get("closure")
         self._check_step(optimizer, has_closure=closure is not None)
         if closure is not None and self._stepping is Stepping.AVERAGED:

@@ -395,3 +395,42 @@ def body_the_batch_size_may_follow_the_number_of_workers(comm, name):
     assert comm.rank or any("Variables has another state on each worker" in text for text in texts)
     seen = comm.allreduce(seen)
     assert len(seen) == len(set(seen)) == (45 if name == "shuffled" else 47)
+
+
+class Metric(nn.Module):
+    """As in torchmetrics, a comparison gives another metric."""
+
+    __hash__ = nn.Module.__hash__
+
+    def __eq__(self, other):
+        return Metric()
+
+
+def body_each_worker_gets_its_own_metric_back(comm):
+    with shared_folder(comm) as folder:
+        for steps in (1, 2):
+            metric = Metric()
+            metric.register_buffer("total", torch.zeros(()))
+            with running(comm, checkpoint=folder, restore="auto") as run:
+                model, optimizer, _ = prepare(run, metric)
+                for _ in run.steps(steps):
+                    take_step(run, model, optimizer, draw_batch())
+                    metric.total += run.worker
+    assert metric.total == 2 * comm.rank
+
+
+def body_the_batch_index_fits_another_number_of_workers(comm):
+    with shared_folder(comm) as folder:
+        for size in (1, 3):
+            part = comm.Split(comm.rank < size)
+            if comm.rank < size:
+                with running(part, checkpoint=folder, restore="auto") as run:
+                    model, optimizer, loader = prepare(run, batches(3))
+                    for _ in run.epochs(1):
+                        for batch in loader:
+                            take_step(run, model, optimizer, batch)
+                            last = run.batch_index
+                            if run.step == 6:
+                                signal.raise_signal(signal.SIGUSR1)
+            loops.rest_until_all_come(comm)
+    assert last + 1 == len(loader) == 5

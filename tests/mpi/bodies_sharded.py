@@ -7,6 +7,7 @@ import errno
 import os
 import signal
 from contextlib import nullcontext
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -46,6 +47,29 @@ def body_drop_last_leaves_only_whole_steps(comm):
         loader = run.prepare(DataLoader(range(23), 2, drop_last=True))
         assert len(loader) == 2
         assert torch.cat([run.gather(batch) for batch in loader]).tolist() == list(range(16))
+
+
+def body_optimizers_may_step_within_the_backward_pass(comm):
+    def step(optimizer, _):
+        optimizer.step()
+        optimizer.zero_grad()
+
+    def train_by_hooks(run, kind):
+        model = run.prepare(sharded.distribute(Model(), kind, 4))
+        for parameter in model.parameters():
+            if parameter.requires_grad:
+                optimizer = run.prepare(torch.optim.SGD([parameter], 0.1))
+                parameter.register_post_accumulate_grad_hook(partial(step, optimizer))
+        losses = []
+        for _ in run.steps(2):
+            losses.append(model(texts(4)[run.worker :: run.num_workers]).mean())
+            run.backward(losses[-1])
+        return whole_weights(model), sum(losses).item() / 2
+
+    weights, loss = train_by_hooks(loops.Alone(), "plain")
+    with running(comm) as run:
+        torch.testing.assert_close(train_by_hooks(run, "fsdp")[0], weights)
+        assert run.finish()["epochs"][0]["loss"] == pytest.approx(loss)
 
 
 def body_no_sync_reduces_nothing(comm):

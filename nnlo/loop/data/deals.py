@@ -234,6 +234,13 @@ class SharedDeal(MapDeal):
         self.place = place
         self._deal(rest)
 
+    def fit_rest(self, drops_last_step: bool) -> int:
+        """After a resume with other workers; returns the steps that these would have taken to come this far."""
+        workers = self.place.workers
+        if drops_last_step:
+            self._deal(self._pool[: len(self._pool) // workers * workers])
+        return -(-len(self._order.batches) // workers) - self.steps
+
     def list_done(self, samples: float) -> list[int]:
         """The batches that this worker has taken, as far as they lie within its first `samples` samples."""
         done = []

@@ -76,7 +76,8 @@ class ScriptStates:
         )
 
     def _warn_of_own_states(self, last: Tree) -> None:
-        states = (saved["computing"]["loop"]["objects"]["others"] for saved in (self._first, last))
+        both = (saved["computing"]["loop"]["objects"] for saved in (self._first, last))
+        states = (objects["others"] + objects.get("meters", []) for objects in both)
         for (name, first), (_, other) in zip(*states, strict=False):
             if serialize(first) != serialize(other):
                 LOG.warning(
