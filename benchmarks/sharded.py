@@ -2,9 +2,9 @@
 
 python benchmarks/sharded.py
 
-Four ranks train the transformer of `large.py`, here with 128 MiB, by AdamW. nnlo ends with a checkpoint and
-`run.save`, and a further job resumes from that checkpoint; the plain script saves nothing. Speed is that of the median
-step on the slowest rank. Memory is the highest peak of a rank from the sharded model on, which counts too.
+Four ranks train the transformer of `large.py`, here with 128 MiB, by AdamW. For speed, the two programs take turns
+step by step in one job. For memory, each has a job of its own: nnlo ends with a checkpoint and `run.save`, and a
+further job resumes from that checkpoint. The figure is the highest peak of a rank, from before the model is built.
 """
 
 from __future__ import annotations
@@ -15,15 +15,13 @@ import json
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from large import BATCH, LR, WORDS, Block, PeakMemory, build_model, make_texts, release_free_memory, token_loss
 from launch import PYTHON, figures
-from paired import interleaved, ratios
 from quick import parse_with_quick
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
@@ -33,7 +31,8 @@ import nnlo
 from nnlo.comm import world_comm
 
 PLAIN = "FSDP2"
-SPEED = "samples/s"
+BOTH = "both"
+MEMORY_STEPS = 5
 
 
 def build_sharded(layers: int, words: int) -> nn.Module:
@@ -49,84 +48,98 @@ def build_sharded(layers: int, words: int) -> nn.Module:
     return model
 
 
-def train(program: str, layers: int, words: int, steps: int, epochs: int, folder: str) -> tuple[nn.Module, float]:
-    """Returns the model, and the seconds of the median step."""
-    model = build_sharded(layers, words)
-    optimizer = torch.optim.AdamW(model.parameters(), LR)
-    ranks = dist.get_world_size()
-    texts = make_texts((steps + 1) * ranks * BATCH, words)
-    times = []
+class Trainer:
+    """A sharded model with its optimizer and its batches."""
 
-    def train_epoch(loader: Iterable[Any], backward: Callable[[Tensor], None]) -> None:
-        for x, y in loader:
-            backward(token_loss(model(x), y))
-            optimizer.step()
-            optimizer.zero_grad()
-            times.append(time.perf_counter())
+    def __init__(self, layers: int, words: int, steps: int) -> None:
+        self.model = build_sharded(layers, words)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), LR)
+        self.loader = DataLoader(make_texts(steps * dist.get_world_size() * BATCH, words), BATCH)
 
-    if program == PLAIN:
-        train_epoch(itertools.islice(DataLoader(texts, BATCH), dist.get_rank(), None, ranks), Tensor.backward)
-    else:
+    def _take_steps(self, batches: Iterable[Any], backward: Callable[[Tensor], None]) -> Iterator[None]:
+        for x, y in batches:
+            backward(token_loss(self.model(x), y))
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            yield
+
+    def step_plainly(self) -> Iterator[None]:
+        batches = itertools.islice(self.loader, dist.get_rank(), None, dist.get_world_size())
+        return self._take_steps(batches, Tensor.backward)
+
+    def step_by_nnlo(self, epochs: int, folder: str) -> Iterator[None]:
         with nnlo.init(process_group=True, checkpoint=folder, restore="auto", verbose=False) as run:
-            *_, loader = run.prepare(model, optimizer, DataLoader(texts, BATCH))
+            *_, loader = run.prepare(self.model, self.optimizer, self.loader)
             for _ in run.epochs(epochs):
-                train_epoch(loader, run.backward)
-            run.save(model, f"{folder}/model.safetensors")
-    return model, statistics.median(end - start for start, end in itertools.pairwise(times))
+                yield from self._take_steps(loader, run.backward)
+            run.save(self.model, f"{folder}/model.safetensors")
+
+
+def time_step(steps: Iterator[None]) -> float:
+    began = time.perf_counter()
+    next(steps)
+    dist.barrier()
+    return time.perf_counter() - began
+
+
+def compare(layers: int, words: int, steps: int, folder: str) -> dict[str, float]:
+    plain, own = (Trainer(layers, words, steps + 1) for _ in range(2))
+    plain_steps = plain.step_plainly()
+    own_steps = own.step_by_nnlo(1, folder)
+    _, *ratios = (time_step(plain_steps) / time_step(own_steps) for _ in range(steps + 1))
+    list(own_steps)
+    pairs = zip(plain.model.parameters(), own.model.parameters(), strict=True)
+    difference = max((first - second).to_local().abs().max().item() for first, second in pairs)
+    return {"speed": statistics.median(ratios), "difference": max(world_comm().allgather(difference))}
+
+
+def measure_memory(program: str, layers: int, words: int, epochs: int, folder: str) -> dict[str, float]:
+    release_free_memory()
+    memory = PeakMemory()
+    try:
+        trainer = Trainer(layers, words, MEMORY_STEPS)
+        list(trainer.step_plainly() if program == PLAIN else trainer.step_by_nnlo(epochs, folder))
+    finally:
+        peak = memory.stop()
+    return {"copies": max(world_comm().allgather(peak)) / sum(one.nbytes for one in trainer.model.parameters())}
 
 
 def run_rank(program: str, layers: int, words: int, steps: int, epochs: int, folder: str) -> None:
     """One process of a job; the first prints the result."""
     comm = world_comm()
-    dist.init_process_group("gloo", f"file://{folder}/store{epochs}", rank=comm.rank, world_size=comm.size)
-    train(program, 0, 8, 1, epochs, f"{folder}/tiny")  # so that neither imports nor the buffers of libraries count
-    release_free_memory()
-    memory = PeakMemory()
-    try:
-        model, seconds = train(program, layers, words, steps, epochs, f"{folder}/large")
-    finally:
-        peak = memory.stop()
-    result = {
-        SPEED: comm.size * BATCH / max(comm.allgather(seconds)),
-        "copies": max(comm.allgather(peak)) / sum(parameter.nbytes for parameter in model.parameters()),
-        "weights": comm.allreduce(sum(parameter.to_local().double().sum().item() for parameter in model.parameters())),
-    }
+    dist.init_process_group("gloo", f"file://{folder}/store-{program}-{epochs}", rank=comm.rank, world_size=comm.size)
+    if program == BOTH:
+        result = compare(layers, words, steps, f"{folder}/both")
+    else:
+        measure_memory(program, 0, 8, epochs, f"{folder}/tiny")  # so that imports and libraries' buffers do not count
+        result = measure_memory(program, layers, words, epochs, f"{folder}/large")
     dist.destroy_process_group()
     if comm.rank == 0:
         print(json.dumps(result))
 
 
-def run_program(program: str, arguments: argparse.Namespace) -> dict[str, float]:
-    def launch(epochs: int) -> dict[str, float]:
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--ranks", type=int, default=4)
+    parser.add_argument("--steps", type=int, default=15, help="how many pairs of steps are timed")
+    parser.add_argument("--layers", type=int, default=8)
+    parser.add_argument("--words", type=int, default=WORDS, help="the size of the vocabulary")
+    parser.add_argument("--rank", help=argparse.SUPPRESS)
+    arguments = parse_with_quick(parser, ranks=2, steps=1, layers=0, words=256)
+    if arguments.rank:
+        run_rank(*json.loads(arguments.rank))
+        return
+
+    def launch(program: str, epochs: int) -> dict[str, float]:
         settings = json.dumps([program, arguments.layers, arguments.words, arguments.steps, epochs, folder])
         command = ["mpirun", "-np", str(arguments.ranks), PYTHON, __file__, "--rank", settings]
         return figures(command, GLOO_SOCKET_IFNAME="lo")
 
     with tempfile.TemporaryDirectory() as folder:
-        result = launch(1)
-        if program != PLAIN:
-            result["resumed"] = launch(2)["copies"]
-    return result
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--ranks", type=int, default=4)
-    parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--steps", type=int, default=5, help="how many steps of a job are timed")
-    parser.add_argument("--layers", type=int, default=8)
-    parser.add_argument("--words", type=int, default=WORDS, help="the size of the vocabulary")
-    parser.add_argument("--rank", help=argparse.SUPPRESS)
-    arguments = parse_with_quick(parser, ranks=2, rounds=1, steps=1, layers=0, words=256)
-    if arguments.rank:
-        run_rank(*json.loads(arguments.rank))
-        return
-    rounds = interleaved({name: partial(run_program, name, arguments) for name in (PLAIN, "nnlo")}, arguments.rounds)
-    print("\nspeed, of FSDP2's:", ", ".join(f"{ratio:.2f}" for ratio in ratios(rounds, "nnlo", PLAIN, SPEED)))
-    for name, key in ((PLAIN, "copies"), ("nnlo", "copies"), ("nnlo", "resumed")):
-        label = "nnlo, resumed" if key == "resumed" else name
-        print(f"peak of {label}: {max(result[key] for result in rounds[name]):.2f} copies")
-    print(f"the sums of the weights differ by {abs(rounds['nnlo'][0]['weights'] - rounds[PLAIN][0]['weights']):.1g}")
+        for label, program, epochs in ((PLAIN, PLAIN, 1), ("nnlo", "nnlo", 1), ("nnlo, resumed", "nnlo", 2)):
+            print(f"peak of {label}: {launch(program, epochs)['copies']:.2f} copies", flush=True)
+        result = launch(BOTH, 1)
+    print(f"speed, of FSDP2's: {result['speed']:.2f}; the weights differ by {result['difference']:.1g}")
 
 
 if __name__ == "__main__":
