@@ -185,7 +185,7 @@ class LoopObjects:
             self._add_groups(optimizer, groups[len(optimizer.param_groups) :])
         for kind, objects in self._at_start.items():
             if kind == "modules" and "meters" not in state:  # such a checkpoint has no module that overloads ==
-                objects = [one for one in objects if type(one).__eq__ is object.__eq__]
+                objects = [one for one in objects if isinstance(one == self.module, bool)]
             saved_names = ", ".join(name for name, _ in state[kind]) or "nothing"
             names = ", ".join(type(one).__name__ for one in objects) or "nothing"
             if names != saved_names:
