@@ -143,7 +143,8 @@ def end_quickly() -> None:
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi and mpi.Is_initialized() and not mpi.Is_finalized():
         mpi.Finalize()
-    ctypes.CDLL(None).exit(EXIT_CODE[0])  # MPICH takes leave of its launcher in an exit handler of C
+    # MPICH takes leave of its launcher in an exit handler of C. That of DTensor's cache needs the GIL.
+    ctypes.PyDLL(None).exit(EXIT_CODE[0])
 
 
 def keep(connection: socket.socket) -> None:

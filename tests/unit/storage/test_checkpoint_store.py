@@ -302,7 +302,7 @@ def test_where_no_other_is_whole_it_is_an_error(name: str, damage: Callable[[Pat
 
 def test_one_of_another_version_is_not_read(tmp_path: Path, told: pytest.LogCaptureFixture) -> None:
     store = CheckpointStore(tmp_path)
-    path = write(store, NEW, format=3)
+    path = write(store, NEW, format=4)
     with pytest.raises(DataError, match=f"^{path}: a checkpoint of another version"):
         find_latest_checkpoint(tmp_path)
     shutil.move(path, tmp_path / "000002")
