@@ -66,7 +66,7 @@ class Steps:
         self._mode = options["mode"]
         self._keeps_best = bool(options.get("save_best") or options.get("keep_best"))
         self._stepping = driver.handover.stepping
-        self._takes_new_parameters = self._stepping is Stepping.AVERAGED and not options.get("compress")
+        self._has_codec = bool(options.get("compress"))
         self._watches_weights = self._stepping is Stepping.SENT and not options.get("hogwild")
         self._sums_after_step: list[list[float]] | None = None
         self._watched: set[Tensor] = set()
@@ -247,11 +247,13 @@ class Steps:
             return
         trained = (one for one in self._state.objects.list_optimized() if one.requires_grad)
         if new := [one for one in trained if one not in mean.parameters and one not in distributed.parameters]:
-            if not self._takes_new_parameters:
+            if self._has_codec:
                 refuse(terms.LATE_PARAMETERS, mode=self._mode)
             self._watch(new)
             mean.add_parameters(new)
         worker.collectives.loader = name_loader(self._batches[0] if self._batches else None)
+        if self._has_codec:
+            mean.follow_loss_scale(self._read_loss_scale())
         factor = None
         needs_all = self.has_gathered or bool(distributed.roots)  # the backward pass itself communicates
         if not self._syncs or self._has_unsynced_gradients or needs_all:
@@ -306,10 +308,12 @@ class Steps:
 
     def _unscale(self, loss: Tensor) -> Tensor:
         loss = loss.mean() if loss.dim() else loss
-        for scaler in self._state.objects.others:
-            if isinstance(scaler, torch.amp.GradScaler):
-                return loss / scaler.get_scale()
-        return loss
+        scale = self._read_loss_scale()
+        return loss if scale == 1 else loss / scale
+
+    def _read_loss_scale(self) -> float:
+        scalers = (one for one in self._state.objects.others if isinstance(one, torch.amp.GradScaler))
+        return next((scaler.get_scale() for scaler in scalers), 1.0)
 
     # The step.
 

@@ -434,3 +434,23 @@ def body_the_batch_index_fits_another_number_of_workers(comm):
                                 signal.raise_signal(signal.SIGUSR1)
             loops.rest_until_all_come(comm)
     assert last + 1 == len(loader) == 5
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"compress": "fp16"}, {"compress": "fp16", "bucket_mib": 1e-4}, {"compress": "topk:ratio=0.1"}],
+    ids=["fp16", "buckets", "topk"],
+)
+def body_a_loss_scale_does_not_reach_the_codec(comm, options):
+    states = []
+    for is_enabled in (False, True):
+        with running(comm, **options) as run:
+            scaler = torch.amp.GradScaler("cpu", 2.0**20, growth_interval=1, enabled=is_enabled)
+            model, optimizer, _ = prepare(run, scaler)
+            for _ in run.steps(4):
+                optimizer.zero_grad()
+                run.backward(scaler.scale(loops.classify(model, draw_batch())))
+                scaler.step(optimizer)
+                scaler.update()
+        states.append(model.state_dict())
+    assert_same(*states)

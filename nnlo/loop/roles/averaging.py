@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Sequence
 from functools import reduce
 from itertools import compress
@@ -61,6 +62,8 @@ class GradientMean(Exchange):
         self._queue = BucketQueue(0, self._start_bucket, None)
         self._sums: list[Waitable] = []
         self._is_tracking = False
+        self._codec_scale: float | None = 1.0  # the loss scale of what is encoded, and so of the residuals
+        self._extra_scale = 1.0
         self.parameters: dict[nn.Parameter, None] = {}
         self.is_needed = transport.size > 1 or codec is not None
         self.bytes_up = self.bytes_down = 0
@@ -91,8 +94,8 @@ class GradientMean(Exchange):
         self._collectives.short_gradient = self._buckets[0] if is_short else None
         self._vector = memory
         if isinstance(self._codec, BucketedCast):
-            buckets = self._buckets
-            self._queue = self._codec.attach(memory, lambda number: buckets[number].pack())
+            this = weakref.proxy(self)  # a cycle would hold the memory
+            self._queue = self._codec.attach(memory, lambda number: this._pack_for_codec(number))
         else:
             progress = None if self._link else self._transport.progress
             self._queue = BucketQueue(len(runs), self._start_bucket, progress, self._has_room)
@@ -109,6 +112,11 @@ class GradientMean(Exchange):
     def overlaps(self) -> bool:
         """Whether buckets can leave during the backward pass."""
         return self._tracker is not None
+
+    def follow_loss_scale(self, scale: float) -> None:
+        """Keep a GradScaler's scale from the codec, which would clamp the gradients or mix residuals of two scales."""
+        self._codec_scale = self._codec_scale or scale
+        self._extra_scale = scale / self._codec_scale
 
     # The requests of the script.
 
@@ -223,12 +231,17 @@ class GradientMean(Exchange):
         if self._link:
             self._link.finish()
 
+    def _pack_for_codec(self, number: int) -> None:
+        self._buckets[number].pack()
+        if self._extra_scale != 1:
+            self._buckets[number].vector.div_(self._extra_scale)
+
     async def _reduce_encoded(self, codec: Reducer) -> None:
         """Average with a codec. That keeps neither missing gradients nor inf and nan, so workers gather flags too."""
         transport = self._transport
         vector = self._vector
         if not isinstance(codec, BucketedCast):
-            self._buckets[0].pack()
+            self._pack_for_codec(0)
         parameters = [parameter for bucket in self._buckets for parameter in bucket.parameters]
         own = torch.zeros(1 + len(parameters), dtype=torch.uint8)
         if weight := self._weights[transport.rank]:
@@ -246,6 +259,8 @@ class GradientMean(Exchange):
         else:
             with self._collectives.waiting():
                 vector.copy_(await codec.reduce(vector, self._weights, 0))
+            if self._extra_scale != 1:
+                vector.mul_(self._extra_scale)
         present = set(compress(parameters, are_present))
         for bucket in self._buckets:
             bucket.unpack({index for index, parameter in enumerate(bucket.parameters) if parameter not in present})
@@ -260,10 +275,16 @@ class GradientMean(Exchange):
             self._codec.set_lr_factor(factor)
 
     def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        return self._codec.state_dict() if self._codec else ({}, {})
+        """Without the optional key "loss_scale", the residuals have the scale that the script's GradScaler has."""
+        if not self._codec:
+            return {}, {}
+        own, replicated = self._codec.state_dict()
+        return own, replicated | {"loss_scale": self._codec_scale}
 
     def load_state_dict(self, own: dict[str, Any], replicated: dict[str, Any]) -> None:
         if self._codec:
+            replicated = dict(replicated)
+            self._codec_scale = replicated.pop("loss_scale", None)
             self._codec.load_state_dict(own, replicated)
 
     def close(self) -> None:
