@@ -306,6 +306,14 @@ def body_a_loader_that_shards_itself_loses_no_sample(comm, process_group, by_sam
         assert sorted(run.gather(torch.tensor(seen)).tolist()) == list(range(18))
 
 
+def body_a_dataset_may_declare_that_its_sampler_shards(comm):
+    dataset = torch.utils.data.Subset(range(18), range(18))
+    dataset.shards_itself = True
+    with running(comm) as run:
+        loader = run.prepare(DataLoader(dataset, 2, sampler=range(run.worker, 18, run.num_workers)))
+        assert sorted(run.gather(torch.cat(list(loader))).tolist()) == list(range(18))
+
+
 def body_fit_does_not_shard_such_a_stream_again(comm):
     options = {"mode": "allreduce", "collective_backend": "torch", "loss": "mse", "batch": 2, "epochs": 2}
     history = nnlo.fit(nn.Linear(1, 1), GroupStream(), comm=comm, verbose=False, **options)

@@ -112,8 +112,11 @@ class LoaderSource:
                 been written without one, and a stream that is merely unseeded is still dealt out.
         """
         loader = self.loader
-        is_declared = hasattr(loader.dataset, "shards_itself")
-        if workers == 1 or count_group_ranks() != workers or self.has_own_batches or is_declared:
+        if workers == 1 or count_group_ranks() != workers:
+            return
+        if is_scripts and self._shards_itself and self.orders.has_users_sampler and not self.is_stream:
+            self._shards_by_group = True
+        if self.has_own_batches or hasattr(loader.dataset, "shards_itself"):
             return
         if self.is_stream:
             loader = copy_loader(loader, None, dataset=copy.copy(loader.dataset), generator=None)
