@@ -136,7 +136,7 @@ class TrialDispatcher:
 
     async def _on_epoch(self, block: int, message: Mapping[str, Any]) -> None:
         number = self._assignments[block].number
-        verdict = self.search.epoch(number, message["epoch"], message["until"], message["value"])
+        verdict = self.search.epoch(number, message["epoch"], message["until"], message["value"], message["metrics"])
         if self.halt_decision is None:
             await self._send(block, {"verdict": astuple(verdict)})
 

@@ -121,6 +121,13 @@ class SearchFiles:
                 remove_if_possible(path)
         self.paths = [path for path in (*self.paths, *self.weights, self.weights.keras, self.origin) if path.is_file()]
 
+    def read_weights(self, best: Trial) -> bytes:
+        """The content of the best trial's .pt file; empty if the file is unreadable, or of another trial."""
+        try:
+            return self.weights.pt.read_bytes() if self._has_weights_of(best) else b""
+        except OSError:
+            return b""
+
     def _has_weights_of(self, best: Trial | None) -> bool:
         """Whether the weights on disk are those of the best trial.
 

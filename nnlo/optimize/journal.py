@@ -32,6 +32,7 @@ from nnlo.text.formatting import pluralize
 NAME = "trials.jsonl"
 HEADER = "search"
 NUMBERS = [NUMBER]
+NAMED_NUMBERS = {"*": NUMBER}
 #: The fields that a trial's line may have, and their types.
 FIELD_TYPES: dict[str, Any] = {
     **dict.fromkeys(("number", "after", "block", "deaths"), int),
@@ -39,6 +40,7 @@ FIELD_TYPES: dict[str, Any] = {
     **dict.fromkeys(("figure", "spread", "began", "at", "seconds"), NUMBER),
     **dict.fromkeys(("figures", "folds"), NUMBERS),
     "parameters": {},
+    "metrics": NAMED_NUMBERS,
 }
 
 
@@ -225,6 +227,8 @@ def _parse_field(kind: Any, value: Any) -> Any:
     """The value of a trial's field, read from JSON; null is NaN. Raises TypeError or ValueError for any other null."""
     if kind is NUMBERS:
         return tuple(_parse_field(NUMBER, item) for item in value)
+    if kind is NAMED_NUMBERS:
+        return {name: _parse_field(NUMBER, item) for name, item in dict(value).items()}
     if kind is NUMBER:
         return math.nan if value is None else float(value)
     if value is None:
@@ -235,6 +239,7 @@ def _parse_field(kind: Any, value: Any) -> Any:
 def trial_to_json(trial: Trial) -> dict[str, Any]:
     """The JSON object of a trial. Its parameters are plain values already, and are left as they are."""
     values = {field.name: getattr(trial, field.name) for field in fields(trial)}
+    values["metrics"] = trial.metrics or None
     present = {name: value for name, value in values.items() if value is not None}
     return {**to_json_value(present), "parameters": dict(trial.parameters)}
 

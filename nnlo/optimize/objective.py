@@ -23,12 +23,19 @@ from nnlo.training.metric_monitor import (
     infer_mode,
     resolve_metric_name,
 )
+from nnlo.training.recorder import split_metrics
 
 FLAG = "--figure-of-merit"
 DEFAULT_OBJECTIVE = "val_loss,min"
 #: The epoch with which a trial counts.
 BEST = "best"
 LAST = "last"
+
+
+def metrics_of(entry: Mapping[str, Any]) -> dict[str, float]:
+    """The losses and metrics in the history entry of an epoch."""
+    train_metrics, val_metrics = split_metrics(entry)
+    return train_metrics | val_metrics
 
 
 @dataclass(frozen=True)
@@ -101,6 +108,14 @@ class FigureOfMerit:
             if self.replaces(value, ranked):
                 ranked = value
         return ranked
+
+    def ranked_metrics(self, entries: Iterable[Mapping[str, Any]]) -> dict[str, float]:
+        """The losses and metrics of the epoch that counts, among the history entries of a trial's epochs."""
+        ranked: Mapping[str, Any] = {}
+        for entry in entries:
+            if self.replaces(self.value_of(entry), self.value_of(ranked)):
+                ranked = entry
+        return metrics_of(ranked)
 
     def reaches(self, value: float, target: float) -> bool:
         """Whether `value` is as good as `target`, or better."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
 from nnlo.optimize.objective import LAST
-from nnlo.optimize.trial import Parameters, Status
+from nnlo.optimize.trial import Metrics, Parameters, Status
 from nnlo.storage.checkpoint.serialize import deserialize, save_to_bytes, serialize
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.pickled_entries import unpickle_entries
@@ -113,6 +113,7 @@ class TrialOutcome:
         spread: The standard deviation of the metric over the folds.
         folds: The value that counts of each fold.
         figures: The metric value after each epoch, unless reported before.
+        metrics: The numbers that go with `figure`; they are added to the reported numbers of the epoch that counts.
     """
 
     status: Status
@@ -121,3 +122,4 @@ class TrialOutcome:
     folds: tuple[float, ...] = ()
     figures: tuple[float, ...] = ()
     reason: str | None = None
+    metrics: Metrics = field(default_factory=dict)

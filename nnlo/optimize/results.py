@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -39,24 +39,33 @@ def rank_trials(trials: Iterable[Trial], objective: FigureOfMerit) -> list[Trial
 
 
 def write_results(folder: Path, trials: Iterable[Trial], names: Sequence[str], objective: FigureOfMerit) -> Path:
-    """Write results.csv: COLUMNS, and a column for each of the parameters `names`; unknown or unused ones are empty.
+    """Write results.csv: COLUMNS, the parameters `names` and the metrics; unknown or unused values are empty.
 
     Parameters are written as by Python's str: 1, 1.0, True, None. Returns the path. Raises DataError if the file cannot
     be written.
     """
     path = folder / NAME
+    ranked = rank_trials(trials, objective)
+    metrics = list_metrics(ranked)
     with atomic_write(path) as scratch, open(scratch, "w", encoding="utf-8", newline="") as file:
-        file.write(csv_row([*COLUMNS, *map(_column_name, names)]))
-        file.writelines(csv_row(_table_row(trial, names)) for trial in rank_trials(trials, objective))
+        file.write(csv_row(name_columns(COLUMNS, names, metrics)))
+        file.writelines(csv_row(_table_row(trial, names, metrics)) for trial in ranked)
     return path
 
 
-def _column_name(name: str) -> str:
-    """The column of a parameter, with a prefix if its name is one of COLUMNS."""
-    return f"parameter_{name}" if name in COLUMNS else name
+def list_metrics(trials: Iterable[Trial]) -> list[str]:
+    """The names of all metrics that any of the trials has."""
+    return list(dict.fromkeys(name for trial in trials for name in trial.metrics))
 
 
-def _table_row(trial: Trial, names: Sequence[str]) -> list[Any]:
+def name_columns(fixed: Collection[str], parameters: Iterable[str], metrics: Iterable[str]) -> list[str]:
+    """The columns of a table of trials. A parameter or a metric with the name of an earlier column gets a prefix."""
+    columns = [*fixed, *(f"parameter_{name}" if name in fixed else name for name in parameters)]
+    return [*columns, *(f"metric_{name}" if name in columns else name for name in metrics)]
+
+
+def _table_row(trial: Trial, names: Sequence[str], metrics: Sequence[str]) -> list[Any]:
     fixed = (trial.number, trial.status, trial.figure, trial.spread, trial.epochs, trial.seconds)
     values = (trial.parameters.get(name, "") for name in names)
-    return [*fixed, *(value if isinstance(value, (int, float)) else str(value) for value in values)]
+    parameters = (value if isinstance(value, (int, float)) else str(value) for value in values)
+    return [*fixed, *parameters, *map(trial.metrics.get, metrics)]

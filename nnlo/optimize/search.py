@@ -14,7 +14,7 @@ from nnlo.optimize.pruners import Pruner
 from nnlo.optimize.pruners.base import CostCurves
 from nnlo.optimize.results import cost_of
 from nnlo.optimize.searchers import Candidate, Observation, Searcher
-from nnlo.optimize.trial import BusyInterval, Parameters, Status, Trial
+from nnlo.optimize.trial import BusyInterval, Metrics, Parameters, Status, Trial
 from nnlo.storage.io.atomic import WriteError
 
 MAX_DEATHS = 2
@@ -56,6 +56,7 @@ class Search:
     Attributes:
         trials: The latest state of each trial, by number.
         curves: The cost of each trial after each of its epochs.
+        last_metrics: The metrics of the epoch that each trial has reported last in this job.
         ended: The trials that will not continue, in the order in which they ended.
         stretches: When each block worked on which trial.
         closing: Why no more trials begin; None while they do.
@@ -81,6 +82,7 @@ class Search:
         self._journal = record
         self.trials: dict[int, Trial] = {}
         self.curves = CostCurves()
+        self.last_metrics: dict[int, Metrics] = {}
         self.ended: list[int] = []
         self.stretches: list[BusyInterval] = []
         self.closing: str | None = None
@@ -155,9 +157,16 @@ class Search:
         if self.closed or not candidates:
             return None
         self._interrupted.remove(candidates[0])
+        if not self.pruner.can_pause:
+            self._forget_epochs(candidates[0])
         trial = self._store(replace(self.trials[candidates[0]], reason=None))
         segment = self.pruner.first_leg(trial.number, trial.epochs)
         return TrialAssignment(trial.number, trial.parameters, segment.until, trial.epochs)
+
+    def _forget_epochs(self, number: int) -> None:
+        """Drop the reports of a trial that begins again."""
+        self.trials[number] = replace(self.trials[number], figure=None, figures=(), metrics={})
+        self.curves.record(number, 1, [])
 
     def _is_suspect(self, number: int) -> bool:
         return self.trials[number].deaths >= MAX_DEATHS
@@ -180,7 +189,7 @@ class Search:
 
     # Reports from blocks.
 
-    def epoch(self, number: int, epoch: int, until: int, value: float) -> EpochVerdict:
+    def epoch(self, number: int, epoch: int, until: int, value: float, metrics: Metrics | None = None) -> EpochVerdict:
         """Record a trial's metric value after an epoch, and decide how the trial continues.
 
         Args:
@@ -188,14 +197,19 @@ class Search:
             epoch: The epoch that has ended, counted from 1.
             until: The epoch after which the trial was to pause or end.
             value: The metric value.
+            metrics: All numbers that the epoch has measured.
         """
         trial = self.trials[number]
         figures = (*trial.figures[: epoch - 1], value)
+        self.last_metrics[number] = dict(metrics or {})
+        if self.figure.replaces(value, self.figure.ranked_value(figures[:-1])):
+            trial = replace(trial, metrics=self.last_metrics[number])
         self.trials[number] = replace(trial, figures=figures, figure=self.figure.ranked_value(figures))
-        if trial.deaths:
+        if trial.deaths and self.pruner.can_pause:  # otherwise each attempt reports the same epochs again
             self._store(replace(self.trials[number], deaths=1))
         self.curves.record(number, epoch, [self.figure.cost(value)])
-        self._halt_if_target_reached(number, value)
+        if self.pruner.can_pause or epoch < self.pruner.epochs:  # a function that ends may return another value
+            self._halt_if_target_reached(number, value)
         if epoch >= self.pruner.epochs:
             return EpochVerdict(EpochDecision.CONTINUE, until)
         if self._reaches_target(value):
@@ -231,6 +245,7 @@ class Search:
         for epoch, value in enumerate(outcome.figures, 1):
             self.epoch(number, epoch, self.pruner.epochs, value)
         trial = self._with_outcome(self.trials[number], outcome)
+        self._halt_if_target_reached(number, trial.figure)
         seconds = self.clock() - began
         self._store(replace(trial, block=block, seconds=round(trial.seconds + seconds, 3)))
         self.stretches.append(BusyInterval(block, number, began, began + seconds, trial.status))
@@ -255,7 +270,11 @@ class Search:
             value = None
         elif status is Status.PRUNED and self._reaches_target(value):
             status = Status.DONE
-        return replace(trial, status=status, figure=value, spread=outcome.spread, folds=outcome.folds, reason=reason)
+        metrics = {} if value is None else {**trial.metrics, **outcome.metrics}
+        if value is not None and self.figure.name in metrics:
+            metrics[self.figure.name] = value
+        trial = replace(trial, figure=value, spread=outcome.spread, folds=outcome.folds, metrics=metrics)
+        return replace(trial, status=status, reason=reason)
 
     def _on_trial_ended(self, trial: Trial) -> None:
         self._mark_ended(trial.number)

@@ -13,7 +13,7 @@ from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment
 from nnlo.optimize.search import Search
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer
-from nnlo.optimize.trial import Status
+from nnlo.optimize.trial import Metrics, Status
 from nnlo.training.signals import SignalCatcher
 
 BLOCK = 1
@@ -90,10 +90,10 @@ class SerialDispatcher(DispatcherLink):
             timer.cancel()
             timer.join()
 
-    async def report_epoch(self, epoch: int, value: float) -> EpochVerdict:
+    async def report_epoch(self, epoch: int, value: float, metrics: Metrics | None = None) -> EpochVerdict:
         if self.verdict.decision is EpochDecision.CONTINUE:
             with self._lock:
-                self.verdict = self.search.epoch(self._number, epoch, self.verdict.until, value)
+                self.verdict = self.search.epoch(self._number, epoch, self.verdict.until, value, metrics)
                 self.observer.on_progress()
         return self.verdict
 

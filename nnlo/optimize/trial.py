@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
 #: Hyperparameters by name; their values are plain numbers, strings and booleans, as in JSON.
 Parameters = Mapping[str, Any]
+#: Losses, metrics and other numbers that a trial has measured, by name.
+Metrics = Mapping[str, float]
 
 
 class Status(StrEnum):
@@ -38,6 +40,7 @@ class Trial:
         seconds: How long blocks have worked on it.
         reason: Why it failed, was pruned, or is not running at present.
         deaths: How often its ranks or the whole job died while it trained; at most 1 once it finishes another epoch.
+        metrics: All numbers that were measured together with `figure`.
     """
 
     number: int
@@ -54,6 +57,7 @@ class Trial:
     seconds: float = 0.0
     reason: str | None = None
     deaths: int = 0
+    metrics: Metrics = field(default_factory=dict)
 
     @property
     def epochs(self) -> int:

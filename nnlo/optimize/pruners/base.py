@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -14,6 +15,9 @@ from nnlo.options import Options, parse_params
 from nnlo.registry import Registry
 
 S = TypeVar("S", bound=Options)
+
+#: The `epochs` of a pruner whose trials decide for themselves when they end.
+UNKNOWN_EPOCHS = sys.maxsize
 
 #: The costs of each trial, by number, after each of its epochs: less is better, NaN is worst.
 Curves = Mapping[int, Sequence[float]]
@@ -98,9 +102,13 @@ class Pruner(Generic[S]):
         epochs: The length of a complete trial.
         trials: The number of trials of the search.
         settings: The pruner's own options.
+
+    Attributes:
+        can_pause: Whether the trials of the search can continue after a pause or an interruption.
     """
 
     Settings: ClassVar[type[Options]] = Options
+    can_pause = True
 
     def __init__(self, epochs: int, trials: int, settings: S) -> None:
         """Raises OptionsError for settings that could never prune a trial."""
@@ -135,16 +143,28 @@ class Pruner(Generic[S]):
 
 
 PRUNERS: Registry[type[Pruner[Any]]] = Registry("pruner", "--pruner")
+#: For a pruner that pauses trials, the pruner that takes its place if trials cannot be paused.
+STOPPING_FORMS: dict[type[Pruner[Any]], type[Pruner[Any]]] = {}
 
 
-def pruner_of(text: str, epochs: int, trials: int) -> Pruner[Any]:
-    """The pruner that the flag describes, such as "asha" or "asha:reduction=3,grace=2". Raises OptionsError."""
+def pruner_of(text: str, epochs: int | None, trials: int, can_pause: bool = True) -> Pruner[Any]:
+    """The pruner that the flag describes, such as "asha" or "asha:reduction=3,grace=2". Raises OptionsError.
+
+    Without `can_pause`, the pruner only stops trials, and `epochs` may be None for an unknown length.
+    """
     name, _, params = text.partition(":")
     pruner_class = PRUNERS[name]
+    if not can_pause:
+        pruner_class = STOPPING_FORMS.get(pruner_class, pruner_class)
+        if pruner_class.rungs_of is not Pruner.rungs_of or pruner_class.first_leg is not Pruner.first_leg:
+            raise OptionsError(f"--pruner {text} pauses trials, and a function cannot be paused: choose median or asha")
     try:
-        return pruner_class(epochs, trials, parse_settings(pruner_class.Settings, parse_params(params)))
+        settings = parse_settings(pruner_class.Settings, parse_params(params))
+        pruner = pruner_class(UNKNOWN_EPOCHS if epochs is None else epochs, trials, settings)
     except OptionsError as error:
         raise OptionsError(f"--pruner {text}: {error}") from None
+    pruner.can_pause = can_pause
+    return pruner
 
 
 def check_folds(pruner: str, folds: int) -> None:

@@ -7,51 +7,29 @@ import socket
 import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from nnlo.adapter import adapter_of
 from nnlo.comm import excepthook
-from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_everywhere, run_on_all, run_on_rank_zero
-from nnlo.comm.base import Transport
+from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_everywhere, run_on_all
+from nnlo.comm.base import Transport, World
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model.weight_files import load_stored_state
 from nnlo.optimize.launch import assign_device, launch_search, report_to_supervisor, search_world
 from nnlo.optimize.plan import SearchPlan
-from nnlo.optimize.protocol import read_packed_state
 from nnlo.optimize.python.config import PythonSearchConfig
-from nnlo.optimize.search import Search
+from nnlo.optimize.python.result import SearchResult as SearchResult
+from nnlo.optimize.python.result import run_to_result
 from nnlo.optimize.trial import Trial
 from nnlo.resolve.fit import check_model
 from nnlo.runtime.status import report_success
-from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.tensors.pt_files import read_pt
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.seeds import read_script_seed
-
-
-@dataclass(frozen=True)
-class SearchResult:
-    """What `nnlo.search` has found.
-
-    Attributes:
-        best_params: The hyperparameters of the best trial.
-        best_value: Its figure of merit.
-        best_model: What `build` returns for it, in eval mode, with the weights that `best_value` was measured with;
-            for a cross-validation, those of the first fold. None, with a warning, if they are lost.
-        trials: A dict for each trial, in the order of their numbers, with the keys trial, status, value, spread (over
-            the folds), epochs, seconds and reason (why it has failed or was pruned), and one for each hyperparameter.
-    """
-
-    best_params: dict[str, Any]
-    best_value: float
-    best_model: Any = field(repr=False)
-    trials: list[dict[str, Any]] = field(repr=False)
 
 
 def run_python_search(
@@ -76,12 +54,20 @@ def run_python_search(
 
     config, plan = run_everywhere(world, prepare)
     config.follow_stored_search(comm)
-    plan.keeps_weights = True
     if config.blocks is not None:
         servers = options.get("n_servers") or RanksArguments.n_servers
         config.device_options = assign_device(comm, config.blocks, config.devices, servers)
     if config.rank == 0 and config.search.n_fold > 1 and config.resolved.val_set is not None:
         LOG.warning("n_fold divides train_data, and does not use val_data: drop that, or join the two")
+    launch = partial(_launch, world, comm, config, plan, options)
+    result = run_to_result(world, plan, launch, partial(_build_best_model, config), config.spell_as_given)
+    if config.rank == 0:
+        report_success()
+    return result
+
+
+def _launch(world: World, comm: Any, config: PythonSearchConfig, plan: SearchPlan, options: Mapping[str, Any]) -> None:
+    """Train the trials, and leave the user's objects as they were given."""
     has_folder = config.folder is not None
     if has_folder:
         excepthook.install()
@@ -93,11 +79,7 @@ def run_python_search(
             checkpoints = plan.checkpoint_folder(config.checkpoints.checkpoint is not None)
         stall_timeout = options.get("stall_timeout", FaultToleranceArguments.stall_timeout)
         with report_to_supervisor(config.rank, stall_timeout):
-            search = launch_search(comm, config.blocks, plan, config.build_manager, checkpoints, has_folder)
-    result = run_everywhere(world, partial(_share_result, config, plan, search))
-    if config.rank == 0:
-        report_success()
-    return result
+            launch_search(comm, config.blocks, plan, config.build_manager, checkpoints, has_folder)
 
 
 async def _make_scratch_folder(stack: ExitStack, transport: Transport) -> Path:
@@ -112,52 +94,8 @@ async def _make_scratch_folder(stack: ExitStack, transport: Transport) -> Path:
     return Path(await run_and_broadcast(transport, make))
 
 
-async def _share_result(
-    config: PythonSearchConfig, plan: SearchPlan, search: Search | None, transport: Transport
-) -> SearchResult:
-    """The result on every rank, from the `search` of rank 0. Raises DataError if files of the search are missing."""
-    weights = await run_on_rank_zero(transport, partial(_read_best_weights, plan, search))
-    weights = (await transport.all_gather_bytes(weights or b""))[0]
-    best, trials = (await all_gather_tensors(transport, search and (search.best, search.trials)))[0]
-    model = await run_on_all(transport, partial(_build_best_model, config, best, weights))
-    rows = [_make_row(trials[number], config) for number in sorted(trials)]
-    return SearchResult(config.spell_as_given(config.space.decode(best.parameters)), best.figure, model, rows)
-
-
-def _read_best_weights(plan: SearchPlan, search: Search | None) -> bytes:
-    """The best trial's .pt file, from memory or, if an earlier job has trained it, from the folder; else empty."""
-    assert search is not None and search.best is not None and plan.reporter is not None
-    if error := merge_write_errors([search.unwritten, plan.files.write_error if plan.files else None]):
-        raise error
-    if plan.reporter.best_weights is not None:
-        trial, weights = plan.reporter.best_weights
-        if (trial.number, trial.figure) == (search.best.number, search.best.figure):
-            return read_packed_state(weights)
-    if plan.files is not None and plan.files.weights.pt.exists():
-        return plan.files.weights.pt.read_bytes()
-    LOG.warning("the weights of trial %d are lost, so best_model is None: train best_params again", search.best.number)
-    return b""
-
-
 def _build_best_model(config: PythonSearchConfig, best: Trial, weights: bytes) -> Any:
-    if not weights:
-        return None
     module = check_model(config.build_model(config.trial_options(best.parameters)))
     state = read_pt(io.BytesIO(weights))
     load_stored_state(module, state, Path("best_weights.pt"))
     return adapter_of(module.eval()).unwrap()
-
-
-def _make_row(trial: Trial, config: PythonSearchConfig) -> dict[str, Any]:
-    """A trial as a flat dict. As in results.csv, a parameter with the name of another column gets a prefix."""
-    row = {
-        "trial": trial.number,
-        "status": str(trial.status),
-        "value": trial.figure,
-        "spread": trial.spread,
-        "epochs": trial.epochs,
-        "seconds": trial.seconds,
-        "reason": trial.reason,
-    }
-    parameters = config.spell_as_given({name: trial.parameters.get(name) for name in config.space.names})
-    return row | {f"parameter_{name}" if name in row else name: value for name, value in parameters.items()}

@@ -18,7 +18,7 @@ _FINGERPRINTS = ("provenance", "--train-data", "--val-data")
 
 
 class SearchTracker:
-    """Follows `search` on its rank 0. A trial's curve is its objective by epoch; the search's is the best so far."""
+    """Follows `search` on its rank 0. A trial's curves are its metrics by epoch; the search's is the best so far."""
 
     def __init__(self, client: TrackerClient, search: Search, name: str, settings: Mapping[str, Any]) -> None:
         self._client = client
@@ -47,12 +47,21 @@ class SearchTracker:
             self._client.open(key, f"trial {trial.number}", "trial", "epoch", trial.parameters)
         known = before.epochs if before else 0
         for epoch, value in enumerate(trial.figures[known:], known + 1):
-            self._client.log(key, epoch, {self._search.figure.name: value})
+            metrics = self._search.last_metrics.get(trial.number, {}) if epoch == trial.epochs else {}
+            self._client.log(key, epoch, {**metrics, self._search.figure.name: value})
         if trial.status is Status.RUNNING:
             return
         if trial.figure is not None:
-            self._client.log(key, trial.epochs, {"value": trial.figure})
-        self._client.end(key, str(trial.status), {"reason": trial.reason, "spread": trial.spread})
+            self._log_result(key, trial, trial.figure)
+        notes = {"reason": trial.reason, "spread": trial.spread, "metrics": trial.metrics}
+        self._client.end(key, str(trial.status), notes)
+
+    def _log_result(self, key: str, trial: Trial, value: float) -> None:
+        """Log the value that counts, and the metrics that have no curve."""
+        name = self._search.figure.name
+        self._client.log(key, trial.epochs, {**trial.metrics, name: value, "value": value})
+        if name == "value" and trial.figures and trial.figures[-1] != value:  # the curve has taken that step
+            self._client.log(key, trial.epochs + 1, {name: value})
 
     def close(self, error: BaseException | None, files: Iterable[Path]) -> None:
         """End the runs of the search and of its unfinished trials; `error` is what has ended it, if anything."""

@@ -12,6 +12,7 @@ from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
+from nnlo.optimize.trial import Metrics
 from nnlo.roles.blob_channel import BlobChannel
 
 DISPATCHER = 0
@@ -29,8 +30,8 @@ class DispatcherLink(ABC):
         self.verdict = EpochVerdict(EpochDecision.CONTINUE, until)
 
     @abstractmethod
-    async def report_epoch(self, epoch: int, value: float) -> EpochVerdict:
-        """Report the metric value after an epoch, counted from 1, and return the dispatcher's verdict."""
+    async def report_epoch(self, epoch: int, value: float, metrics: Metrics | None = None) -> EpochVerdict:
+        """Report the metric value and all `metrics` of an epoch, counted from 1, and return the verdict."""
 
     @abstractmethod
     async def report_fold_epoch(self) -> None:
@@ -48,9 +49,9 @@ class BlockLink(DispatcherLink):
         self._transport = transport
         self._channel = BlobChannel(transport, transport.peers[DISPATCHER])
 
-    async def report_epoch(self, epoch: int, value: float) -> EpochVerdict:
+    async def report_epoch(self, epoch: int, value: float, metrics: Metrics | None = None) -> EpochVerdict:
         if self.verdict.decision is EpochDecision.CONTINUE:
-            await self._send({"epoch": epoch, "until": self.verdict.until, "value": value})
+            await self._send({"epoch": epoch, "until": self.verdict.until, "value": value, "metrics": metrics})
             await self._receive_verdict()
         return self.verdict
 

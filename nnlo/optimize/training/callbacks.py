@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 
 from nnlo.comm.base import run_coroutine
-from nnlo.optimize.objective import BEST, FigureOfMerit
+from nnlo.optimize.objective import BEST, FigureOfMerit, metrics_of
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, copy_weights
 from nnlo.optimize.training.block import DispatcherLink
 from nnlo.tensors.pt_files import read_pt
@@ -92,7 +92,8 @@ class ReportingCallback(WeightKeeper):
         if not self._has_verdict:
             self.reported = self.ranked
         if is_new:
-            self._apply(run_coroutine(self._link.report_epoch(epoch + 1, self._objective.value_of(logs))))
+            report = self._link.report_epoch(epoch + 1, self._objective.value_of(logs), metrics_of(logs))
+            self._apply(run_coroutine(report))
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
         if time.monotonic() - self._last_poll > POLL_SECONDS:

@@ -24,12 +24,12 @@ from nnlo.data.lists import FileList, resolve_files
 from nnlo.data.scheduler import even_share
 from nnlo.errors import Finished, NnloError, OptionsError, PeerLost, Preempted
 from nnlo.optimize.files import trial_folder
-from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.objective import FigureOfMerit, metrics_of
 from nnlo.optimize.protocol import TrialAssignment, TrialOutcome, pack_weights
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.training.callbacks import TIMED_OUT, FoldProgressCallback, TimeLimit, WeightKeeper
 from nnlo.optimize.training.trainer import TrainingRunner
-from nnlo.optimize.trial import Status
+from nnlo.optimize.trial import Metrics, Status
 from nnlo.roles.coordinator.checkpointer import load_callback_states
 from nnlo.runtime.watchdog import interrupt_hangs
 from nnlo.storage.checkpoint.contents import RECORD_FILE
@@ -116,8 +116,8 @@ def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:
     return fmean(values), pstdev(values)
 
 
-#: The result of a fold: its metric value after each epoch, why it failed or timed out, or None if it was interrupted.
-FoldResult = list[float] | str | None
+#: The result of a fold: its metrics after each epoch, why it failed or timed out, or None if it was interrupted.
+FoldResult = list[Metrics] | str | None
 
 
 @dataclass(eq=False)
@@ -189,7 +189,7 @@ class FoldTrainer(TrialTrainer):
             return TIMED_OUT
         if keepers and keepers[0].ranked.state is not None:
             self._weights = pack_weights(manager.model, keepers[0].ranked.state, self.only_pt)
-        return [self.objective.value_of(entry) for entry in history["epochs"]]
+        return [metrics_of(entry) for entry in history["epochs"]]
 
 
 def _read_finished_fold(checkpoints: Path | None, callbacks: Sequence[Callback]) -> Mapping[str, Any] | None:
@@ -212,12 +212,15 @@ def _combine_folds(results: Sequence[FoldResult], objective: FigureOfMerit) -> T
     """Combine the results of a trial's folds; its metric value is the mean of theirs."""
     if None in results:
         return TrialOutcome(Status.RUNNING, reason="a signal")
-    curves = [result for result in results if isinstance(result, list)]
     if reasons := [result for result in results if isinstance(result, str) and result != TIMED_OUT]:
         return TrialOutcome(Status.FAILED, reason="; ".join(reasons))
     if TIMED_OUT in results:
         return TrialOutcome(Status.PRUNED, reason=TIMED_OUT)
+    folds = [result for result in results if isinstance(result, list)]
+    curves = [list(map(objective.value_of, epochs)) for epochs in folds]
     ranked = [objective.ranked_value(curve) for curve in curves]
     mean, spread = mean_and_spread(ranked)
     means = [mean_and_spread(values)[0] for values in zip(*curves, strict=False)]
-    return TrialOutcome(Status.DONE, mean, spread, tuple(ranked), figures=tuple(means))
+    by_fold = [objective.ranked_metrics(epochs) for epochs in folds]
+    metrics = {name: mean_and_spread([fold.get(name, math.nan) for fold in by_fold])[0] for name in by_fold[0]}
+    return TrialOutcome(Status.DONE, mean, spread, tuple(ranked), figures=tuple(means), metrics=metrics)

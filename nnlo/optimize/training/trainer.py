@@ -162,7 +162,8 @@ def _conclude(
     ranked = callback.reported
     if is_complete and verdict.decision is not EpochDecision.CONTINUE:
         # The verdict came after the end, so it is void, and the epochs since then have not been reported.
-        outcome = TrialOutcome(Status.DONE, figures=tuple(map(objective.value_of, history["epochs"])))
+        figures = tuple(map(objective.value_of, history["epochs"]))
+        outcome = TrialOutcome(Status.DONE, figures=figures, metrics=objective.ranked_metrics(history["epochs"]))
         ranked = callback.ranked
     elif verdict.decision is EpochDecision.INTERRUPT:
         return TrialOutcome(Status.RUNNING, reason=verdict.reason), None
@@ -171,7 +172,9 @@ def _conclude(
     else:
         outcome = TrialOutcome(STATUS_AFTER[verdict.decision], reason=verdict.reason)
     if objective.rank_by == BEST and ranked.state is not None:
-        outcome = replace(outcome, figure=ranked.value)  # epochs that were trained again may differ from their reports
+        # Epochs that were trained again may differ from their reports.
+        entries = (entry for entry in history["epochs"] if objective.value_of(entry) == ranked.value)
+        outcome = replace(outcome, figure=ranked.value, metrics=objective.ranked_metrics(entries))
     elif is_complete:
         return outcome, partial(pack_weights, manager.model, None, only_pt)
     return outcome, partial(pack_weights, manager.model, ranked.state, only_pt)

@@ -30,7 +30,7 @@ class ScriptedLink(DispatcherLink):
     def __init__(self) -> None:
         self.values: list[float] = []
 
-    async def report_epoch(self, epoch: int, value: float) -> EpochVerdict:
+    async def report_epoch(self, epoch: int, value: float, metrics: Any = None) -> EpochVerdict:
         self.values.append(value)
         return EpochVerdict(EpochDecision.STOP if epoch == 2 else EpochDecision.CONTINUE, until=9)
 
@@ -68,7 +68,7 @@ def test_a_trial_that_was_over_before_the_verdict_is_done_with_its_last_metric_a
     link.verdict = EpochVerdict(say)
     trainer = ManagerTrainer(group, FigureOfMerit.of("val_loss"), None)
     outcome, weights = run_coroutine(trainer.train(link, TrialAssignment(0, {}, 1), link))
-    assert outcome == TrialOutcome(Status.DONE, figures=(3.0, 2.0))
+    assert outcome == TrialOutcome(Status.DONE, figures=(3.0, 2.0), metrics={"val_loss": 2.0})
     assert weights
     found = load(deserialize(weights(), "a block")["safetensors"].numpy().tobytes())
     assert torch.equal(found["weight"], manager.model.weight)

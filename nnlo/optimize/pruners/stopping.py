@@ -1,0 +1,59 @@
+"""Successive halving for trials that cannot be paused: at each rung, a trial goes on at once or stops for good.
+
+Akiba et al. 2019 (arXiv 1907.10902), Algorithm 1.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from nnlo.errors import OptionsError
+from nnlo.optimize.pruners.asha import AshaOptions, AshaPruner
+from nnlo.optimize.pruners.base import UNKNOWN_EPOCHS, Curves, Pruner
+from nnlo.optimize.pruners.hyperband import HyperbandOptions, HyperbandPruner
+
+
+class StoppingAshaPruner(Pruner[AshaOptions]):
+    """Has the rungs of `AshaPruner`, and compares a trial with all trials that have reached its rung so far."""
+
+    Settings = AshaOptions
+
+    def __init__(self, epochs: int, trials: int, settings: AshaOptions) -> None:
+        super().__init__(epochs, trials, settings)
+        self._rungs = AshaPruner(epochs, trials, settings).rungs
+
+    def stops(self, number: int, curves: Curves) -> str | None:
+        if len(curves[number]) not in self._rungs[:-1]:
+            return None
+        return _judge_at_rung(number, curves.keys(), curves, self.settings.reduction)
+
+
+class StoppingHyperbandPruner(Pruner[HyperbandOptions]):
+    """Has the brackets of `HyperbandPruner`, and compares a trial with the trials that have the same rungs."""
+
+    Settings = HyperbandOptions
+
+    def __init__(self, epochs: int, trials: int, settings: HyperbandOptions) -> None:
+        super().__init__(epochs, trials, settings)
+        if epochs == UNKNOWN_EPOCHS:
+            raise OptionsError("its brackets depend on how often a complete trial reports: give that number as epochs=")
+        self._hyperband = HyperbandPruner(epochs, trials, settings)
+
+    def stops(self, number: int, curves: Curves) -> str | None:
+        rungs = self._hyperband.rungs_of(number)
+        if len(curves[number]) not in rungs[:-1]:
+            return None
+        rivals = (rival for bracket in self._hyperband.brackets if bracket.rungs == rungs for rival in bracket.numbers)
+        return _judge_at_rung(number, rivals, curves, self.settings.reduction)
+
+
+def _judge_at_rung(number: int, rivals: Iterable[int], curves: Curves, reduction: int) -> str | None:
+    """Why a trial stops; None if it is the best of the `rivals`, which include it, or among the best 1/`reduction`."""
+    rung = len(curves[number])
+    own_cost = curves[number][-1]
+    costs = [curves[rival][rung - 1] for rival in rivals if len(curves.get(rival, ())) >= rung]
+    ahead = sum(cost < own_cost for cost in costs)
+    if math.isnan(own_cost) or ahead >= max(1, len(costs) // reduction):
+        return f"after epoch {rung} it is not among the best of its rung"
+    return None
