@@ -16,9 +16,11 @@ from nnlo.version import __version__
 if TYPE_CHECKING:
     from nnlo.api import fit, predict, search
     from nnlo.data import Data, H5Data
+    from nnlo.errors import TrialPruned
     from nnlo.loop import Run, init
     from nnlo.manager import MPIManager
     from nnlo.model import ModelBuilder, ModelFromJson, ModelPytorch
+    from nnlo.optimize.function.trial import Trial
     from nnlo.runtime.worker_info import get_worker_info
     from nnlo.training.algo import Algo
     from nnlo.training.callbacks import Callback
@@ -33,6 +35,8 @@ __all__ = [
     "ModelFromJson",
     "ModelPytorch",
     "Run",
+    "Trial",
+    "TrialPruned",
     "__version__",
     "fit",
     "get_worker_info",
@@ -52,6 +56,8 @@ _MODULES = {
     "ModelFromJson": "nnlo.model",
     "ModelPytorch": "nnlo.model",
     "Run": "nnlo.loop",
+    "Trial": "nnlo.optimize.function.trial",
+    "TrialPruned": "nnlo.errors",
     "fit": "nnlo.api",
     "init": "nnlo.loop",
     "get_worker_info": "nnlo.runtime.worker_info",

@@ -16,13 +16,16 @@ from nnlo.comm import choose_comm, is_inside_job
 from nnlo.comm.agreement import run_everywhere, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.compatibility import TRIAL_SEARCH, refuse
 from nnlo.data import names_files
 from nnlo.data.base import piece_size
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
+from nnlo.loop.run import separate_runs
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.sharing import broadcast_model
+from nnlo.optimize.function.run import run_function_search
 from nnlo.optimize.python.config import search_options
 from nnlo.optimize.python.run import SearchResult, run_python_search
 from nnlo.options import build_options
@@ -30,10 +33,12 @@ from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor
 from nnlo.prediction.setup import align_batches, open_inputs, resolve_list
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model
+from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import Values, training_options
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RNG_LOCK
+from nnlo.runtime.trial_scope import TrialScope
 from nnlo.tensors.placement import device_of
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import DataArguments, OutputArguments
@@ -94,6 +99,7 @@ def fit(
         verbose: Shows progress.
         comm: An mpi4py communicator or a `VirtualWorld`; by default all ranks that the launcher has started.
             In a callback, a metric or a step of a running job, the default is the calling rank alone.
+            In the function of a search, it is the ranks of the trial.
         **options: The options of `TrainingDriver` by their names, with its defaults: `epochs=3`, `mode="easgd"`.
             `loss`, `optimizer` and `metrics` take objects too, as in `Algo`. `seed` is by default the one that the
             script has given `torch.manual_seed` on rank 0.
@@ -123,6 +129,7 @@ def fit(
     options |= {"step": step, "validation_step": validation_step, "scheduler": scheduler}
     options |= {"sample_weights": sample_weights, "callbacks": callbacks}
     options = check_keywords(option_set, options, "fit()", adapter_of(model).is_keras)
+    options = adapt_to_trial(options)
     if options.keys() & {"log_level", "log_file"}:
         output = build_options(OutputArguments, options)
         configure_logging(output.level, output.log_file, launched_rank())
@@ -143,7 +150,7 @@ def fit(
 def search(
     build: Callable[..., Any],
     space: Mapping[str, Any] | Sequence[Any],
-    train_data: Any,
+    train_data: Any = None,
     val_data: Any = None,
     *,
     trials: int | None = None,
@@ -151,7 +158,7 @@ def search(
     comm: Any = None,
     **options: Any,
 ) -> SearchResult:
-    """Search hyperparameters: train many models as `fit` does, and return the best.
+    """Search hyperparameters: train many models as `fit` does or, without data, call a function for each trial.
 
     One process trains one trial after another. Under mpirun, all ranks call this: rank 0 chooses the points, and the
     others train trials side by side, in blocks of `block_size` ranks. A trial that fails does not end the search.
@@ -162,6 +169,9 @@ def search(
 
     Args:
         build: A function or class that returns a new torch module or Keras model. Each rank of a trial calls it.
+            Without data, it is `objective(trial)`, which gets a `nnlo.Trial`, and returns a number or a dict.
+            Within it, `fit` and `init` use the ranks of its block, which has one rank by default. Nothing that it
+            changes is reset, and the search takes no options of a training.
         space: The values to try, by name: a list of choices, `(low, high)`, `(low, high, "log")`, `(low, high, step)`,
             or a dict as in a `--search-space` file. Two ints give whole numbers. Names that `build` takes go to it
             alone; the others are options of `fit` or settings of the optimizer. Its `**kwargs` get the names that are
@@ -174,7 +184,7 @@ def search(
             trial after another is trained on that.
         **options: The keywords of `fit`, which apply to every trial, and the options of `OptimizationDriver` by their
             names: `block_size=3`, `figure_of_merit="val_acc"`, `pruner="asha"`, `trial_timeout="10m"`. Other
-            keywords go to `build`, if it names them.
+            keywords go to `build`, if it names them. `direction` is "minimize" or "maximize".
 
     Returns:
         On every rank, a result with `best_params`, `best_value`, `best_model` and `trials`. The model has the weights
@@ -198,7 +208,11 @@ def search(
         >>> result.best_model(x).shape
         torch.Size([200, 2])
     """
+    if TrialScope.current is not None:
+        refuse(TRIAL_SEARCH)
     with keep_random_state():
+        if train_data is None and val_data is None:
+            return run_function_search(build, space, trials, verbose, choose_comm(comm), options, separate_runs)
         return run_python_search(build, space, (train_data, val_data), trials, verbose, choose_comm(comm), options)
 
 
@@ -248,6 +262,7 @@ def predict(
     options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **training_options().checked(options)}
     if is_inside_job():
         options.setdefault("device", str(device_of(model)))
+    options = adapt_to_trial(options)
     world = choose_masterless_world(comm)
 
     async def run(transport: Transport) -> Tensor | dict[str, Any]:

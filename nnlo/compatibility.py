@@ -107,6 +107,15 @@ CONSTANT_LOSS = "a loss that does not come from the model"
 ENDED_GROUP = "saving shards after destroy_process_group()"
 LOCAL_FOLDER = "shards in a checkpoint folder that not all workers reach"
 DIVIDED_STATE = "resuming at another size, if each worker's optimizer has a state of its own"
+FUNCTION_OPTION = "an option of a training, in a search without data"
+FUNCTION_VIRTUAL = "a search of a function on the virtual clock"
+FUNCTION_ULFM = "blocks of several ranks under --with-ft ulfm"
+TRIAL_SERVER = "nnlo.init() with a parameter server, in a block of several ranks"
+TRIAL_GROUP = "process_group=True in a block of several ranks"
+TRIAL_COMM = "a communicator that does not come from trial.comm"
+TRIAL_CHECKPOINT = "checkpoints outside trial.folder"
+TRIAL_GPUS = "max_gpus within a trial"
+TRIAL_SEARCH = "a search within a trial"
 
 
 class Rule(NamedTuple):
@@ -417,6 +426,23 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(DIVIDED_STATE,
              "--restore: each worker's optimizer has a state of its own, which cannot be divided anew: resume with "
              "{workers} workers"),
+    ),
+    "A search of a function": (
+        Rule(FUNCTION_OPTION,
+             "without data, search() trains nothing itself, so {option} has no effect: use it within your function"),
+        Rule(FUNCTION_VIRTUAL, "comm: a function needs real ranks: give the VirtualWorld to nnlo.fit() within it"),
+        Rule(FUNCTION_ULFM, "a function cannot go on without a rank of its block: start the job without --with-ft"),
+        Rule(TRIAL_SERVER,
+             "with mode='{mode}', a parameter server would end its script, so it cannot be in a trial: choose a mode "
+             "without one, such as allreduce or local, or use nnlo.fit()"),
+        Rule(TRIAL_GROUP,
+             "the collectives of torch.distributed cannot be ended when a trial fails: drop process_group=True, and "
+             "prepare the plain model"),
+        Rule(TRIAL_COMM, "comm: within a trial, other ranks are busy with their own: drop it, or give trial.comm"),
+        Rule(TRIAL_CHECKPOINT,
+             "checkpoint='{folder}': a trial could go on from another's weights: give a folder within trial.folder"),
+        Rule(TRIAL_GPUS, "max_gpus: the search divides the GPUs among its trials: give it to nnlo.search()"),
+        Rule(TRIAL_SEARCH, "nnlo.search() is called within a trial: put all parameters into one space"),
     ),
 }
 # fmt: on

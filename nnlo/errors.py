@@ -121,6 +121,14 @@ class TrialFailed(NnloError):
     """An error on one rank ended this trial on all its ranks, which continue with the next one."""
 
 
+class TrialAborted(NnloError):
+    """Raised on a rank that learns that its trial has ended on another rank."""
+
+
+class TrialPruned(Exception):
+    """Ends the function of a trial as pruned. `trial.report` raises it, and so may the function itself."""
+
+
 class PeerLost(NnloError):
     """Another rank can no longer be reached."""
 

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from nnlo.runtime.launcher import is_launched
+from nnlo.runtime.trial_scope import TrialScope
 
 #: An entry for each open `inside_job`. All threads share it, since validation and reading have their own.
 _open_jobs: list[None] = []
@@ -30,14 +31,30 @@ def inside_job() -> Iterator[None]:
         _open_jobs.pop()
 
 
+@contextmanager
+def outside_job() -> Iterator[None]:
+    """A context in which a job calls a user's function on several ranks, which may run a job of their own."""
+    outer_jobs = list(_open_jobs)
+    _open_jobs.clear()
+    try:
+        yield
+    finally:
+        _open_jobs[:] = outer_jobs
+
+
 def is_inside_job() -> bool:
     """Whether the caller runs within `inside_job`, as a callback, a metric or a step does."""
     return bool(_open_jobs)
 
 
 def choose_comm(comm: Any) -> Any:
-    """The `comm` of a public call: by default all launched ranks or, inside a job, None for this process alone.
+    """The `comm` of a public call: by default all launched ranks, or those of a trial.
 
+    Inside a job, the default is None, for this process alone.
     A process that no launcher has started does not load MPI. Others need it even to print a refusal only once.
     """
-    return world_comm() if comm is None and is_launched() and not is_inside_job() else comm
+    if comm is not None or is_inside_job():
+        return comm
+    if TrialScope.current is not None:
+        return TrialScope.current.comm
+    return world_comm() if is_launched() else None

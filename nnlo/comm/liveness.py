@@ -38,19 +38,20 @@ class LivenessMonitor:
         self.errors = (failures.error,) if failures else ()
         self.lost: set[int] = set()
         self.alarm: Callable[[], None] = lambda: None
+        self.interval = INTERVAL
         self._disconnected: dict[int, float] = {}
         self._parent = os.getppid()
         self._next_check = 0.0
 
     def check(self) -> bool:
-        """Check, at most once per INTERVAL; returns whether ranks are newly lost.
+        """Check, at most once per `interval`; returns whether ranks are newly lost.
 
         Raises StrandedError or LauncherLost if this rank cannot continue.
         """
         now = time.monotonic()
         if now < self._next_check:
             return False
-        self._next_check = now + INTERVAL
+        self._next_check = now + self.interval
         if os.getppid() != self._parent:
             raise LauncherLost
         self.alarm()

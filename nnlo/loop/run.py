@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from nnlo.algos import MODES, Pattern
 from nnlo.comm import choose_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
-from nnlo.compatibility import DISTRIBUTED_LOSS, IDLE_RANK, VIRTUAL_LOOP, refuse
+from nnlo.compatibility import DISTRIBUTED_LOSS, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
 from nnlo.logs import configure_logging
 from nnlo.loop.course import Clock, Course
 from nnlo.loop.distributed.adoption import Adoption
@@ -40,6 +40,7 @@ from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
 from nnlo.options import build_options
+from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import make_algo, training_options
 from nnlo.runtime.launcher import launched_rank
@@ -72,7 +73,7 @@ def init(
     Args:
         callbacks: Called on rank 0, as in `fit`. They may log and stop; changing the training is up to the loop.
         verbose: Shows progress.
-        comm: An mpi4py communicator; by default all ranks that the launcher has started.
+        comm: An mpi4py communicator; by default all ranks that the launcher has started, or those of a trial.
         process_group: Starts the default group of torch.distributed over the workers, for `fully_shard`,
             `DistributedDataParallel` and collectives of your own. A group that the script has started is used.
         **options: Those of `fit` that are not about the data, the loss or the optimizer: `mode`, which is
@@ -99,6 +100,7 @@ def init(
     )
     options["mode"] = MODES.canonical(options["mode"])
     check_options(options)
+    options = adapt_to_trial(options)
     if process_group and options.get("on_worker_loss") == "continue":
         refuse(DISTRIBUTED_LOSS, kind="process_group=True")
     if options.keys() & {"log_level", "log_file"}:
@@ -132,6 +134,10 @@ class Run:
         self._world = choose_world(comm, training.wait, training.transport, options["master_trains"])
         if has_virtual_clock(self._world):
             refuse(VIRTUAL_LOOP)
+        if self._world.outlives_errors and has_server:
+            refuse(TRIAL_SERVER, mode=options["mode"])
+        if self._world.outlives_errors and process_group:
+            refuse(TRIAL_GROUP)
         if isinstance(self._world, LocalWorld):  # a notebook may rest for long
             options.setdefault("stall_timeout", 0.0)
         topology = make_topology(self._world, algo, build_options(RanksArguments, options))
@@ -454,12 +460,31 @@ class Run:
             self._disconnect()
 
 
-def _disconnect_at_exit() -> None:
-    """Disconnect when the script ends, so that no rank waits for this one. An uncaught error aborts the job."""
+def _disconnect_all(error: BaseException | None) -> None:
+    """Disconnect the open runs, so that no rank waits for this one. An error aborts them."""
     for run in list(_open_runs):
-        if error := getattr(sys, "last_value", None):
+        if error is not None:
             run._driver.abort(error)
         run._disconnect()
+
+
+@contextmanager
+def separate_runs() -> Iterator[None]:
+    """A context that ends the runs of its body, as the end of a script does, and hides earlier runs from it."""
+    earlier = list(_open_runs)
+    _open_runs.clear()
+    try:
+        yield
+        _disconnect_all(None)
+    except BaseException as error:
+        _disconnect_all(error)
+        raise
+    finally:
+        _open_runs[:] = earlier
+
+
+def _disconnect_at_exit() -> None:
+    _disconnect_all(getattr(sys, "last_value", None))
 
 
 # Handlers of `atexit` run too late to start the thread that writes a checkpoint.

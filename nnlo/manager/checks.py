@@ -7,7 +7,7 @@ from typing import Any
 from nnlo.algos import ServerAlgorithm
 from nnlo.comm.base import World
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
-from nnlo.compatibility import check_rules
+from nnlo.compatibility import TRIAL_COMM, check_rules, refuse
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList
@@ -15,6 +15,7 @@ from nnlo.data.sources import as_data, names_files
 from nnlo.errors import OptionsError
 from nnlo.model import ModelBuilder
 from nnlo.runtime.accelerator import accelerator_type
+from nnlo.runtime.trial_scope import TrialScope
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import TrainingArguments
@@ -99,13 +100,19 @@ def choose_world(comm: Any, wait: str, transport: str, master_trains: bool = Fal
         return LocalWorld(2)
     if not hasattr(comm, "size"):
         raise OptionsError(f"comm must be a communicator, such as MPI.COMM_WORLD, not {comm!r}")
+    from nnlo.comm.mpi.block.communicator import BlockComm
+    from nnlo.comm.mpi.block.world import BlockWorld, HostingBlockWorld
     from nnlo.comm.mpi.lifecycle import check_world_size
     from nnlo.comm.mpi.world import HostingWorld, MpiWorld
 
     if comm.size == 1:
         check_world_size()
         return LocalWorld(2)
-    world_class = HostingWorld if master_trains else MpiWorld
+    world_class: type[MpiWorld] = HostingWorld if master_trains else MpiWorld
+    if isinstance(comm, BlockComm):
+        world_class = HostingBlockWorld if master_trains else BlockWorld
+    elif TrialScope.current is not None:
+        refuse(TRIAL_COMM)
     return world_class(comm, spin=wait == "spin", transport=transport)
 
 

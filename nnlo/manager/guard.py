@@ -32,6 +32,7 @@ from nnlo.runtime.status import (
     report_status,
     supervised_status,
 )
+from nnlo.runtime.trial_scope import TrialScope
 from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, Watchdog
 from nnlo.storage.io.atomic import TEMPORARY_PREFIX, unwritable_folder_error
 from nnlo.storage.io.files import OutputFiles
@@ -58,7 +59,7 @@ class JobGuard:
         self._options = checkpoints
         self._stall_timeout = stall_timeout
         self._signals = signals
-        self._supervised = supervised_status()
+        self._supervised = None if TrialScope.current else supervised_status()  # no job resumes a function
         self._job = self._supervised.job if self._supervised else uuid.uuid4().hex
         self._status: StatusFile | None = None
         self._outer_status = StatusFile.current  # that of a training whose callback has started this one

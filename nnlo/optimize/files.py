@@ -29,6 +29,7 @@ from nnlo.storage.io.weights import WeightFiles
 
 COMMAND_FILE = "best_command.sh"
 CHECKPOINT_PATTERN = "trial-[0-9][0-9][0-9][0-9]*"
+FUNCTION_FILES = "trial-files"
 #: A table of up to SHORT_TABLE rows is written after every trial. A longer one is written at most once in
 #: SECONDS_PER_ROW times its rows, which keeps its share of the time constant.
 SHORT_TABLE = 100
@@ -38,6 +39,11 @@ SECONDS_PER_ROW = 0.01
 def trial_folder(folder: Path, number: int) -> Path:
     """The folder of a trial's checkpoints."""
     return folder / f"trial-{number:04d}"
+
+
+def function_folder(folder: Path, number: int) -> Path:
+    """The folder in which the function of a trial keeps its own files."""
+    return folder / FUNCTION_FILES / f"{number:04d}"
 
 
 def _weights_origin(trial: Trial) -> dict[str, Any]:
@@ -76,7 +82,7 @@ class SearchFiles:
 
     def clear(self) -> None:
         """Delete the checkpoints, weights and command of an earlier search, which could be mistaken for this one's."""
-        for folder in self.folder.glob(CHECKPOINT_PATTERN):
+        for folder in [*self.folder.glob(CHECKPOINT_PATTERN), self.folder / FUNCTION_FILES]:
             shutil.rmtree(folder, ignore_errors=True)
         for path in (self.origin, *self.weights, self.weights.keras, self.folder / COMMAND_FILE):
             remove_if_possible(path)

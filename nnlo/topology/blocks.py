@@ -25,9 +25,9 @@ class Blocks:
     size: int
 
     @classmethod
-    def of(cls, ranks: int, size: int) -> Blocks:
+    def of(cls, ranks: int, size: int, needs_master: bool = True) -> Blocks:
         """The blocks of `size` among `ranks`. Raises OptionsError, with numbers of ranks that fit, if these do not."""
-        if size < MIN_BLOCK_SIZE:
+        if needs_master and size < MIN_BLOCK_SIZE:
             raise OptionsError(f"{_FLAG} must be at least {MIN_BLOCK_SIZE}, a master and a worker, not {size}")
         count, remainder = divmod(ranks - 1, size)
         if remainder or not count:

@@ -21,6 +21,7 @@ from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import Job, Result, available, launch
 
 test_from_python = bodies_test("bodies_search.py", ranks=(3,), seconds=90.0, others=())
+test_of_a_function = bodies_test("bodies_function_search.py", ranks=(4,), seconds=60.0, sampled=True)
 
 DRIVER = "OptimizationDriver"
 EPOCHS = 40  # enough for a trial to be told in the midst of it

@@ -72,6 +72,10 @@ class HostedCoordinator:
             self.has_ended = True
         self._random.switch_to(FIRST_WORKER)
 
+    def close(self) -> None:
+        """End it where it waits, so that it closes its files and threads."""
+        self._coroutine.close()
+
 
 class HostingEngine(ProgressEngine):
     """The engine of each rank of such a job. On rank 0, every wait also runs the coordinator.

@@ -236,7 +236,7 @@ class ProgressEngine:
 
         If none is pending and all awaited sources wake the rank, sleep until woken, for `remaining` seconds at most.
         """
-        limit = min(remaining, self._max_sleep)
+        limit = min(remaining, self._max_sleep, self.liveness.interval)
         seconds = limit if backoff is None or (wakes and not self.active) else backoff.seconds()
         if backoff and backoff.alert and not seconds:
             os.sched_yield()  # other programs may have pushed the rank that is waited for onto this core

@@ -175,8 +175,11 @@ class MpiTransport(CollectiveTransport):
         local = str(color).encode()
         peers = tuple(peer for peer, other in zip(self.peers, colors, strict=True) if other == local)
         name = (*self.name, self._splits, color)
-        self._groups.append(MpiTransport(group, peers, self.spin, self.engine, name))
+        self._groups.append(self._make_group(group, peers, name))
         return self._groups[-1]
+
+    def _make_group(self, comm: MPI.Intracomm, peers: tuple[int, ...], name: tuple[object, ...]) -> MpiTransport:
+        return MpiTransport(comm, peers, self.spin, self.engine, name)
 
     def evict(self, peer: int) -> bool:
         engine = self.engine
@@ -201,7 +204,7 @@ class MpiTransport(CollectiveTransport):
         remaining = tuple(self.peers[rank] for rank in ranks)
         if missing := set(peers).difference(remaining):
             raise PeerLost(min(missing))
-        self._groups.append(MpiTransport(comm, remaining, self.spin, self.engine, (*self.name, "left", *remaining)))
+        self._groups.append(self._make_group(comm, remaining, (*self.name, "left", *remaining)))
         return self._groups[-1]
 
     def comms(self) -> list[MPI.Intracomm]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -19,26 +19,26 @@ from nnlo.comm.backoff import Backoff
 from nnlo.comm.base import Main, run_coroutine
 from nnlo.comm.liveness import LivenessMonitor
 from nnlo.comm.mpi.blocking import all_gather_variable
-from nnlo.comm.mpi.collectives import CollectiveLog
-from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.lifecycle import MPI, has_ulfm
-from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
+from nnlo.comm.mpi.progress import ProgressEngine
+from nnlo.comm.mpi.recovery import FATAL, complete_collectives, count_collectives, discard_messages, list_sends
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.mpi.world import MpiFailures, MpiWorld
-from nnlo.errors import LauncherLost, NnloError, PeerLost, StrandedError, TrialFailed, describe_with_location
+from nnlo.errors import (
+    LauncherLost,
+    NnloError,
+    PeerLost,
+    TrialAborted,
+    TrialFailed,
+    describe_with_location,
+)
 from nnlo.logs import log_fatal_error
 
 T = TypeVar("T")
 R = TypeVar("R")
 
-#: Errors after which a rank cannot continue, not even with another training.
-FATAL = (LauncherLost, StrandedError, PeerLost)
 #: Run numbers start again after this many: they serve as MPI tags, of which there are at least as many.
 MAX_RUN_NUMBER = 30_000
-
-
-class TrialAborted(NnloError):
-    """Raised on a rank that learns from an alarm that another one has failed."""
 
 
 class TrialWorld(MpiWorld):
@@ -149,35 +149,12 @@ class TrialWorld(MpiWorld):
         text = None
         if error is not None and failed:
             text = f"rank {self.comm.rank} failed: {describe_with_location(error)}"
-        logs = transport.collective_logs()
-        status = json.dumps([text, {name: log.count for name, log in logs.items()}]).encode()
+        status = json.dumps([text, count_collectives(transport)]).encode()
         reports = self._all_gather(transport, status, failed)
         texts, counts = zip(*map(json.loads, reports), strict=True)
         if any(texts) and not transport.engine.liveness.failures:
-            self._complete_collectives(transport, logs, counts)
+            complete_collectives(transport, self._control, counts)
         return "; ".join(filter(None, texts)) or None
-
-    def _complete_collectives(
-        self, transport: MpiTransport, logs: Mapping[str, CollectiveLog], all_counts: Sequence[Mapping[str, int]]
-    ) -> None:
-        """Complete all pending MPI collectives: none can be cancelled, so ranks that have not started one join it.
-
-        all_counts: for each rank, how many collectives it has started on each communicator.
-        """
-        fewest = {name: min(counts.get(name, 0) for counts in all_counts if name in counts) for name in logs}
-        signatures = {name: log.signatures_after(fewest[name]) for name, log in logs.items()}
-        others = [
-            json.loads(text)
-            for text in all_gather_variable(self._control, json.dumps(signatures).encode(), lambda: None)
-        ]
-        for name, log in logs.items():
-            most = max((signatures.get(name, []) for signatures in others), key=len)
-            log.join(most[log.count - fewest[name] :])
-        backoff = Backoff(spin=False)
-        while any(isinstance(item, MpiCollective) for item in transport.engine.pending):
-            backoff.pause()
-            self._drain(transport, True)
-            transport.engine.progress()
 
     def _all_gather(self, transport: MpiTransport, own: bytes, failed: bool) -> list[bytes]:
         """An allgather of `own` among the remaining ranks. Raises PeerLost if the first one is lost."""
@@ -190,7 +167,7 @@ class TrialWorld(MpiWorld):
         """Send an alarm to the other ranks, and wait until it and all earlier messages have been sent."""
         others = self._others(transport.engine.liveness)
         alarms = [self._control.Isend([b"", MPI.BYTE], rank, self._number) for rank in others]
-        sends = [item.request for item in transport.engine.pending if not isinstance(item, MpiCollective)]
+        sends = list_sends(transport)
         backoff = Backoff(spin=False)
         while not all(request.Test() for request in [*alarms, *sends]):
             backoff.pause()
@@ -212,8 +189,4 @@ class TrialWorld(MpiWorld):
             transport.engine.host.wait(0)
         if transport.engine.liveness.failures or not (failed or self._has_alarm(transport.engine.liveness)):
             return
-        status = MPI.Status()
-        for comm in transport.comms():
-            while comm.Iprobe(MPI.ANY_SOURCE, MPI.ANY_TAG, status):
-                scratch = memoryview(bytearray(status.Get_elements(MPI.BYTE)))  # Get_count ends at 2 GiB
-                call_mpi(comm.Recv, scratch, status.Get_source(), status.Get_tag())
+        discard_messages(transport.comms())

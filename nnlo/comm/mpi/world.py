@@ -93,7 +93,7 @@ def _report_no_shared_memory(obstacle: str, rank: int, transport: str) -> None:
     _reported.add(obstacle)
 
 
-def _follow_pauses(coroutine: Coroutine[Any, Any, T]) -> Generator[None, Any, T]:
+def follow_pauses(coroutine: Coroutine[Any, Any, T]) -> Generator[None, Any, T]:
     """Run a role, and yield whenever it awaits a `Pause`."""
     value = None
     while True:
@@ -130,7 +130,7 @@ class MpiWorld(World):
     def open(self) -> MpiTransport:
         """Create this rank's transport to all others; every rank calls this."""
         reduce_timer_slack()
-        wait_for_request(self.comm.Ibarrier(), _StartReminder(self.comm.rank))
+        wait_for_request(self.comm.Ibarrier(), StartReminder(self.comm.rank))
         comm = self.comm.Dup()
         if comm.size == MPI.COMM_WORLD.size:
             unlink_mpich_memory()
@@ -146,7 +146,7 @@ class MpiWorld(World):
         except MPI.Exception as error:
             self.abort(error)
         try:
-            result = yield from _follow_pauses(self._run_rank(main, transport))
+            result = yield from follow_pauses(self._run_rank(main, transport))
         except BaseException as error:
             if not getattr(error, "agreed", False):
                 self.abort(error)
@@ -199,6 +199,8 @@ class HostingWorld(MpiWorld):
                 return await main(JointTransport(transport, loopback))
             random = stack.enter_context(RandomStates())
             coordinator = HostedCoordinator(main(CoordinatorTransport(transport, loopback)), random, self.abort)
+            if self.outlives_errors:
+                stack.callback(coordinator.close)
             engine.coordinator = coordinator
             stack.callback(setattr, engine, "coordinator", None)
             has_ended = Condition(lambda: coordinator.has_ended)
@@ -224,7 +226,7 @@ def _describe_error(error: BaseException, where: str) -> str:
     return f"{where} failed:\n{''.join(traceback.format_exception(error))}"
 
 
-class _StartReminder:
+class StartReminder:
     """Called while this rank waits for the others to begin: says after a while what they have to do."""
 
     def __init__(self, rank: int) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -25,10 +24,11 @@ from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
+from nnlo.optimize.python.keywords import check_space, translate_keywords
 from nnlo.optimize.space import Space
-from nnlo.optimize.space_file import ALIASES, as_space
+from nnlo.optimize.space_file import ALIASES
 from nnlo.optimize.trial import Parameters
-from nnlo.options import build_options, to_plain_value
+from nnlo.options import to_plain_value
 from nnlo.resolve.fit import (
     OBJECT_KEYWORDS,
     build_fit_manager,
@@ -82,10 +82,8 @@ class PythonSearchConfig(SearchConfig):
     ) -> None:
         if not callable(build) or isinstance(build, nn.Module):
             raise OptionsError(f"build must be a function that returns a new model, not a {type(build).__name__}")
-        if not isinstance(space, Mapping | Sequence | Space) or isinstance(space, str):
-            raise OptionsError(f"space must be a dict such as {{'lr': (1e-4, 0.1, 'log')}}, not {space!r:.60}")
         option_set = search_options()
-        self._given_space = as_space(space)
+        self._given_space = check_space(space)
         self._data = data
         self._state = ObjectState()
         named = inspect.signature(build).parameters
@@ -97,7 +95,9 @@ class PythonSearchConfig(SearchConfig):
         source = self._make_source(keywords)
         self._look_at_model(source)
         keywords = {name: value for name, value in keywords.items() if name not in fixed}
-        options = check_keywords(option_set, _translate_keywords(keywords, trials), "search()", self._is_of_keras)
+        options = check_keywords(
+            option_set, translate_keywords(keywords, trials, "val_loss"), "search()", self._is_of_keras
+        )
         if refused := [name for name in _FILE_OPTIONS if options.get(name)]:
             raise OptionsError(
                 f"{refused[0]} is for one training: give it to fit(), with the best_params of the search"
@@ -255,26 +255,6 @@ class PythonSearchConfig(SearchConfig):
             if isinstance(part, DataLoader):
                 options[name] = _summarize_loader(part)
         return options | {"model": self._model_summary}
-
-
-def _translate_keywords(keywords: Mapping[str, Any], trials: int | None) -> dict[str, Any]:
-    """The keywords with `trials` as num_iterations, and with times in seconds as text. Raises OptionsError."""
-    options = dict(keywords)
-    for name in ("search_space", "model"):
-        if name in options:
-            raise OptionsError(f"search() has no option {name}: give `build` and `space` as its first arguments")
-    for name in ("timeout", "trial_timeout"):
-        if isinstance(options.get(name), int | float):
-            options[name] = f"{options[name]:f}s"
-    if trials is None:
-        return options
-    if "num_iterations" in options:
-        raise OptionsError("trials and num_iterations both give the length of the search: drop one")
-    options["num_iterations"] = trials
-    if options.get("hyper_opt") == "genetic":  # which counts generations
-        sizes = build_options(SearchArguments, options)
-        options["num_iterations"] = math.ceil(trials / sizes.ga_populations)
-    return options
 
 
 def _as_list(value: Any) -> list[Any]:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from nnlo.comm.agreement import run_everywhere, run_on_all, run_on_rank_zero
@@ -13,6 +14,7 @@ from nnlo.comm.base import Transport, World
 from nnlo.errors import NnloError, describe_error
 from nnlo.logs import LOG
 from nnlo.manager.sharing import all_gather_tensors
+from nnlo.optimize.files import function_folder
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import read_packed_state
 from nnlo.optimize.results import list_metrics, name_columns
@@ -38,12 +40,14 @@ class SearchResult:
         trials: A dict for each trial, in the order of their numbers, with the keys trial, status, value, spread (over
             the folds), epochs, seconds and reason (why it has failed or was pruned), then the hyperparameters, and
             then the losses and metrics of the epoch that counts.
+        best_folder: In a search of a function, which has no `best_model`, the best trial's `folder`, if it has used it.
     """
 
     best_params: dict[str, Any]
     best_value: float
     best_model: Any = field(repr=False)
     trials: list[dict[str, Any]] = field(repr=False)
+    best_folder: Path | None = field(default=None, repr=False)
 
 
 class _Findings(NamedTuple):
@@ -60,14 +64,16 @@ def run_to_result(
     launch: Callable[[], object],
     build_best_model: ModelFactory | None = None,
     spell: Speller = dict,
+    function_files: Path | None = None,
 ) -> SearchResult:
     """Call `launch`, which runs the search of `plan`, and return the result. All ranks of `world` call this.
 
     Any exception gets the result so far as `result`. If the ranks have not agreed on the exception, they cannot
     exchange messages any more, and only the result of rank 0 has the trials.
+    `function_files` holds the folders of the trials of a function.
     """
     plan.keeps_weights = build_best_model is not None
-    describe = partial(_describe, plan.searcher.space, spell)
+    describe = partial(_describe, plan.searcher.space, spell, function_files)
     try:
         launch()
         run_everywhere(world, partial(run_on_rank_zero, work=partial(_check_files, plan)))
@@ -139,7 +145,7 @@ def _try_build_model(build: ModelFactory | None, findings: _Findings) -> Any:
         return None
 
 
-def _describe(space: Space, spell: Speller, findings: _Findings) -> SearchResult:
+def _describe(space: Space, spell: Speller, function_files: Path | None, findings: _Findings) -> SearchResult:
     """The result without its model."""
     trials = [findings.trials[number] for number in sorted(findings.trials)]
     metrics = list_metrics(trials)
@@ -147,7 +153,9 @@ def _describe(space: Space, spell: Speller, findings: _Findings) -> SearchResult
     best = findings.best
     if best is None or best.figure is None:
         return SearchResult({}, math.nan, None, rows)
-    return SearchResult(spell(space.decode(best.parameters)), best.figure, None, rows)
+    folder = function_files and function_folder(function_files, best.number)
+    best_folder = folder if folder and folder.is_dir() else None
+    return SearchResult(spell(space.decode(best.parameters)), best.figure, None, rows, best_folder)
 
 
 def _make_row(trial: Trial, space: Space, spell: Speller, metrics: Sequence[str]) -> dict[str, Any]:

@@ -12,7 +12,7 @@ def test_a_long_wait_for_others_is_explained_once(
 ) -> None:
     monkeypatch.setattr(mpi_world, "REMINDER_DELAY", -1.0)
     for rank in range(4):
-        remind = mpi_world._StartReminder(rank)
+        remind = mpi_world.StartReminder(rank)
         remind()
         remind()
     said = [record.getMessage().partition(";")[0] for record in caplog.records]

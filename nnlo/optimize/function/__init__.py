@@ -1,0 +1,1 @@
+"""The search of a function that does the whole work of a trial, with or without nnlo."""

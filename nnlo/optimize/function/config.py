@@ -1,0 +1,168 @@
+"""Turns the arguments of `nnlo.search` without data into a search."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from nnlo.comm.base import World
+from nnlo.comm.shutdown import ULFM_VARIABLE
+from nnlo.compatibility import FUNCTION_OPTION, FUNCTION_ULFM, FUNCTION_VIRTUAL, refuse
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG, configure_logging
+from nnlo.optimize.arguments import SearchArguments, check_searcher_options
+from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.function.figures import UNNAMED
+from nnlo.optimize.journal import read_trial_journal
+from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.plan import SearchPlan
+from nnlo.optimize.pruners import pruner_of
+from nnlo.optimize.python.keywords import check_space, translate_keywords
+from nnlo.optimize.searchers import SEARCHERS
+from nnlo.optimize.space import Space
+from nnlo.options import Options, build_options, option
+from nnlo.resolve.fit import OBJECT_KEYWORDS
+from nnlo.resolve.option_set import OptionSet
+from nnlo.resolve.training import training_sections
+from nnlo.runtime.launcher import launched_rank
+from nnlo.runtime.status import supervised_status
+from nnlo.topology import Blocks
+from nnlo.training.config.core import OutputArguments, option_names
+from nnlo.training.config.tracking import TrackingArguments
+from nnlo.training.metric_monitor import known_mode
+
+#: The options that a search of a function takes. All others are for the trainings, which are up to the function.
+_TAKEN = {
+    *option_names(SearchArguments),
+    *("output", "checkpoint", "trial_name", "overwrite", "track", "log_level", "log_file"),
+    *("seed", "epochs", "device", "max_gpus"),
+} - {"n_fold", "fold_by"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class _BlockArguments(Options):
+    """A function needs no master."""
+
+    block_size: int = option(1, help="ranks that call the function for each trial", at_least=1)
+
+
+class FunctionSearchConfig:
+    """The search of a function, on one rank; see `nnlo.search` for the arguments.
+
+    Attributes:
+        options: The checked keywords.
+        name: The name of the search.
+        folder: Its folder; None if it writes no files.
+        blocks: The division of the ranks; None for a search in one process.
+
+    Raises:
+        OptionsError: If the search cannot work.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], space: Any, trials: int | None, comm: Any, keywords: Mapping[str, Any]
+    ) -> None:
+        self._space = check_space(space)
+        _check_function(function, self._space)
+        self.options = options = _check_keywords(keywords, trials)
+        self.blocks = _divide_ranks(comm, options.pop("block_size", _BlockArguments.block_size))
+        self._search = search = build_options(SearchArguments, options)
+        check_searcher_options(search.hyper_opt, options)
+        self._output = output = build_options(OutputArguments, options)
+        if options.keys() & {"log_level", "log_file"}:
+            configure_logging(output.level, output.log_file, launched_rank())
+        self._function_name = _name_function(function)
+        self.name = "_".join(filter(None, (self._function_name, output.trial_name, "search")))
+        self.folder: Path | None = None
+        if options.keys() & {"checkpoint", "output"}:
+            self.folder = Path(options.get("checkpoint") or output.output / self.name).resolve()
+        if search.opt_restore and self.folder is None:
+            raise OptionsError("opt_restore needs the folder of the search: give checkpoint= or output=")
+        if supervised_status() and not search.opt_restore:
+            raise OptionsError("nnlo supervise starts the same command again after a failure: give opt_restore=True")
+        if "epochs" in options and "pruner" not in options and launched_rank() == 0:
+            LOG.warning("epochs only tells a pruner how often the function reports, and there is no pruner: drop it")
+
+    def choose_seed(self, script_seed: int | None) -> int:
+        """The seed of all trials: the given one, else that of the search to resume, else the script's, else 0."""
+        stored = read_trial_journal(self.folder) if self.folder and self._search.opt_restore else None
+        seed: int = self.options.get("seed", stored.settings.get("seed", 0) if stored else script_seed or 0)
+        return seed
+
+    def build_plan(self, seed: int, verbose: bool) -> SearchPlan:
+        """Describe the search. Raises OptionsError."""
+        search = self._search
+        searcher = search.build_searcher(self._space)
+        epochs = self.options.get("epochs")
+        names = ("hyper_opt", "pruner", "random_state", *SEARCHERS[search.hyper_opt].settings)
+        settings = {name: getattr(search, name) for name in names}  # the keys are stored in the journal
+        settings |= {"function": self._function_name, "seed": seed, "epochs": epochs}
+        return SearchPlan(
+            searcher,
+            pruner_of(search.pruner, epochs, searcher.trials, can_pause=False),
+            self._choose_objective(),
+            limits=search.limits,
+            folder=self.folder,
+            restore=search.opt_restore,
+            overwrite=self._output.overwrite,
+            settings=settings,
+            files=None if self.folder is None else SearchFiles(self.folder, f"search of {self._function_name}"),
+            verbose=verbose,
+            rank_by=search.rank_by,
+            trackers=build_options(TrackingArguments, self.options).track,
+            name=self.name,
+        )
+
+    def _choose_objective(self) -> FigureOfMerit:
+        """A number without a name is minimized by default. Raises OptionsError if a name has no known direction."""
+        name, _, mode = map(str.strip, self.options.get("figure_of_merit", f"{UNNAMED},min").partition(","))
+        mode = mode or known_mode(name) or ""
+        if not mode:
+            raise OptionsError(f"is less {name} better, or more? give direction='minimize' or direction='maximize'")
+        return FigureOfMerit(name, mode)
+
+
+def _check_function(function: Callable[..., Any], space: Space) -> None:
+    """Raises OptionsError unless the function takes a trial, and so is no function that builds a model."""
+    fix = "write objective(trial) and read trial.params there, or give train_data to have a model trained"
+    if not callable(function) or inspect.isclass(function):
+        raise OptionsError(f"without data, search() calls a function for each trial, not {function!r:.60}: {fix}")
+    signature = inspect.signature(function)
+    if taken := [name for name in signature.parameters if name in space.names]:
+        raise OptionsError(f"without data, search() gives the function a trial, and no argument {taken[0]}: {fix}")
+    try:
+        signature.bind(None)
+    except TypeError as error:
+        raise OptionsError(f"without data, search() gives the function only a trial ({error}): {fix}") from None
+
+
+def _check_keywords(keywords: Mapping[str, Any], trials: int | None) -> dict[str, Any]:
+    option_set = OptionSet([SearchArguments, _BlockArguments, *training_sections()], "help(nnlo.search)")
+    options = translate_keywords(keywords, trials, UNNAMED)
+    options = {name: value for name, value in options.items() if value is not None}
+    untaken = [name for name in options if name not in _TAKEN and (option_set.field(name) or name in OBJECT_KEYWORDS)]
+    if not untaken:
+        options = option_set.checked(options)  # which also gives options their first names
+        untaken = [name for name in options if name not in _TAKEN]
+    if untaken:
+        refuse(FUNCTION_OPTION, option=untaken[0])
+    return options
+
+
+def _divide_ranks(comm: Any, block_size: int) -> Blocks | None:
+    if isinstance(comm, World):
+        refuse(FUNCTION_VIRTUAL)
+    if comm is None or comm.size == 1:
+        return None
+    if block_size > 1 and os.environ.get(ULFM_VARIABLE) == "1":
+        refuse(FUNCTION_ULFM)
+    return Blocks.of(comm.size, block_size, needs_master=False)
+
+
+def _name_function(function: Callable[..., Any]) -> str:
+    name = getattr(getattr(function, "func", function), "__name__", "")
+    return name if name.isidentifier() else "objective"

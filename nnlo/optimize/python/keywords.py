@@ -1,0 +1,58 @@
+"""The arguments of `nnlo.search` that no flag of OptimizationDriver has in the same form."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from nnlo.errors import OptionsError
+from nnlo.optimize.arguments import SearchArguments
+from nnlo.optimize.space import Space
+from nnlo.optimize.space_file import as_space
+from nnlo.options import build_options
+
+_DIRECTIONS = {"minimize": "min", "maximize": "max", "min": "min", "max": "max"}
+
+
+def check_space(space: Any) -> Space:
+    """The argument `space` as a Space. Raises OptionsError."""
+    if not isinstance(space, Mapping | Sequence | Space) or isinstance(space, str):
+        raise OptionsError(f"space must be a dict such as {{'lr': (1e-4, 0.1, 'log')}}, not {space!r:.60}")
+    return as_space(space)
+
+
+def translate_keywords(keywords: Mapping[str, Any], trials: int | None, default_figure: str) -> dict[str, Any]:
+    """The keywords with `trials` as num_iterations, `direction` within figure_of_merit, and seconds as text.
+
+    Raises:
+        OptionsError: For keywords that contradict each other.
+    """
+    options = dict(keywords)
+    for name in ("search_space", "model"):
+        if name in options:
+            raise OptionsError(f"search() has no option {name}: give `build` and `space` as its first arguments")
+    for name in ("timeout", "trial_timeout"):
+        if isinstance(options.get(name), int | float):
+            options[name] = f"{options[name]:f}s"
+    if (direction := options.pop("direction", None)) is not None:
+        options["figure_of_merit"] = _add_direction(str(options.get("figure_of_merit") or default_figure), direction)
+    if trials is None:
+        return options
+    if "num_iterations" in options:
+        raise OptionsError("trials and num_iterations both give the length of the search: drop one")
+    options["num_iterations"] = trials
+    if options.get("hyper_opt") == "genetic":  # which counts generations
+        sizes = build_options(SearchArguments, {name: options[name] for name in options if name != "block_size"})
+        options["num_iterations"] = math.ceil(trials / sizes.ga_populations)
+    return options
+
+
+def _add_direction(figure: str, direction: object) -> str:
+    mode = _DIRECTIONS.get(str(direction))
+    if mode is None:
+        raise OptionsError(f"direction must be 'minimize' or 'maximize', not {direction!r}")
+    name, _, own_mode = map(str.strip, figure.partition(","))
+    if own_mode not in ("", mode):
+        raise OptionsError(f"direction={direction!r} contradicts figure_of_merit={figure!r}: drop one")
+    return f"{name},{mode}"
