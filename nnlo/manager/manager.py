@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -307,6 +307,7 @@ class MPIManager:
         self.callbacks = [*config.callbacks, *config.rules]
         self.signals = SignalCatcher()
         self.keeps_result = False
+        self.after_trial = ExitStack()  # which a search closes when it no longer needs the model
         output = config.output
         self.overwrite = output.overwrite
         selection = OutputSelection(output.save_model, output.report, config.observation.timeline, config.exports)

@@ -44,7 +44,8 @@ class SerialDispatcher(DispatcherLink):
         search = self.search
         while not (search.halts or self.signals.caught):
             if assignment := search.next_work(BLOCK):
-                await self._run_trial(assignment)
+                with self.trainer.free_afterwards():
+                    await self._run_trial(assignment)
             elif search.wanted is not None:
                 number, ended, running = search.question()
                 search.propose(number, len(ended), search.searcher.choose(number, ended, running))

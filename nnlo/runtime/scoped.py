@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -12,7 +13,14 @@ import torch
 #: cuBLAS gives the same bits in every run only with one of its fixed workspaces.
 _CUBLAS_WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 
+#: Collections of the youngest generation before Python moves survivors to the oldest; its default is 10.
+_YOUNG_COLLECTIONS = 200
+#: The seconds of work beside which a collection of the whole heap is cheap.
+_LONG_SECONDS = 2.0
+
 _has_frozen = False
+#: Within `collect_afterwards`, `_count_promotions()` and the time at its beginning or at its last collection.
+_last_collection: tuple[int, float] | None = None
 
 
 @contextmanager
@@ -32,6 +40,46 @@ def freeze_heap() -> Iterator[None]:
     finally:
         if freezes:
             gc.unfreeze()
+
+
+@contextmanager
+def collect_afterwards() -> Iterator[None]:
+    """Afterwards, free the reference cycles that the body has left, such as those around a model.
+
+    Searching the whole heap takes longer than a short training. So the body's objects are kept in the young
+    generations, and after a short body only these generations are searched. Of calls that overlap, as those of virtual
+    ranks do, only the first has an effect.
+    """
+    global _last_collection
+    if _last_collection is not None:
+        yield
+        return
+    thresholds = gc.get_threshold()
+    gc.set_threshold(thresholds[0], max(thresholds[1], _YOUNG_COLLECTIONS))
+    _last_collection = _count_promotions(), time.monotonic()
+    try:
+        yield
+    finally:
+        try:
+            collect_now()
+        finally:
+            _last_collection = None
+            gc.set_threshold(*thresholds)
+
+
+def collect_now() -> None:
+    """Within `collect_afterwards`, free the reference cycles that its body has left so far."""
+    global _last_collection
+    if _last_collection is not None:
+        promotions, since = _last_collection
+        is_young = _count_promotions() == promotions and time.monotonic() - since < _LONG_SECONDS
+        gc.collect(1 if is_young else 2)
+        _last_collection = _count_promotions(), time.monotonic()
+
+
+def _count_promotions() -> int:
+    """How often young objects have been moved to the oldest generation."""
+    return int(_has_frozen + sum(generation["collections"] for generation in gc.get_stats()[1:]))
 
 
 @contextmanager

@@ -49,6 +49,10 @@ class Hung(Exception):
     """Raised within work that hangs; see `interrupt_hangs`."""
 
 
+class _SetUpHung(BaseException):
+    """Takes the place of `Hung` within a step of the set-up, which would try the model again after an Exception."""
+
+
 @dataclass(eq=False)
 class _Work:
     """A piece of work under way, with the time of its last progress, and the bytes read at the last check."""
@@ -206,7 +210,10 @@ def interrupt_hangs(seconds: float) -> Iterator[None]:
     """
 
     def raise_hung(*_: object) -> NoReturn:
-        raise Hung("it hangs, and was interrupted (--trial-timeout)")
+        running = Watchdog.current.work if Watchdog.current else []
+        is_set_up = [work.activity for work in running if work.is_on_main_thread][-1:] == [SET_UP]
+        kind = _SetUpHung if is_set_up else Hung
+        raise kind("it hangs, and was interrupted (--trial-timeout)")
 
     with ExitStack() as stack:
         if seconds < math.inf:
@@ -233,8 +240,22 @@ def watched(activity: str) -> Iterator[None]:
     watchdog.work.append(work)
     try:
         yield
+    except _SetUpHung as hung:
+        raise Hung(*hung.args).with_traceback(hung.__traceback__) from None
     finally:
         watchdog.work.remove(work)
+
+
+@contextmanager
+def watched_build() -> Iterator[None]:
+    """Time the building of a trial, before its training has a watchdog. Only `interrupt_hangs` sets a limit."""
+    watchdog = Watchdog(name="a rank that builds a trial")
+    watchdog.start()
+    try:
+        with watched(SET_UP):
+            yield
+    finally:
+        watchdog.stop()
 
 
 def watched_batches(batches: Iterable[T]) -> Iterator[T]:

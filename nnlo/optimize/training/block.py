@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict
 from typing import Any
 
@@ -14,6 +15,7 @@ from nnlo.errors import PeerLost
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.trial import Metrics
 from nnlo.roles.blob_channel import BlobChannel
+from nnlo.runtime.scoped import collect_afterwards
 
 DISPATCHER = 0
 #: Serialises the trained weights of a trial when it is called.
@@ -117,6 +119,18 @@ class TrialTrainer(ABC):
     async def drop_lost_ranks(self, group: Transport) -> None:  # noqa: B027
         """Called before each trial, to continue without ranks that have died."""
 
+    def release(self) -> None:  # noqa: B027
+        """Called when a trial's weights are no longer needed, to drop all references to its model."""
+
+    @contextmanager
+    def free_afterwards(self) -> Iterator[None]:
+        """A context for training a trial and reporting its weights, after which its model is freed."""
+        with collect_afterwards():
+            try:
+                yield
+            finally:
+                self.release()
+
 
 class BlockRunner:
     """The main loop of a rank in a block."""
@@ -144,10 +158,13 @@ class BlockRunner:
             fields = (await all_gather_object(group, received))[0]
             if fields is None:
                 return
-            assignment = TrialAssignment(**fields)
-            await self._trainer.drop_lost_ranks(group)
-            if link:
-                link.begin_trial(assignment.until)
-            outcome, weights = await self._trainer.train(group, assignment, link)
-            if link and outcome:
-                await link.report_outcome(outcome, weights)
+            with self._trainer.free_afterwards():
+                await self._run_trial(group, TrialAssignment(**fields), link)
+
+    async def _run_trial(self, group: Transport, assignment: TrialAssignment, link: BlockLink | None) -> None:
+        await self._trainer.drop_lost_ranks(group)
+        if link:
+            link.begin_trial(assignment.until)
+        outcome, weights = await self._trainer.train(group, assignment, link)
+        if link and outcome:
+            await link.report_outcome(outcome, weights)

@@ -31,6 +31,7 @@ from nnlo.optimize.training.callbacks import TIMED_OUT, FoldProgressCallback, Ti
 from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import Metrics, Status
 from nnlo.roles.coordinator.checkpointer import load_callback_states
+from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs
 from nnlo.storage.checkpoint.contents import RECORD_FILE
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
@@ -165,9 +166,16 @@ class FoldTrainer(TrialTrainer):
             return outcome, None
         return outcome, lambda: self._weights
 
+    def release(self) -> None:
+        self._weights = b""
+        self.runner.release()
+
     def _train_fold(
         self, assignment: TrialAssignment, fold: int, link: DispatcherLink | None, limit: TimeLimit
     ) -> FoldResult:
+        if fold != self.own_folds[0]:
+            self.runner.release()
+            collect_now()
         checkpoints = self.folder and trial_folder(self.folder, assignment.number) / f"fold-{fold}"
         keepers = [WeightKeeper(self.objective)] if link and fold == 0 else []
         try:

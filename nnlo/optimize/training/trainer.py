@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import shutil
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,7 +21,7 @@ from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment,
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.training.callbacks import TIMED_OUT, ReportingCallback, TimeLimit
 from nnlo.optimize.trial import Parameters, Status
-from nnlo.runtime.watchdog import SET_UP, Watchdog, interrupt_hangs, watched
+from nnlo.runtime.watchdog import interrupt_hangs, watched_build
 from nnlo.training.config.checkpoint import AUTO
 from nnlo.training.signals import SignalCatcher
 
@@ -45,6 +45,7 @@ class TrainingRunner:
         self.comm = comm
         self._build = build
         self._signals = signals
+        self._cleanup = ExitStack()
 
     def build_manager(
         self, parameters: Parameters, checkpoints: Path | None, limit: TimeLimit, **options: Any
@@ -63,13 +64,15 @@ class TrainingRunner:
         return manager
 
     def _build_watched(self, parameters: Parameters, options: Mapping[str, Any]) -> MPIManager:
-        watchdog = Watchdog(name="a rank that builds a trial")  # which has a limit only within `interrupt_hangs`
-        watchdog.start()
-        try:
-            with watched(SET_UP):
-                return self._build(self.comm, parameters, **options)
-        finally:
-            watchdog.stop()
+        self.release()
+        with watched_build():
+            manager = self._build(self.comm, parameters, **options)
+        self._cleanup = manager.after_trial
+        return manager
+
+    def release(self) -> None:
+        """Clean up after the last training, whose model is no longer needed."""
+        self._cleanup.close()
 
     def _build_on_all(self, build: Callable[[], MPIManager]) -> MPIManager:
         with _fail_trial():
@@ -147,6 +150,9 @@ class ManagerTrainer(TrialTrainer):
         if link is None or callback is None:
             return None, None
         return _conclude(manager, callback, link.verdict, objective, self._only_pt)
+
+    def release(self) -> None:
+        self._runner.release()
 
     async def drop_lost_ranks(self, group: Transport) -> None:
         self._runner.shrink_to(len(await all_gather_object(group, None)))
