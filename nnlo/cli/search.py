@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from nnlo.optimize.config import SearchConfig, format_value
+from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.launch import dry_run_trial
+from nnlo.optimize.reporting.progress import describe_result
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
 from nnlo.storage.io.atomic import merge_write_errors
@@ -35,9 +36,7 @@ def print_summary(search: Search, files: SearchFiles) -> None:
     if best is None:
         lines = ["no trial ended well"]
     else:
-        values = ", ".join(f"{name}={format_value(value)}" for name, value in best.parameters.items())
-        result = f"{search.figure.name} {best.figure:.4g}"
-        lines = [f"best of {len(search.ended)} trials: #{best.number}, {result} ({values})"]
+        lines = [f"best of {len(search.ended)} trials: #{best.number}, {describe_result(best, search.figure.name)}"]
     if search.closing:
         lines.append(f"ended early: {search.closing}")
     lines += [f"  {path}" for path in files.paths]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import KW_ONLY, dataclass, replace
@@ -21,13 +20,12 @@ from nnlo.optimize.journal import JournalContents, TrialJournal, read_trial_jour
 from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision
 from nnlo.optimize.pruners import Pruner
-from nnlo.optimize.reporting.progress import SearchProgress, TrialCounts
+from nnlo.optimize.reporting.reporter import SearchReporter
 from nnlo.optimize.reporting.tracking import SearchTracker
 from nnlo.optimize.search import OVERDUE, Limits, Search
 from nnlo.optimize.searchers import Searcher
 from nnlo.optimize.serial import SerialDispatcher
 from nnlo.optimize.training.block import BlockRunner, TrialTrainer
-from nnlo.optimize.training.callbacks import TIMED_OUT
 from nnlo.optimize.trial import Status, Trial
 from nnlo.reporting.tracking.client import TrackerClient
 from nnlo.runtime.status import STATUS_FILE, read_json, report_status
@@ -274,79 +272,3 @@ def _describe_changes(current: Mapping[str, Any], previous: Mapping[str, Any]) -
         elif new != old:
             differences.append(f"{name} is {new} (was {old})")
     return differences
-
-
-@dataclass(eq=False)
-class SearchReporter(SearchObserver):
-    """Shows the progress of the search, updates its files, and passes ended trials to the searcher's `export`.
-
-    Attributes:
-        keeps_weights: Whether to set `best_weights`.
-        best_weights: The latest trial that has been the best, with its serialised weights.
-        tracker: Records the search for --track; None without it.
-    """
-
-    search: Search
-    files: SearchFiles | None
-    verbose: bool
-    export: Callable[[Trial], None] | None = None
-    keeps_weights = False
-    best_weights: tuple[Trial, bytes] | None = None
-    tracker: SearchTracker | None = None
-
-    def __post_init__(self) -> None:
-        self.needs_weights = self.files is not None
-        self._num_exported = 0  # how many of the ended trials were exported
-        self._statuses: Counter[Status] = Counter()  # of the ended trials
-        self._progress = SearchProgress(self.search.searcher.trials, len(self.search.ended)) if self.verbose else None
-
-    def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
-        if trial.status is Status.FAILED:
-            LOG.warning("trial %d failed: %s", trial.number, trial.reason)
-        if trial.reason == TIMED_OUT:
-            LOG.warning("trial %d: %s", trial.number, trial.reason)
-        if self.keeps_weights and weights is not None:
-            self.best_weights = (trial, weights)
-        if self.files is not None:
-            self.files.on_trial_ended(self.search, trial, weights)
-
-    def _export_trials(self) -> None:
-        if self.export is None:
-            return
-        for number in self.search.ended[self._num_exported :]:
-            try:
-                self.export(self.search.trials[number])
-            except OSError as error:
-                LOG.warning("the journal of trial %d cannot be written (%s): make room there", number, error.strerror)
-        self._num_exported = len(self.search.ended)
-
-    def on_progress(self) -> None:
-        if self.tracker is not None:
-            self.tracker.update()
-        self._export_trials()
-        if self.files is not None:
-            self.files.refresh_table(self.search)
-        if self._progress is not None and (self.search.running or self.search.ended):
-            self._progress.show(self._count())
-
-    def on_search_end(self) -> None:
-        self._export_trials()
-        if self._progress is not None:
-            self._progress.show(self._count())
-            self._progress.close()
-        if self.files is not None:
-            self.files.finish(self.search)
-
-    def close(self, error: BaseException | None) -> None:
-        if self.tracker is not None:
-            self.tracker.close(error, self.files.paths if self.files else ())
-
-    def _count(self) -> TrialCounts:
-        search = self.search
-        statuses = self._statuses
-        statuses.update(search.trials[number].status for number in search.ended[statuses.total() :])
-        best = search.best
-        best_result = (best.number, best.figure) if best and best.figure is not None else None
-        return TrialCounts(
-            len(search.ended), len(search.running), statuses[Status.PRUNED], statuses[Status.FAILED], best_result
-        )

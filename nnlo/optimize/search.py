@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from nnlo.optimize.finalists import choose_finalist
 from nnlo.optimize.journal import TrialJournal
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
@@ -57,7 +58,7 @@ class Search:
         trials: The latest state of each trial, by number.
         curves: The cost of each trial after each of its epochs.
         last_metrics: The metrics of the epoch that each trial has reported last in this job.
-        ended: The trials that will not continue, in the order in which they ended.
+        ended: The trials that have ended, in that order. A pruned trial that is run again keeps its place.
         stretches: When each block worked on which trial.
         closing: Why no more trials begin; None while they do.
         halts: Whether the running trials are to end too.
@@ -93,6 +94,7 @@ class Search:
         self._paused: dict[int, int] = {}  # by trial: the epoch after which it is paused
         self._ended_set: set[int] = set()
         self._interrupted: list[int] = []  # interrupted trials, which are to be resumed
+        self._finalists: set[int] = set()  # trials that the pruner has no say in any more
         self._proposal: Trial | None = None
         self._observations: dict[
             int, Observation
@@ -134,27 +136,30 @@ class Search:
 
     def next_work(self, block: int) -> TrialAssignment | None:
         """Choose what an idle block is to do, and note that the block does it; None if there is no work at present."""
-        assignment = self._resume_interrupted() or (
-            None if self.closed else self._promote_paused() or self._start_new()
-        )
+        assignment = None if self.closed else self._resume_interrupted() or self._promote_paused() or self._start_new()
+        assignment = assignment or self._start_finalist()
         if assignment is None:
             return None
         self._assigned[assignment.number] = block, self.clock()
-        seconds_left = max(0.0, self.limits.trial_seconds - self.trials[assignment.number].seconds)
-        return replace(assignment, rank_by=self.figure.rank_by, seconds=seconds_left)
+        return replace(assignment, rank_by=self.figure.rank_by, seconds=self._seconds_left(assignment.number))
+
+    def _seconds_left(self, number: int) -> float:
+        """The time that a trial has for its present assignment. A trial that cannot pause begins anew each time."""
+        used = self.trials[number].seconds if self.pruner.can_pause else 0.0
+        return max(0.0, self.limits.trial_seconds - used)
 
     def mark_overdue(self) -> None:
         """Record which running trials have used up their time, so that a later job does not repeat one that hangs."""
         for number, (_, began) in self._assigned.items():
             trial = self.trials[number]
-            if trial.reason is None and trial.seconds + self.clock() - began >= self.limits.trial_seconds:
+            if trial.reason is None and self.clock() - began >= self._seconds_left(number):
                 self._store(replace(trial, reason=OVERDUE))
 
     def _resume_interrupted(self) -> TrialAssignment | None:
         """Resume a trial that was interrupted, by the end of an earlier job or by the death of its ranks."""
         suspect_is_running = any(self._is_suspect(number) for number in self._assigned)
         candidates = [number for number in self._interrupted if not (suspect_is_running and self._is_suspect(number))]
-        if self.closed or not candidates:
+        if not candidates:
             return None
         self._interrupted.remove(candidates[0])
         if not self.pruner.can_pause:
@@ -187,6 +192,27 @@ class Search:
         self._store(trial)
         return TrialAssignment(trial.number, trial.parameters, self.pruner.first_leg(trial.number).until)
 
+    def _start_finalist(self) -> TrialAssignment | None:
+        """Once all other work is over, also by the time limit, have a trial that may win trained to its end."""
+        is_over = self.closed or len(self.trials) >= self.searcher.trials
+        if self.halts or self._assigned or not is_over:
+            return None
+        trials = list(self.trials.values())
+        if type(self.pruner) is Pruner:  # which prunes nothing: such trials have ended themselves, and would again
+            trials = [trial for trial in trials if trial.status is not Status.PRUNED]
+        trial = choose_finalist(trials, self._finalists, self.figure)
+        if trial is None:
+            return None
+        number = trial.number
+        self._finalists.add(number)
+        self._paused.pop(number, None)
+        if number in self._interrupted:
+            self._interrupted.remove(number)
+        if trial.status is Status.PRUNED or not self.pruner.can_pause:  # it has no checkpoint
+            self._forget_epochs(number)
+        trial = self._store(replace(self.trials[number], status=Status.RUNNING, reason=None))
+        return TrialAssignment(number, trial.parameters, self.pruner.epochs, trial.epochs)
+
     # Reports from blocks.
 
     def epoch(self, number: int, epoch: int, until: int, value: float, metrics: Metrics | None = None) -> EpochVerdict:
@@ -214,6 +240,8 @@ class Search:
             return EpochVerdict(EpochDecision.CONTINUE, until)
         if self._reaches_target(value):
             return EpochVerdict(EpochDecision.STOP, reason=self.closing)
+        if number in self._finalists:
+            return EpochVerdict(EpochDecision.CONTINUE, self.pruner.epochs)
         if reason := self.pruner.stops(number, self.curves):
             return EpochVerdict(EpochDecision.STOP, reason=reason)
         return EpochVerdict(EpochDecision.CONTINUE, until) if epoch < until else self._decide_at_rung(number, epoch)
@@ -284,7 +312,8 @@ class Search:
             self._halt(self.gave_up)
 
     def _mark_ended(self, number: int) -> None:
-        self.ended.append(number)
+        if number not in self._ended_set:
+            self.ended.append(number)
         self._ended_set.add(number)
 
     def _halt(self, reason: str) -> None:

@@ -4,13 +4,14 @@ kernel_size: {type: integer, low: 2, high: 7}
 lr: {low: 1e-4, high: 0.1, log: true}         # real, since its bounds are not integers
 optimizer: [sgd, adam]                        # short for {type: categorical, choices: [sgd, adam]}
 momentum: {low: 0, high: 0.9, step: 0.1, when: {optimizer: sgd}}
+epochs: 20                                    # a constant, short for [20]
 
 In a dict, a range may also be a tuple: (2, 7), (1e-4, 0.1, "log"), or (0, 0.9, 0.1) with a step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set, ValuesView
 from contextlib import suppress
 from dataclasses import MISSING, fields
 from pathlib import Path
@@ -72,7 +73,7 @@ def space_from_json(recorded: Sequence[Mapping[str, Any]]) -> Space:
 
 
 def parse_dimension(name: str, description: Any) -> Dimension:
-    """A dimension from a mapping of settings, a list of choices, or a range in Python's forms. Raises OptionsError."""
+    """A dimension from a mapping of settings, a list of choices, a Python range or a constant. Raises OptionsError."""
     description = _as_settings(name, description)
     description |= OTHER_TYPES.get(str(description.get("type")).lower(), {})
     settings = {str(key): value for key, value in description.items() if key != "type"}
@@ -80,7 +81,8 @@ def parse_dimension(name: str, description: Any) -> Dimension:
     own_fields = [field for field in fields(kind) if field.init and field.name not in ("name", "when")]
     is_required = {field.name: field.default is MISSING for field in own_fields} | {"when": False}
     if unknown := [key for key in settings if key not in is_required]:
-        raise OptionsError(f"{name}: unknown key '{unknown[0]}': type {kind.kind} has {', '.join(is_required)}")
+        hint = "; as a constant, put a dict into a list of one" if len(unknown) == len(description) else ""
+        raise OptionsError(f"{name}: unknown key '{unknown[0]}': type {kind.kind} has {', '.join(is_required)}{hint}")
     if missing := [key for key, needed in is_required.items() if needed and key not in settings]:
         raise OptionsError(f"{name}: '{missing[0]}' is missing: type {kind.kind} needs it")
     return kind(name, **settings)
@@ -100,10 +102,20 @@ def _as_settings(name: str, description: Any) -> dict[Any, Any]:
         return {"low": description[0], "high": description[-1], "step": description.step}
     if type(description).__module__ == "optuna.distributions":
         return dict(vars(description))
-    raise OptionsError(
-        f"{name}: expected {{low: ..., high: ...}} or a list of choices, not {description!r}: "
-        "a fixed value is a list of one"
-    )
+    if _may_mean_several(description):
+        raise OptionsError(
+            f"{name}: a {type(description).__name__} is no range: write (low, high) or a list of choices; "
+            "as a constant, put it into a list of one"
+        )
+    return {"choices": [description]}
+
+
+def _may_mean_several(value: Any) -> bool:
+    """Whether a value is a set, an iterator, a vector or another library's distribution, and so no clear constant."""
+    if isinstance(value, type):
+        return False
+    is_distribution = hasattr(value, "rvs") or hasattr(value, "sample") or type(value).__module__.startswith("hyperopt")
+    return is_distribution or isinstance(value, (Set, ValuesView, Iterator)) or getattr(value, "ndim", 0) == 1
 
 
 def _parse_tuple(name: str, description: tuple[Any, ...]) -> dict[str, Any]:

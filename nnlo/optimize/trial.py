@@ -11,6 +11,8 @@ from typing import Any
 Parameters = Mapping[str, Any]
 #: Losses, metrics and other numbers that a trial has measured, by name.
 Metrics = Mapping[str, float]
+#: Why a trial is stopped that has used up its time.
+TIMED_OUT = "--trial-timeout has ended it"
 
 
 class Status(StrEnum):

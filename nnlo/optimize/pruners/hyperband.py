@@ -78,7 +78,8 @@ class HyperbandPruner(Pruner[HyperbandOptions]):
             first += size
 
     def rungs_of(self, number: int) -> Sequence[int]:
-        return next(bracket.rungs for bracket in self.brackets if number in bracket.numbers)
+        """A resumed search may have trials beyond the last bracket, which are not paused."""
+        return next((bracket.rungs for bracket in self.brackets if number in bracket.numbers), (self.epochs,))
 
     def next_leg(self, resting: Mapping[int, int], curves: Curves, ended: Collection[int]) -> TrainingSegment | None:
         curves = CostCurves.of(curves)

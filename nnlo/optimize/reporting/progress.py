@@ -1,9 +1,10 @@
 """Shows the progress of a search: a bar on a terminal, otherwise a line every few seconds if anything has changed.
 
+    trial 11 done after 9 epochs: val_loss 0.0405 (width=64, lr=0.003)
     12/40 trials  best 0.0312 (#7)  running 2  pruned 3  failed 1  ETA 0:03:20
     40/40 trials  best 0.0287 (#31)  running 0  pruned 9  failed 1  in 0:05:02
 
-The number after # is that of the best trial.
+Each trial that ends gets a line. The number after # is that of the best trial.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ import sys
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import NamedTuple, TextIO
+from typing import Any, NamedTuple, TextIO
 
+from nnlo.optimize.trial import Trial
 from nnlo.reporting.loggers.progress import LINE_SECONDS, ProgressBar, is_drawable_terminal
-from nnlo.text.formatting import format_metric_short
+from nnlo.text.formatting import format_metric_short, pluralize
 
 
 class TrialCounts(NamedTuple):
@@ -71,7 +73,19 @@ class SearchProgress:
         elif counts != self._last_counts and (now >= self._next_line_at or counts.ended == self.trials):
             self._last_counts = counts
             self._next_line_at = now + LINE_SECONDS
-            self._stream.write(self._last_line + "\n")
+            self.print(self._last_line)
+
+    def print_trial(self, trial: Trial, metric: str) -> None:
+        """Write the line of a trial that has ended; `metric` is the name of its value."""
+        length = f" after {pluralize(trial.epochs, 'epoch')}" if trial.epochs else ""
+        self.print(f"trial {trial.number} {trial.status}{length}: {describe_result(trial, metric)}")
+
+    def print(self, line: str) -> None:
+        """Write a line that stays, above the bar if there is one."""
+        if self._bar is not None:
+            self._bar.print(line)
+        else:
+            self._stream.write(line + "\n")
             self._stream.flush()
 
     def close(self) -> None:
@@ -92,6 +106,18 @@ class SearchProgress:
             return f"in {format_duration(elapsed)}"
         done = ended - self._ended_before
         return f"ETA {format_duration(elapsed / done * (self.trials - ended)) if done else '?'}"
+
+
+def describe_result(trial: Trial, metric: str) -> str:
+    """Such as "val_loss 0.0405 (width=64, lr=0.003)"."""
+    parameters = ", ".join(f"{name}={format_value(value)}" for name, value in trial.parameters.items())
+    result = f"no {metric}" if trial.figure is None else f"{metric} {trial.figure:.4g}"
+    return f"{result} ({parameters})"
+
+
+def format_value(value: Any) -> str:
+    """A value as text, rounded for reading; the files have all digits."""
+    return f"{value:.4g}" if isinstance(value, float) else str(value)
 
 
 def format_duration(seconds: float) -> str:

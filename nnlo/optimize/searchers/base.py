@@ -73,7 +73,14 @@ class Searcher(ABC):
     @property
     def trials(self) -> int:
         """How many trials the search makes."""
-        return self.iterations
+        return self._limit_to_space(self.iterations)
+
+    def _limit_to_space(self, trials: int) -> int:
+        """At most one trial for each point of a finite space, besides the repetitions among the first points."""
+        if self.space.size is None:
+            return trials
+        repetitions = len(self.first_points) - len(set(map(point_key, self.first_points)))
+        return min(trials, self.space.size + repetitions)
 
     @property
     def warning(self) -> str | None:
@@ -93,10 +100,20 @@ class Searcher(ABC):
         return self.space.drop_unused({**drawn, **point})
 
     def choose(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
-        """The point of a trial: one of the first points, else what `ask` returns for these arguments."""
+        """The point of a trial: one of the first points, else what `ask` returns for these arguments.
+
+        In a finite space, a random untried point takes the place of a point that another trial has.
+        """
         if number < len(self.first_points):
             return self.first_points[number]
-        return self.ask(number, ended, running)
+        point = self.ask(number, ended, running)
+        if self.space.size is None:
+            return point
+        tried = {trial.key for trial in (*ended, *running)}
+        rng = np.random.default_rng([self.seed, number])
+        while point_key(point) in tried and len(tried) < self.space.size:
+            point = self.space.sample(rng)
+        return point
 
     def journal(self, folder: Path, less_is_better: bool) -> Callable[[Trial], None] | None:
         """A function that records each ended trial in `folder` for another program; None if there is none."""

@@ -51,7 +51,7 @@ class GeneticSearcher(Searcher):
 
     @property
     def trials(self) -> int:
-        return self.iterations * self.population
+        return self._limit_to_space(self.iterations * self.population)
 
     def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
         rng = trial_rng(self.seed, RandomStream.GENETIC, number)

@@ -36,8 +36,8 @@ class OptunaSearcher(Searcher):
     All have Optuna's default settings: NSGA-II has generations of 50, and TPE begins with 10 random trials. Failed
     trials are reported as such, and all samplers ignore them.
 
-    As long as trials run one at a time, the points are those of Optuna's own `study.optimize` with this seed, even if
-    it repeats one. Otherwise a random point takes the place of one that was tried.
+    As long as trials run one at a time, the points are those of Optuna's own `study.optimize` with this seed. In a
+    finite space, or with trials side by side, a random point takes the place of one that was tried.
     """
 
     settings: ClassVar[Mapping[str, str]] = {"optuna_sampler": "sampler"}
@@ -68,7 +68,7 @@ class OptunaSearcher(Searcher):
         self._study.replay(events, self.first_points)
         point = self._study.draw(number, self.first_points)
         is_parallel = bool(running) or any(trial.after < trial.number for trial in ended)
-        if is_parallel and number >= len(self.first_points):
+        if (is_parallel or self.space.size is not None) and number >= len(self.first_points):
             point = self._replace_if_tried(number, point, [*ended, *running])
         self._study.register(Candidate(number, point, len(ended)))
         return point

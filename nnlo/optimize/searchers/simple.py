@@ -72,7 +72,7 @@ class GridSearcher(Searcher):
 
 
 class RandomSearcher(Searcher):
-    """Draws uniformly, or log-uniformly if a dimension's `log` is set; points repeat only once all have been tried."""
+    """Draws uniformly, or log-uniformly if a dimension's `log` is set, among the untried points."""
 
     def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
         return first_untried(self.space, trial_rng(self.seed, RandomStream.RANDOM, number), [*ended, *running])

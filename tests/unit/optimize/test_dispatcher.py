@@ -207,6 +207,34 @@ def test_trials_paused_at_the_timeout_can_resume() -> None:
     assert Status.RESTING in statuses and Status.RUNNING not in statuses
 
 
+@pytest.mark.parametrize("pruner", ["asha", "hyperband", "median"])
+@pytest.mark.parametrize("seconds", [0.5, 4.5, 20.5])
+def test_the_best_trial_is_finished_after_the_timeout(pruner: str, seconds: float) -> None:
+    trainer = Curves()
+    search = search_here(2, 200, trainer, pruner=pruner, limits=Limits(seconds=seconds))
+    assert search.best == min(search.trials.values(), key=lambda one: one.parameters["x"])
+    assert search.best.epochs == EPOCHS and len(trainer.trained) == len(set(trainer.trained))
+
+
+@pytest.mark.parametrize("pruner", ["asha", "hyperband"])
+@pytest.mark.parametrize("seed", range(4))
+def test_the_best_trial_is_finished_after_each_extension(pruner: str, seed: int) -> None:
+    before: list[Trial] = []
+    for trials in (1, 3, 6, 12):
+        search = search_here(2, trials, Curves(), pruner=pruner, seed=seed, before=before)
+        before = list(search.trials.values())
+        assert search.best == min(before, key=lambda one: one.parameters["x"]) and search.best.epochs == EPOCHS
+    trainer = Curves()
+    search_here(2, 12, trainer, pruner=pruner, seed=seed, before=before)
+    assert not trainer.trained
+
+
+def test_a_search_gives_up_on_finalists_that_fail() -> None:
+    search = search_here(2, 5, Curves(lambda assignment: assignment.until == EPOCHS), pruner="asha:reduction=6")
+    ranked = sorted(search.trials.values(), key=lambda one: one.parameters["x"])
+    assert [one.status for one in ranked] == [Status.FAILED] * 3 + [Status.PRUNED] * 2
+
+
 def test_optuna_receives_paused_trials() -> None:
     pytest.importorskip("optuna")
     search = search_here(4, 24, Curves(), searcher="optuna", pruner="asha:reduction=2")
@@ -241,8 +269,7 @@ def test_the_dispatcher_receives_the_weights_of_each_new_best() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_search_too_small_for_any_to_be_trained_to_the_end_leaves_weights_as_well(seed: int) -> None:
-    """Those of the best of all that rested."""
+def test_a_search_too_small_for_a_promotion_trains_its_best_trial_to_the_end(seed: int) -> None:
     shown: list[bytes] = []
 
     class Shown(SearchObserver):
@@ -250,7 +277,7 @@ def test_a_search_too_small_for_any_to_be_trained_to_the_end_leaves_weights_as_w
             shown.extend([] if weights is None else [weights])
 
     search = search_here(2, 5, Curves(), pruner="asha:reduction=6", seed=seed, watcher=Shown())
-    assert {one.status for one in search.trials.values()} == {Status.PRUNED}
+    assert sorted(one.epochs for one in search.trials.values()) == [1, 1, 1, 1, EPOCHS]
     assert search.best == min(search.trials.values(), key=lambda one: one.parameters["x"])
     assert shown[-1] == str(search.best.number).encode()
 

@@ -130,12 +130,6 @@ def suggest_every_kind(trial):
     return score(trial.params)
 
 
-def suggest_few(trial):
-    trial.suggest_categorical("optimizer", ["adam", "sgd"])
-    trial.suggest_int("depth", 1, 9)
-    return score(trial.params)
-
-
 EVERY_KIND = {
     "x": (-2.0, 2.0),
     "lr": (1e-4, 0.1, "log"),
@@ -145,7 +139,6 @@ EVERY_KIND = {
     "optimizer": ["adam", "sgd"],
     "momentum": {"low": 0.1, "high": 0.9, "step": 0.1, "when": {"optimizer": "sgd"}},
 }
-FEW = {"optimizer": ["adam", "sgd"], "depth": (1, 9)}
 
 
 def search_on_blocks(space, blocks, trials, direction="min", first=(), folder=None):
@@ -165,7 +158,6 @@ def search_on_blocks(space, blocks, trials, direction="min", first=(), folder=No
     [
         (EVERY_KIND, suggest_every_kind, "min", []),
         (EVERY_KIND, suggest_every_kind, "max", [{"optimizer": "sgd", "depth": 2}]),
-        (FEW, suggest_few, "max", []),
     ],
 )
 def test_one_block_has_the_points_of_study_optimize_also_after_resuming(space, objective, direction, first, tmp_path):
@@ -179,8 +171,9 @@ def test_one_block_has_the_points_of_study_optimize_also_after_resuming(space, o
 
 
 @optuna
-def test_several_blocks_get_no_point_twice():
-    tried = search_on_blocks({"optimizer": ["adam", "sgd"], "x": (0, 0.8, 0.1)}, 2, 18)
+@pytest.mark.parametrize("blocks", [1, 2])
+def test_no_point_of_a_finite_space_is_tried_twice(blocks):
+    tried = search_on_blocks({"optimizer": ["adam", "sgd"], "x": (0, 0.8, 0.1)}, blocks, 18)
     assert len({(point["optimizer"], round(point["x"], 9)) for point in tried}) == 18
 
 

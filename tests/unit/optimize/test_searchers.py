@@ -92,8 +92,9 @@ def test_failed_trials_and_equal_costs_stop_nothing(name: str, settings: dict[st
 
 @table
 def test_how_many_trials_there_are(name: str, settings: dict[str, Any]) -> None:
-    wanted = {"grid": 9, "genetic": 25 * settings.get("population", 0)}.get(name, 25)
-    assert SEARCHERS[name](FEW, 0, 25, **settings).trials == wanted
+    wanted = {"genetic": 25 * settings.get("population", 0)}.get(name, 25)
+    assert SEARCHERS[name](MIXED, 0, 25, **settings).trials == wanted
+    assert SEARCHERS[name](FEW, 0, 25, **settings).trials == 9
 
 
 def best_of_random(seed: int) -> float:

@@ -12,7 +12,7 @@ from skopt import space as skopt
 from nnlo.errors import OptionsError
 from nnlo.model.source import load_model
 from nnlo.optimize.space import Categorical, Dimension, Integer, Real
-from nnlo.optimize.space_file import read_space
+from nnlo.optimize.space_file import as_space, read_space
 from nnlo.optimize.space_skopt import space_from_skopt
 
 YAML = """
@@ -76,7 +76,7 @@ def test_a_json_file(tmp_path: Path) -> None:
         ("k: []", "k: choices must be a list of at least one"),
         ("k: [1, 2, 1]", "k: the choices 1 and 1 are the same: drop one"),
         ("k: [[1, .inf]]", "k: a choice must be a finite number"),
-        ("k: 3", "k: expected {low: ..., high: ...} or a list of choices, not 3"),
+        ("k: {min: 3}", "as a constant, put a dict into a list of one"),
         ("1st: [1, 2]", "'1st' is no name of a parameter"),
         ("k: [1]\nk: [2]", "'k' comes twice"),
         ("k: {low: 1, low: 2, high: 3}", "'low' comes twice"),
@@ -153,3 +153,15 @@ def test_refused_dimensions_name_the_model(given: list[Any], said: str) -> None:
     with pytest.raises(OptionsError) as refused:
         space_from_skopt(given, "model 'm'")
     assert str(refused.value).startswith("model 'm': get_model.parameter_range: ") and said in str(refused.value)
+
+
+@pytest.mark.parametrize("value", [3, 0.5, "sgd", None, True, Path("data"), np.float32])
+def test_a_constant_is_the_only_choice(value: Any) -> None:
+    space = as_space({"k": value})
+    assert space.size == 1 and space.decode(space.sample(np.random.default_rng(0))) == {"k": value}
+
+
+@pytest.mark.parametrize("value", [{1, 2}, iter([1, 2]), skopt.Real(0, 1)], ids=["set", "iterator", "distribution"])
+def test_what_may_mean_several_values_is_no_constant(value: Any) -> None:
+    with pytest.raises(OptionsError, match="is no range: write"):
+        as_space({"k": value})

@@ -1,0 +1,154 @@
+"""Passes the events of a search to its progress lines, files and trackers, and warns of a doubtful result."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from nnlo.logs import LOG
+from nnlo.optimize.dispatcher import SearchObserver
+from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.objective import LAST
+from nnlo.optimize.reporting.progress import SearchProgress, TrialCounts, describe_result, format_duration
+from nnlo.optimize.reporting.tracking import SearchTracker
+from nnlo.optimize.results import rank_trials
+from nnlo.optimize.search import Search
+from nnlo.optimize.trial import TIMED_OUT, Status, Trial
+from nnlo.text.formatting import pluralize
+
+
+@dataclass(eq=False)
+class SearchReporter(SearchObserver):
+    """Shows the progress of the search, updates its files, and passes ended trials to the searcher's `export`.
+
+    Attributes:
+        keeps_weights: Whether to set `best_weights`.
+        best_weights: The latest trial that has been the best, with its serialised weights.
+        tracker: Records the search for --track; None without it.
+    """
+
+    search: Search
+    files: SearchFiles | None
+    verbose: bool
+    export: Callable[[Trial], None] | None = None
+    keeps_weights = False
+    best_weights: tuple[Trial, bytes] | None = None
+    tracker: SearchTracker | None = None
+
+    def __post_init__(self) -> None:
+        self.needs_weights = self.files is not None
+        search = self.search
+        self._restored = dict(search.trials)
+        self._reported: dict[int, Trial] = {}  # the ended trials, as they were counted, shown and exported
+        self._statuses: Counter[Status] = Counter()
+        total = max(search.searcher.trials, len(search.trials))
+        self._progress = SearchProgress(total, len(search.ended)) if self.verbose else None
+        self._report_ended()
+
+    def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
+        if trial.status is Status.FAILED:
+            LOG.warning("trial %d failed: %s", trial.number, trial.reason)
+        if trial.reason == TIMED_OUT:
+            LOG.warning("trial %d: %s", trial.number, trial.reason)
+        if self.keeps_weights and weights is not None:
+            self.best_weights = (trial, weights)
+        if self.files is not None:
+            self.files.on_trial_ended(self.search, trial, weights)
+        if self._reported.get(trial.number, trial) is not trial:  # a pruned trial has been run again
+            self._statuses[self._reported[trial.number].status] -= 1
+            self._report(trial)
+        self._report_ended()
+
+    def _report_ended(self) -> None:
+        for number in self.search.ended[len(self._reported) :]:
+            self._report(self.search.trials[number])
+
+    def _report(self, trial: Trial) -> None:
+        """Count, show and export a trial that has ended."""
+        self._reported[trial.number] = trial
+        self._statuses[trial.status] += 1
+        if self._progress is not None and trial is not self._restored.get(trial.number):
+            self._progress.print_trial(trial, self.search.figure.name)
+        if self.export is None:
+            return
+        try:
+            self.export(trial)
+        except OSError as error:
+            LOG.warning("the journal of trial %d cannot be written (%s): make room there", trial.number, error.strerror)
+
+    def on_progress(self) -> None:
+        if self.tracker is not None:
+            self.tracker.update()
+        self._report_ended()
+        if self.files is not None:
+            self.files.refresh_table(self.search)
+        if self._progress is not None and (self.search.running or self.search.ended):
+            self._progress.show(self._count())
+
+    def on_search_end(self) -> None:
+        self._report_ended()
+        if self._progress is not None:
+            self._progress.show(self._count())
+            self._progress.close()
+            size = self.search.searcher.space.size
+            if size is not None and len(self.search.ended) >= size:
+                self._progress.print(f"the space is exhausted: it has {pluralize(size, 'point')}")
+        if self._restored and len(self.search.trials) == len(self._restored):
+            _warn_of_used_timeout(self.search)
+        if self.files is not None:
+            self.files.finish(self.search)
+
+    def close(self, error: BaseException | None) -> None:
+        if self._progress is not None:
+            self._progress.close()
+        if error is None:
+            _warn_of_better_trial(self.search)
+        if self.tracker is not None:
+            self.tracker.close(error, self.files.paths if self.files else ())
+
+    def _count(self) -> TrialCounts:
+        search = self.search
+        statuses = self._statuses
+        best = search.best
+        best_result = (best.number, best.figure) if best and best.figure is not None else None
+        return TrialCounts(
+            len(search.ended), len(search.running), statuses[Status.PRUNED], statuses[Status.FAILED], best_result
+        )
+
+
+def _warn_of_used_timeout(search: Search) -> None:
+    """Tell why a resumed search has begun no trial, if its time limit is the cause."""
+    if search.closing is not None and not search.halts and len(search.ended) < search.searcher.trials:
+        LOG.warning(
+            "no trial has begun, since --timeout is used up: it counts earlier jobs too, and the search has taken %s: "
+            "give a longer time, or drop it",
+            format_duration(search.clock()),
+        )
+
+
+def _warn_of_better_trial(search: Search) -> None:
+    """Name the best trial that was cut short, if it is better than the winner, or is the winner."""
+    objective = search.figure
+    winner = search.best
+    cut_short = [trial for trial in search.trials.values() if trial.status is not Status.DONE]
+    if winner is None or winner.figure is None or not cut_short:
+        return
+    trial = rank_trials(cut_short, objective)[0]
+    if trial is winner:
+        comparison = "and wins since no trial is complete"
+    elif (
+        trial.status is not Status.FAILED and trial.figure is not None and objective.better(trial.figure, winner.figure)
+    ):
+        comparison = f"better than the {winner.figure:.4g} of the winner, trial {winner.number}"
+    else:
+        return
+    if trial.reason == TIMED_OUT:
+        advice = "raise --trial-timeout"
+    elif objective.rank_by == LAST and any(objective.better(value, winner.figure) for value in winner.figures):
+        advice = "the winner had better epochs too: train fewer, or give --rank-by best"
+    else:
+        advice = "train it to its end to compare"
+    result = describe_result(trial, objective.name)
+    epochs = pluralize(trial.epochs, "epoch")
+    LOG.warning("trial %d was cut short after %s with %s, %s: %s", trial.number, epochs, result, comparison, advice)
