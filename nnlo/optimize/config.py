@@ -32,6 +32,7 @@ from nnlo.optimize.launch import divide_ranks
 from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
 from nnlo.optimize.plan import SYNCHRONOUS_RECIPES, SearchPlan
 from nnlo.optimize.pruners import pruner_of
+from nnlo.optimize.reporting.progress import format_value
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Condition, Dimension, Space
 from nnlo.optimize.space_file import ALIASES, as_space, read_space
@@ -483,8 +484,3 @@ def _combinations(grids: Mapping[str, Sequence[Any]]) -> list[Parameters]:
         return [dict(zip(grids, values, strict=True)) for values in product(*grids.values())]
     rng = random.Random(0)
     return [{name: rng.choice(values) for name, values in grids.items()} for _ in range(MAX_COMBINATIONS)]
-
-
-def format_value(value: Any) -> str:
-    """A value as text, rounded for reading; the files have all digits."""
-    return f"{value:.4g}" if isinstance(value, float) else str(value)

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 import nnlo
-from nnlo.errors import OptionsError
+from nnlo.errors import OptionsError, TrainingError
 from nnlo.optimize.training import callbacks
 from nnlo.runtime import watchdog
 from tests.support.search_calls import OVERFITTING, TRAIN, VAL, build, check_best_model, column
@@ -33,6 +33,13 @@ def body_every_rank_gets_the_same_weights_of_a_cross_validation(comm):
 def body_every_rank_refuses_a_misspelt_parameter(comm):
     with pytest.raises(OptionsError, match="the search space has widht"):
         nnlo.search(build, {"widht": [4]}, TRAIN, VAL, comm=comm, **BY_BEST_EPOCH)
+
+
+def body_every_rank_gets_the_result_of_a_search_that_gives_up(comm):
+    with pytest.raises(TrainingError, match="in a row failed") as caught:
+        nnlo.search(build, {"width": [4, -1, 8]}, TRAIN, VAL, epochs=1, max_failures=0, comm=comm, **GRID)
+    assert column(caught.value.result, "status") == ["done", "failed"]
+    check_best_model(caught.value.result)
 
 
 def search_three_trials(comm, build_model):

@@ -10,8 +10,7 @@ from nnlo.logs import warn_once
 from nnlo.optimize.function.figures import Figures
 from nnlo.optimize.objective import BEST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialOutcome
-from nnlo.optimize.training.callbacks import TIMED_OUT
-from nnlo.optimize.trial import Status
+from nnlo.optimize.trial import TIMED_OUT, Status
 
 #: Values of two ranks that differ by less than this share count as equal.
 _TOLERANCE = 1e-4

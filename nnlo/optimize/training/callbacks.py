@@ -14,13 +14,12 @@ from nnlo.comm.base import run_coroutine
 from nnlo.optimize.objective import BEST, FigureOfMerit, metrics_of
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, copy_weights
 from nnlo.optimize.training.block import DispatcherLink
+from nnlo.optimize.trial import TIMED_OUT
 from nnlo.tensors.pt_files import read_pt
 from nnlo.training.callbacks import Callback, Logs
 
 #: Seconds between checks within an epoch for a new verdict from the dispatcher.
 POLL_SECONDS = 0.05
-#: Why a trial is stopped that has used up its time.
-TIMED_OUT = "--trial-timeout has ended it"
 
 
 class RankedEpoch(NamedTuple):

@@ -27,9 +27,9 @@ from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import FigureOfMerit, metrics_of
 from nnlo.optimize.protocol import TrialAssignment, TrialOutcome, pack_weights
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
-from nnlo.optimize.training.callbacks import TIMED_OUT, FoldProgressCallback, TimeLimit, WeightKeeper
+from nnlo.optimize.training.callbacks import FoldProgressCallback, TimeLimit, WeightKeeper
 from nnlo.optimize.training.trainer import TrainingRunner
-from nnlo.optimize.trial import Metrics, Status
+from nnlo.optimize.trial import TIMED_OUT, Metrics, Status
 from nnlo.roles.coordinator.checkpointer import load_callback_states
 from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs

@@ -19,8 +19,8 @@ from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import BEST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome, pack_weights
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
-from nnlo.optimize.training.callbacks import TIMED_OUT, ReportingCallback, TimeLimit
-from nnlo.optimize.trial import Parameters, Status
+from nnlo.optimize.training.callbacks import ReportingCallback, TimeLimit
+from nnlo.optimize.trial import TIMED_OUT, Parameters, Status
 from nnlo.runtime.watchdog import interrupt_hangs, watched_build
 from nnlo.training.config.checkpoint import AUTO
 from nnlo.training.signals import SignalCatcher

@@ -50,7 +50,8 @@ def test_trials_are_what_fit_trains_and_no_file_is_written():
     )
     check_best_model(result)
     table = pytest.importorskip("pandas").DataFrame(result.trials)
-    assert list(table) == ["trial", "status", "value", "spread", "epochs", "seconds", "reason", "width", "optimizer"]
+    fixed = ["trial", "status", "value", "spread", "epochs", "seconds", "reason"]
+    assert list(table) == [*fixed, "width", "optimizer", "loss", "acc", "val_loss", "val_acc"]
 
 
 @pytest.mark.parametrize(("rank_by", "choose"), [(None, min), ("last", lambda curve: curve[-1])])

@@ -153,6 +153,8 @@ def test_a_restarted_search_is_one_parent_with_a_run_for_each_trial(read, warnin
             assert (run.notes["state"], float(run.params["lr"])) == (row["status"], row["lr"])
             if row["status"] != "failed":
                 assert run.curves["val_loss"] == list(enumerate(journal[row["trial"]].figures, 1))
+                assert run.curves["loss"][-1] == (row["epochs"], row["loss"])
+                assert len(run.curves["loss"]) == row["epochs"]
     assert len(list(Path("wandb").glob("offline-run-*"))) == 4 + 4, "trials that had ended are not opened again"
     assert not [text for text in warnings if "--track" in text]
 
