@@ -19,7 +19,7 @@ from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import read_packed_state
 from nnlo.optimize.results import list_metrics, name_columns
 from nnlo.optimize.space import Space
-from nnlo.optimize.trial import Parameters, Trial
+from nnlo.optimize.trial import Parameters, Status, Trial
 from nnlo.storage.io.atomic import merge_write_errors
 
 #: Returns the model of a trial, with the weights in the content of a .pt file.
@@ -114,7 +114,10 @@ def _collect_findings(plan: SearchPlan) -> _Findings:
     search = plan.reporter.search
     if search.best is None or not plan.keeps_weights:
         return _Findings(search.trials, search.best)
-    return _Findings(search.trials, search.best, _read_weights(plan, search.best))
+    best = search.best
+    if best.status is Status.RUNNING and plan.reporter.best_weights is not None:
+        best, _ = plan.reporter.best_weights  # a running trial has sent no weights, unlike the best one at a pause
+    return _Findings(search.trials, best, _read_weights(plan, best))
 
 
 def _read_weights(plan: SearchPlan, best: Trial) -> bytes:

@@ -4,7 +4,7 @@
     12/40 trials  best 0.0312 (#7)  running 2  pruned 3  failed 1  ETA 0:03:20
     40/40 trials  best 0.0287 (#31)  running 0  pruned 9  failed 1  in 0:05:02
 
-Each trial that ends gets a line. The number after # is that of the best trial.
+Each trial that ends or pauses gets a line. The number after # is that of the best trial.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class SearchProgress:
             self.print(self._last_line)
 
     def print_trial(self, trial: Trial, metric: str) -> None:
-        """Write the line of a trial that has ended; `metric` is the name of its value."""
+        """Write the line of a trial that has ended or is paused; `metric` is the name of its value."""
         length = f" after {pluralize(trial.epochs, 'epoch')}" if trial.epochs else ""
         self.print(f"trial {trial.number} {trial.status}{length}: {describe_result(trial, metric)}")
 

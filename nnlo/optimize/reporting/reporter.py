@@ -55,6 +55,8 @@ class SearchReporter(SearchObserver):
             self.best_weights = (trial, weights)
         if self.files is not None:
             self.files.on_trial_ended(self.search, trial, weights)
+        if self._progress is not None and trial.status is Status.RESTING:
+            self._progress.print_trial(trial, self.search.figure.name)
         if self._reported.get(trial.number, trial) is not trial:  # a pruned trial has been run again
             self._statuses[self._reported[trial.number].status] -= 1
             self._report(trial)

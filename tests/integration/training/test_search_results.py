@@ -122,6 +122,17 @@ def test_ctrl_c_keeps_the_finished_trials():
     check_best_model(caught.value.result)
 
 
+def test_ctrl_c_before_any_trial_is_complete_gives_the_model_of_a_pause():
+    class Interrupt(nnlo.Callback):
+        def on_epoch_end(self, epoch, logs):
+            if epoch == 4:
+                raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt) as caught:
+        search(build, {"width": 4}, TRAIN, VAL, pruner="asha", callbacks=[Interrupt()])
+    check_best_model(caught.value.result)
+
+
 def test_a_table_that_cannot_be_written_loses_no_trial():
     Path("base/results.csv/other").mkdir(parents=True)
     with pytest.raises(DataError, match=r"results\.csv") as caught:
