@@ -19,7 +19,13 @@ from nnlo.resolve.option_set import OptionSet
 _FLAG = re.compile(r"(?<![^\s(])(?<!Driver )--([a-z][a-z0-9-]*)(?: (-?\w+(?:[.-]\w+)*))?")
 _NUMBER = re.compile(r"-?\d+(\.\d+)?(e-?\d+)?")
 #: Known values of the options that take others too, and so declare no choices.
-_OPEN_CHOICES: dict[str, Container[str]] = {"loss": LOSSES, "metrics": METRICS, "batch": ("all",), "device": ("cpu",)}
+_OPEN_CHOICES: dict[str, Container[str]] = {
+    "loss": LOSSES,
+    "metrics": METRICS,
+    "batch": ("all",),
+    "device": ("cpu",),
+    "restore": ("auto",),
+}
 
 
 def spell_as_keywords(message: str, option_set: OptionSet) -> str:

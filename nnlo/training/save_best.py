@@ -11,7 +11,7 @@ from typing import Any
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.reporting.loggers.base import OutputCallback
-from nnlo.storage.io.atomic import atomic_write, catch_write_errors
+from nnlo.storage.io.atomic import atomic_write, catch_write_errors, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.callbacks import Logs
 from nnlo.training.metric_monitor import check_mode, make_monitor
@@ -41,6 +41,7 @@ class SaveBest(OutputCallback):
         self.epoch = math.nan
         self._has_value = False
         self._has_finite_value = False
+        self._interrupted: list[str] = []  # the prefixes of the files of earlier jobs, which this job replaces
 
     def check(self, measured: Collection[str]) -> None:
         self._monitor = make_monitor(self._metric, self._mode, measured, _FLAG)
@@ -57,12 +58,16 @@ class SaveBest(OutputCallback):
         self.epoch = math.nan
         if self.manager.restored:
             return
+        self._interrupted = []
         for path in self._paths:
             with catch_write_errors(path):
                 path.unlink(missing_ok=True)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"best": self.best, "epoch": self.epoch, "files": [str(path.absolute()) for path in self._paths]}
+        """The optional key "unnamed" has the prefixes of the training's files that are named by a time stamp."""
+        files = [str(path.absolute()) for path in self._paths]
+        unnamed = [*self._interrupted, self.manager.files.prefix] if self.manager.files.is_unnamed else []
+        return {"best": self.best, "epoch": self.epoch, "files": files, "unnamed": unnamed}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the best value with its files, which are copied if this run's have other names.
@@ -76,6 +81,13 @@ class SaveBest(OutputCallback):
         if all(path.exists() for path in self.weights):
             self.best = state["best"]
             self.epoch = state["epoch"]
+        if not self.manager.files.is_unnamed:
+            return
+        checkpoints = self.manager.job.config.checkpoints
+        if checkpoints.source == checkpoints.checkpoint:
+            folder = self.manager.files.folder.absolute()
+            beside = (prefix for prefix in state.get("unnamed", ()) if Path(prefix).parent == folder)
+            self._interrupted = [prefix for prefix in beside if not _has_final_weights(prefix)]
 
     def on_test_end(self, logs: Logs) -> None:
         if self._monitor.is_validation_metric:
@@ -88,8 +100,16 @@ class SaveBest(OutputCallback):
     def on_train_end(self, logs: Logs) -> None:
         if math.isfinite(self.epoch):
             LOG.info("best %s %.6g, in epoch %.4g", self._monitor.name, self.best, self.epoch)
+            self._remove_outdated()
         elif self._has_value and not self._has_finite_value:
             LOG.warning("%s: %s was never a finite number, so no weights were saved", _FLAG, self._monitor.name)
+
+    def _remove_outdated(self) -> None:
+        """Delete the best weights of interrupted jobs. Until the training is complete, a checkpoint may need them."""
+        if _has_final_weights(self.manager.files.prefix):
+            for prefix in self._interrupted:
+                for path in self._paths:
+                    remove_if_possible(Path(f"{prefix}_best{path.suffix}"))
 
     def _save_if_best(self, logs: Logs) -> None:
         value = logs[self._monitor.name]
@@ -108,3 +128,7 @@ class SaveBest(OutputCallback):
         else:
             self.best = value
             self.epoch = epoch
+
+
+def _has_final_weights(prefix: str) -> bool:
+    return Path(f"{prefix}_weights.pt").exists()

@@ -53,6 +53,7 @@ class OutputFiles:
         wanted: The optional files to write.
 
     Attributes:
+        is_unnamed: Whether a time stamp stands for the trial name.
         written: The files written so far.
 
     Raises:
@@ -70,6 +71,7 @@ class OutputFiles:
         self.folder = Path(folder)
         self.overwrite = overwrite
         self.selection = wanted or OutputSelection()
+        self.is_unnamed = trial_name is None
         self.trial_name = time_stamp() if trial_name is None else str(trial_name)
         _check_trial_name(self.trial_name)
         self.stem = file_stem(model_name, self.trial_name)
