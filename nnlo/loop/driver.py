@@ -29,6 +29,8 @@ from nnlo.manager import MPIManager
 from nnlo.manager.devices import take_devices
 from nnlo.manager.session import Session
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model
+from nnlo.resolve.keywords import spell_as_keywords
+from nnlo.resolve.training import training_options
 from nnlo.runtime.forks import ParentOnly
 from nnlo.storage.io.files import OutputFiles
 from nnlo.tensors.sharded import has_shards
@@ -195,7 +197,7 @@ class RoleDriver:
                 raise
             self._swallowed = SystemExit(error.exit_code)
             if self.place.worker == 0:
-                LOG.warning("%s", error)
+                LOG.warning("%s", spell_as_keywords(str(error), training_options()))
             sys.exit(error.exit_code)
         finally:
             self.is_running = False

@@ -102,6 +102,7 @@ class Handover:
         stepping: What the script's steps do.
         stage: Where the role has paused.
         turn: The turn under way, which the role takes when it is resumed. Without one, it idles until a sync point.
+        has_stepped: Whether the script has applied gradients since rank 0 was last told, in `allreduce`.
         report: What the role takes when it is resumed at a sync point.
         wants_checkpoint: Whether rank 0 asks for a sync point from which the scripts could resume.
         is_over: Whether the option `rounds` has ended the training, so that only the end of the epoch is left.
@@ -111,6 +112,7 @@ class Handover:
     stepping: Stepping
     stage: Stage = Stage.SETUP
     turn: Turn | None = None
+    has_stepped: bool = False
     report: Report = field(default_factory=Report)
     wants_checkpoint: bool = False
     is_over: bool = False

@@ -366,6 +366,7 @@ class Steps:
         course = self._course
         if optimizer is not None and self._handover.stage in (Stage.TRAINING, Stage.SYNC_POINT):
             self._driver.roles.optimizers.note_step(optimizer)
+        self._handover.has_stepped |= state.has_pending_gradients
         state.has_stepped |= course.clock is not Clock.STEPS and state.has_pending_gradients
         state.has_pending_gradients = False
         state.objects.distributed.holds_gradients = False

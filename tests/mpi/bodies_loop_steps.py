@@ -454,3 +454,65 @@ def body_a_loss_scale_does_not_reach_the_codec(comm, options):
                 scaler.update()
         states.append(model.state_dict())
     assert_same(*states)
+
+
+def train_scaled(comm, stop=None, **options):
+    """The scale changes by no power of two, so that another unit of the residuals would round differently."""
+    with running(comm, seed=1, **options) as run:
+        scaler = torch.amp.GradScaler("cpu", 1000.0, 1.7, 0.3, growth_interval=2)
+        model, optimizer, _ = prepare(run, scaler)
+        for step in run.steps(10):
+            optimizer.zero_grad()
+            overflow = torch.inf if step in (1, 7) and run.worker == 1 else 1
+            run.backward(scaler.scale(loops.classify(model, draw_batch())) * overflow)
+            scaler.step(optimizer)
+            scaler.update()
+            if step == stop:
+                signal.raise_signal(signal.SIGUSR1)
+        return model.state_dict() | {"scale": scaler.get_scale()}
+
+
+@pytest.mark.parametrize("codec", ["fp16", "bins", "topk:ratio=0.1", "powersgd"])
+def body_a_scaler_and_a_codec_resume_exactly(comm, codec):
+    with shared_folder(comm) as folder:
+        assert train_scaled(comm, 3, compress=codec, checkpoint=folder) is None
+        resumed = train_scaled(comm, compress=codec, restore=folder)
+    assert_same(resumed, train_scaled(comm, compress=codec))
+
+
+def freeze_first_layer(comm, workers, **options):
+    """These workers freeze it before step 3; returns its weights before each step."""
+    weights = []
+    with running(comm, **options) as run:
+        model, optimizer = prepare(run)
+        for step in run.steps(8):
+            weights.append(model[0].weight.detach().clone())
+            model[0].requires_grad_(step < 3 or run.worker not in workers)
+            take_step(run, model, optimizer, draw_batch())
+        assert_alike_on_all(run, {"weight": weights[6]})
+    return weights
+
+
+@pytest.mark.parametrize("codec", ["bins", "topk:ratio=0.1", "powersgd"])
+@pytest.mark.parametrize(("mode", "sync_every"), [("local", 2), ("allreduce", 1)])
+def body_a_codec_moves_no_frozen_layer(comm, mode, sync_every, codec):
+    weights = freeze_first_layer(comm, range(3), mode=mode, sync_every=sync_every, compress=codec)
+    assert not torch.equal(weights[2], weights[4])
+    assert_same(weights[7], weights[4])
+
+
+def body_a_layer_that_one_worker_trains_is_not_frozen(comm):
+    weights = freeze_first_layer(comm, range(2), mode="local", sync_every=2, compress="bins")
+    assert not torch.equal(weights[4], weights[6])
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "local"])
+def body_the_bytes_include_buffers(comm, mode):
+    with running(comm, mode=mode, sync_every=1) as run:
+        model = nn.Linear(6, 3)
+        model.register_buffer("table", torch.zeros(300))
+        model, optimizer = run.prepare(model, loops.plain_sgd(model))
+        for _ in run.steps(1):
+            take_step(run, model, optimizer, draw_batch())
+        (entry,) = run.finish()["epochs"]
+    assert entry["bytes_up"] == entry["bytes_down"] == 2 * (comm.size - 1) * 4 * (21 + 300)

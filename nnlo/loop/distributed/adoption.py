@@ -105,6 +105,8 @@ class Adoption:
             refuse(terms.DISTRIBUTED_MODE, kind=kind, mode=options["mode"])
         if options.get("compress") not in (None, "none"):
             refuse(terms.DISTRIBUTED_CODEC, kind=kind)
+        if options.get("bucket_mib") is not None:
+            self.joins.meetings.warn(f"bucket_mib has no effect on a model whose gradients {kind} sends: drop it")
         if options.get("on_worker_loss") == "continue":
             refuse(terms.DISTRIBUTED_LOSS, kind=kind)
         for name in ("save_best", "save_trainable_only"):

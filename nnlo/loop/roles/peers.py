@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from nnlo.comm.agreement import all_gather_object
@@ -16,6 +17,7 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.logs import LOG
 from nnlo.loop.data.deals import Place
 from nnlo.loop.distributed.checkpoints import save_shards
+from nnlo.loop.handover import Handover
 from nnlo.loop.objects import LARGE_ENTRIES
 from nnlo.loop.roles.averaging import GradientMean
 from nnlo.loop.roles.collectives import CALL, RECORD, Call, TurnCollectives
@@ -28,7 +30,7 @@ from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.node_mail import Load
 from nnlo.roles.peers.recovery import NewGroup
-from nnlo.roles.peers.reducers import Exchange
+from nnlo.roles.peers.reducers import Exchange, wait_for
 from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
@@ -79,6 +81,33 @@ class LoopCollectiveWorker(LoopPeer, CollectiveWorker):
     """A worker of a collective that combines updates, such as `local`."""
 
 
+class EncodingWorker(LoopCollectiveWorker):
+    """A worker with a codec, whose residuals and rounding must not move a parameter that all scripts have frozen."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._slots = {find_parameter(self._context.module, one.name): one for one in self._context.layout.parameters}
+        self._are_trained = torch.zeros(len(self._slots), dtype=torch.uint8)
+
+    def _make_update(self) -> Tensor:
+        """A parameter that was frozen within the round still has its earlier steps to exchange."""
+        update = super()._make_update()
+        flags = [parameter.requires_grad or bool(slot.view(update).any()) for parameter, slot in self._slots.items()]
+        self._are_trained = torch.tensor(flags, dtype=torch.uint8)
+        return update
+
+    async def _combine(self, stats: list[RoundStats]) -> Tensor:
+        table = self._are_trained.repeat(self._workers.size, 1)
+        gathering = self._workers.all_gather(self._are_trained, table)
+        merged = await super()._combine(stats)
+        await wait_for(self._workers, gathering)
+        contributors = [rank for rank, worker in enumerate(stats) if worker.samples]
+        for slot, is_trained in zip(self._slots.values(), table[contributors].any(0).tolist(), strict=True):
+            if not is_trained:
+                slot.view(merged).zero_()
+        return merged
+
+
 class LoopNode(LoopPeer, GossipWorker):
     """A node of a graph. Only while it idles does it have to wait for the load of the others."""
 
@@ -127,7 +156,7 @@ class AllreduceWorker(LoopCollectiveWorker):
     """The worker of `allreduce`, in which a round is one turn.
 
     The script averages the gradients and steps, so the layout has no parameters. The end of the round only averages the
-    buffers and exchanges statistics.
+    buffers and exchanges statistics, whose last sum says whether the script has stepped.
 
     Attributes:
         collectives: Begins each call of the script.
@@ -138,6 +167,10 @@ class AllreduceWorker(LoopCollectiveWorker):
     shard_drafts: Sequence[Any] = ()
     _has_turn = False
     _equal_rounds = 0
+
+    def __init__(self, handover: Handover, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._handover = handover
 
     def _make_exchange(self) -> Exchange:
         codec = self._make_reducer() if self._job.algorithm.codec else None
@@ -179,6 +212,8 @@ class AllreduceWorker(LoopCollectiveWorker):
         return result.samples > 0 and math.isfinite(self.model.metric_sums[0].item())
 
     async def _exchange(self, own_stats: RoundStats) -> None:
+        own_stats.sums[-1] = float(self._handover.has_stepped)
+        self._handover.has_stepped = False
         collectives = self.collectives
         rows: list[list[float]] = []
         while not rows or any(row[CALL] < Call.END for row in rows):

@@ -101,6 +101,23 @@ class LoopStepRecorder(StepRecorder):
         return logs
 
 
+class TurnRecorder(LoopStepRecorder):
+    """In `allreduce`, a round is one turn, and a script that accumulates gradients steps only in some turns.
+
+    Attributes:
+        steps: The script's steps so far.
+    """
+
+    steps = 0
+
+    def _count_step(self, step: int) -> None:
+        """Count nothing: the end of a round is no step."""
+
+    def count_script_step(self) -> None:
+        super()._count_step(self.steps)
+        self.steps += 1
+
+
 class LossFilter(UpdateFilter):
     """In `allreduce`, the script has stepped already, and losses that are not finite are only counted."""
 
@@ -268,6 +285,8 @@ class LoopValidation(ValidationScheduler):
         if not reports:
             return bool(progress.finished)
         first = reports[0]
+        if first["has_stepped"]:
+            progress.count_script_step()
         request = self._stop_request
         self.sync_points.step = min(report["step"] for report in reports)
         stops: bool = progress.finished or first["stops"] or (request.stop_at_once and first["is_resumable"])
@@ -325,5 +344,27 @@ class LoopPeerCoordinator(PeerCoordinator):
         self._sync_points.are_idle = not any(worker.batches for worker in stats)
 
 
+class AllreduceCoordinator(LoopPeerCoordinator):
+    """Counts the scripts' steps. A step after the last batch of a pass is reported at the sync point."""
+
+    _step_recorder: TurnRecorder
+
+    def _record_round(self, stats: list[RoundStats], flags: int) -> None:
+        super()._record_round(stats, flags)
+        if any(worker.sums[-1] and not worker.non_finite for worker in stats):
+            self.count_script_step()
+
+    def count_script_step(self) -> None:
+        self._step_recorder.count_script_step()
+
+    def state_dict(self) -> Tree:
+        return {**super().state_dict(), "script_steps": self._step_recorder.steps}
+
+    def _restore(self) -> None:
+        super()._restore()
+        if self._restored:
+            self._step_recorder.steps = self._restored.master.get("script_steps", self._steps)
+
+
 class LoopGossipCoordinator(LoopPeerCoordinator, GossipCoordinator):
-    """The same on a graph."""
+    """Rank 0 of a graph, for which a round without batches is a sync point."""

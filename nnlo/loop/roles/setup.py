@@ -26,9 +26,10 @@ from nnlo.loop.logs import LOOP_SUMS, LoggedNames
 from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles.dealer import Claims, Dealer
 from nnlo.loop.roles.engine import LoopEngine
-from nnlo.loop.roles.peers import AllreduceWorker, LoopCollectiveWorker, LoopNode
+from nnlo.loop.roles.peers import AllreduceWorker, EncodingWorker, LoopCollectiveWorker, LoopNode
 from nnlo.loop.roles.progress import LoopProgress
 from nnlo.loop.roles.rank_zero import (
+    AllreduceCoordinator,
     EpochClock,
     LoopCheckpointer,
     LoopFailureDetector,
@@ -39,6 +40,7 @@ from nnlo.loop.roles.rank_zero import (
     LoopValidation,
     LossFilter,
     ScriptLinks,
+    TurnRecorder,
     TurnScheduler,
 )
 from nnlo.loop.roles.resume import ScriptStates, load_script_state
@@ -118,6 +120,8 @@ class LoopRoles(OwnLoop):
         self.optimizer = None if self.sends_settings else self.optimizers.stand_in
         further = self.logs_steps * STEP_LOG_SUMS + self.sends_settings * self.optimizers.settings.size
         self.sum_names = (*LOOP_SUMS, *(f"number {index}" for index in range(further)))
+        if self.handover.stepping is Stepping.AVERAGED:
+            self.sum_names += ("has stepped",)
         self.batches = 0
 
     def decode_settings(self, sums: Sequence[float]) -> Groups:
@@ -192,7 +196,7 @@ class LoopRoles(OwnLoop):
             follower = Follower(transport, self.handover, self.state, self.optimizers, centre, context.signals)
             self.follower = follower
             self.claims = Claims(transport) if shares_by_speed else None
-            context = replace(context, substitutes=self._list_for_worker(follower), idle_wait=follower.wait)
+            context = replace(context, substitutes=self._list_for_worker(job, follower), idle_wait=follower.wait)
         if context.resuming:
             context = await self._resume(transport, job, context, announcer, follower)
         await raise_on_all(transport, None)
@@ -208,33 +212,37 @@ class LoopRoles(OwnLoop):
             for entry in context.restored.history["epochs"]:
                 clock.close_epoch(entry["samples"])
         links = ScriptLinks(announcer, dealer, sync_points, clock, self.monitored)
+        is_averaged = self.handover.stepping is Stepping.AVERAGED
+        step_recorder = TurnRecorder if is_averaged else LoopStepRecorder
 
         def count_steps() -> int:
             return max(sync_points.step, self.state.step)
 
         return {
             EpochRecorder: partial(LoopRecorder, links.arrived),
-            StepRecorder: partial(LoopStepRecorder, clock, self.length.steps is not None),
-            UpdateFilter: LossFilter if self.handover.stepping is Stepping.AVERAGED else UpdateFilter,
+            StepRecorder: partial(step_recorder, clock, self.length.steps is not None),
+            UpdateFilter: LossFilter if is_averaged else UpdateFilter,
             StepLog: partial(LoopStepLog, transport, list(announcer.channels), clock.locate),
             FailureDetector: partial(LoopFailureDetector, links.arrived),
             ValidationScheduler: partial(LoopValidation, links),
             Checkpointer: partial(LoopCheckpointer, lambda: self.allreduce.shard_drafts if self.allreduce else ()),
             BatchScheduler: partial(TurnScheduler, sync_points),
-            PeerCoordinator: LoopPeerCoordinator,
+            PeerCoordinator: AllreduceCoordinator if is_averaged else LoopPeerCoordinator,
             GossipCoordinator: LoopGossipCoordinator,
             ProgressLogger: partial(LoopProgress, clock, self.length.steps, count_steps),
         }
 
-    def _list_for_worker(self, follower: Follower) -> dict[type, Callable[..., Any]]:
+    def _list_for_worker(self, job: Job, follower: Follower) -> dict[type, Callable[..., Any]]:
         def make_engine(*arguments: Any) -> LoopEngine:
             follower.engine = LoopEngine(self.handover, self.state, self.optimizers, *arguments)
             return follower.engine
 
         def make_collective_worker(*arguments: Any) -> LoopCollectiveWorker:
+            if self.handover.stepping is Stepping.OWN and job.algorithm.codec:
+                return EncodingWorker(self.state, *arguments)
             if self.handover.stepping is not Stepping.AVERAGED:
                 return LoopCollectiveWorker(self.state, *arguments)
-            self.allreduce = AllreduceWorker(self.state, *arguments)
+            self.allreduce = AllreduceWorker(self.handover, self.state, *arguments)
             return self.allreduce
 
         node = partial(LoopNode, self.state)

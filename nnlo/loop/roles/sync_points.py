@@ -175,6 +175,8 @@ class Follower:
             await engine.hand_over(Stage.SYNC_POINT)
         has_changed = sums != [part.sum().item() for part in shared.values()]
         details = {"lr": rate, "step": self._state.step, "is_signalled": self._signals.caught is not None}
+        details["has_stepped"] = handover.has_stepped and handover.stepping is Stepping.AVERAGED
+        handover.has_stepped = False
         self._notices.post_recv()
         await self.channel.send_tree({**vars(handover.report), **details, "weights": shared if has_changed else {}})
         engine.is_saving, handover.wants_checkpoint = await self.channel.receive_tree("rank 0")

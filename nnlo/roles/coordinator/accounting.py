@@ -53,12 +53,15 @@ class StepRecorder:
             self._recorder.record_update(peer, samples, update.sums, staleness, update.header.busy_us * 1e-6)
             if self.step_log:
                 self.step_log.record_update(peer, samples, update.sums)
-        self._recorder.record_step()
-        if self.step_log:
-            self.step_log.end_step(step + 1)
+        self._count_step(step)
         if self._callbacks.has_batch_hooks:
             with self.around_hooks():
                 self._callbacks.on_train_batch_end(step, self._logs(updates, samples_done))
+
+    def _count_step(self, step: int) -> None:
+        self._recorder.record_step()
+        if self.step_log:
+            self.step_log.end_step(step + 1)
 
     def _logs(self, updates: Sequence[ReceivedUpdate], samples_done: int) -> dict[str, Any]:
         _, _, staleness, samples = updates[0].info

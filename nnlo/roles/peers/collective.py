@@ -229,6 +229,16 @@ class CollectiveWorker(PeerWorker):
         batches = self._job.algorithm.batches(self.progress.epoch)
         return await self._engine.compute(batches, self._before_batch, self._after_batch)
 
+    def _finalize_update(self, result: ComputeResult) -> RoundStats:
+        stats = super()._finalize_update(result)
+        buffer_bytes = round(2 * (1 - 1 / self._workers.size) * self.model.arena.buffers.nbytes)
+        stats.bytes_up += buffer_bytes
+        stats.bytes_down += buffer_bytes
+        return stats
+
+    def _make_update(self) -> Tensor:
+        return self.model.make_update()
+
     def _submit_update(self, result: ComputeResult) -> bool:
         model = self.model
         if not result.samples:
@@ -245,7 +255,7 @@ class CollectiveWorker(PeerWorker):
                 weight = update_weight(result.samples, model.metric_sums, index)
             if self._buffer_sum:
                 self._buffer_sum.samples = result.samples
-            is_finite = self._reducer.submit(model.make_update(), model.arena.buffers, weight)
+            is_finite = self._reducer.submit(self._make_update(), model.arena.buffers, weight)
         finally:  # also if another worker turns out to be lost
             if not is_finite:
                 self._job.collective.dropped(model.x, model.state)

@@ -318,3 +318,36 @@ def test_several_steps_on_one_batch_record_their_mean_loss(has_closure):
                     run.backward(loss)
                     optimizer.step()
         assert run.finish()["epochs"][0]["loss"] == 3.0
+
+
+def accumulate(stop=None, **options):
+    """Two epochs of five batches, with steps after the second, the fourth, and the pass; returns the history."""
+    with running(log_every=2, **options) as run:
+        model = network()
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), batches(9))
+        for epoch in run.epochs(2):
+            for batch in loader:
+                run.backward(loops.classify(model, batch))
+                if run.batch_index % 2:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                if (epoch, run.batch_index) == stop:
+                    signal.raise_signal(signal.SIGUSR1)
+            optimizer.step()
+            optimizer.zero_grad()
+        return run.finish()
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_accumulated_batches_are_one_update(resumes, tmp_path):
+    if resumes:
+        assert accumulate((0, 1), checkpoint=tmp_path) is None
+    history = accumulate(checkpoint=tmp_path, restore="auto")
+    assert [entry["updates"] for entry in history["epochs"]] == [3, 3]
+    assert [(entry["updates"], entry["samples"]) for entry in history["steps"]] == [(2, 36), (4, 63), (6, 90)]
+
+
+def test_the_stop_message_names_the_keyword(tmp_path):
+    with loops.warnings_of_nnlo() as texts:
+        accumulate((0, 1), checkpoint=tmp_path)
+    assert texts[-1].endswith("restore='auto' goes on from there")

@@ -103,3 +103,10 @@ def test_weights_that_a_server_would_lose_are_refused(tmp_path):
         model = network()
         run.save(model, tmp_path / "first.pt")
         loops.train(run, model, loops.batches(9), each_step=lambda _: run.load(model, tmp_path / "first.pt"))
+
+
+@pytest.mark.parametrize("kind", ["fsdp", "ddp"])
+def test_a_bucket_size_is_warned_of(kind):
+    with loops.warnings_of_nnlo() as texts, running(bucket_mib=2) as run:
+        sharded.prepare(run, kind)
+    assert sum("bucket_mib has no effect" in text for text in texts) == 1
