@@ -56,6 +56,7 @@ nav:
       - Choose a mode: howto/modes.md
       - Learning rates and stopping: howto/rates.md
       - Search hyperparameters: howto/search.md
+      - Search any function: howto/search-function.md
       - Watch a run: howto/watching.md
       - L-BFGS and the full batch: howto/lbfgs.md
       - Train a GAN: howto/gan.md

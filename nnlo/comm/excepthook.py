@@ -43,6 +43,8 @@ def install() -> None:
         aborts = _has_other_ranks() and not (isinstance(error, NnloError) and error.agreed)
         if aborts and isinstance(sys.stderr, io.StringIO):  # torch.distributed's hook prints it only after this one
             sys.stderr = sys.__stderr__
+        if isinstance(error, NnloError) and error.is_duplicate and error.__cause__ is None:
+            return
         if isinstance(error, NnloError) and error.cause is Cause.USAGE and _has_other_ranks():
             if error.is_duplicate:
                 return
