@@ -15,6 +15,7 @@ from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import DataError
+from nnlo.keras import trials
 from nnlo.keras.backend import import_keras
 from nnlo.keras.callbacks import join_callbacks
 from nnlo.keras.files import load_keras_weights, read_model
@@ -41,6 +42,12 @@ class KerasAdapter(ModelAdapter):
     wrap_model = KerasModule
     wrap_optimizer = CompiledOptimizer
     wrap_callbacks = staticmethod(join_callbacks)
+    count_names = staticmethod(trials.count_names)
+    rewind_names = staticmethod(trials.rewind_names)
+    save_layer = staticmethod(trials.save_layer)
+    copy_model = staticmethod(trials.copy_model)
+    describe_loss = staticmethod(trials.describe_loss)
+    compile_as_trained = staticmethod(trials.compile_as_trained)
 
     def __init__(self, module: KerasModule) -> None:
         super().__init__(module)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import math
 import random
-from collections.abc import Mapping, Sequence, Sized
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import cached_property, partial
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -23,7 +25,7 @@ from nnlo.manager.checks import check_split
 from nnlo.manager.provenance import fingerprint_data
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
-from nnlo.optim.spec import is_torch_setting, takes_setting
+from nnlo.optim.spec import MODEL_OPTIMIZER, is_torch_setting, takes_setting
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
 from nnlo.optimize.command import build_command
 from nnlo.optimize.files import SearchFiles
@@ -36,18 +38,23 @@ from nnlo.optimize.reporting.progress import format_value
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Condition, Dimension, Space
 from nnlo.optimize.space_file import ALIASES, as_space, read_space
+from nnlo.optimize.training.binding import FUNCTION_OPTIONS, FunctionArguments
+from nnlo.optimize.training.checks import CheckingCallback, TrialChecks
 from nnlo.optimize.training.cross_validation import FileFold, file_folds, fold_groups, pool_files
+from nnlo.optimize.training.shared_objects import SharedObjects
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value, unwrap_optional
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.launcher import launched_rank
+from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status
+from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.storage.provenance import spell_value
 from nnlo.topology import Topology
 from nnlo.training.config.applicable import drop_inapplicable
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import OutputArguments, model_option_names, option_names
+from nnlo.training.config.core import OptimizerArguments, OutputArguments, model_option_names, option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
@@ -128,7 +135,12 @@ class SearchConfig:
         self.devices = build_options(DeviceArguments, user_options)
         self.device_options: dict[str, Any] = {}
         self.objective = self._choose_objective()
+        self._checks = TrialChecks(self.objective)
         self._check_folds()
+
+    @cached_property
+    def _shared(self) -> SharedObjects:
+        return SharedObjects([self.source.build, self.source.training_step, self.source.validation_step])
 
     def _resolve_shared(self, source: ModelSpec | None) -> ResolvedConfig:
         """Load the model and find its data, with the options that all trials share. Raises OptionsError."""
@@ -142,7 +154,7 @@ class SearchConfig:
         objective = FigureOfMerit.of(self.search.figure_of_merit if is_given or not of_model else of_model, measured)
         if find_metric_name(objective.name, measured) or not self._may_measure_more():
             objective.check(measured)
-        if takes_optimizers(self.source.training_step) and objective.name.endswith("loss"):
+        if self._has_manual_step() and objective.name.endswith("loss"):
             problem = f"{objective.name} says little of networks that train against each other"
             if of_model and objective.name != of_model.partition(",")[0]:
                 raise OptionsError(f"--figure-of-merit {problem}: drop it, to search by {of_model}")
@@ -150,15 +162,41 @@ class SearchConfig:
                 LOG.warning("%s: for a GAN, name a metric of its samples with --figure-of-merit", problem)
         return objective
 
+    def _has_manual_step(self) -> bool:
+        """Whether the step takes the optimizers, and not a searched value, as its third argument."""
+        source = self.source
+        if takes_optimizers(source.training_step):
+            with suppress(OptionsError):  # which the check of the space reports
+                source = FunctionArguments(source, {}, dict.fromkeys(self._read_space().names)).bind_source(source)
+        return takes_optimizers(source.training_step)
+
     def _may_measure_more(self) -> bool:
         """Whether only a trial can tell what is measured: with a step of the user's, or a model's own metrics."""
         if self.source.training_step or self.source.validation_step:
             return True
-        with suppress(OptionsError):  # which a trial, or the check of the space, reports
+        with suppress(OptionsError, Hung):  # which a trial, or the check of the space, reports
             space = self.load_space()
             first = space.drop_unused({dimension.name: dimension.grid(2)[0] for dimension in space.dimensions})
-            return hasattr(self.source.get_model(**self.trial_options(first)["model_params"]), "compute_metrics")
+            params = self.trial_options(first, binds=False)["model_params"]
+            with self._trying_model(self.search.limits.trial_seconds):
+                return self._has_own_metrics(params)
         return False
+
+    def _has_own_metrics(self, params: Mapping[str, Any]) -> bool:
+        model = self.source.get_model(**params)
+        self._shared.note_outputs(model)
+        return hasattr(model, "compute_metrics")
+
+    @contextmanager
+    def _trying_model(self, seconds: float) -> Iterator[None]:
+        """A context for building a model before the search, which leaves no trace and has the time limit of a trial."""
+        with collect_afterwards():
+            self._shared.begin_trial()
+            try:
+                with interrupt_hangs(seconds), watched_build():
+                    yield
+            finally:
+                self._shared.restore()
 
     # The search space.
 
@@ -199,7 +237,6 @@ class SearchConfig:
         return option or "optimizer_params", key
 
     def _check_names(self, names: Sequence[str]) -> None:
-        known = {*self.source.parameters, *self._searchable_options()}
         groups = [name for name in model_option_names() if unwrap_optional(self._option_set.hint(name))[0] is dict]
         for name in names:
             option, dot, _ = name.partition(".")
@@ -207,13 +244,57 @@ class SearchConfig:
                 raise OptionsError(
                     f"the search space has {name}: before a dot, write one of {', '.join(sorted(groups))}"
                 )
-        if unknown := [name for name in names if not (name in known or "." in name or is_torch_setting(name))]:
+        optimizers = [options.get("optimizer", "") for options in self._list_function_choices()]
+        classes = [one for one in optimizers if inspect.isclass(getattr(one, "func", one))]
+        unknown = [name for name in self._list_unknown(names) if not self._find_takers(name)]
+        if unknown := [name for name in unknown if not any(takes_setting(one, name) for one in classes)]:
             parameters = ", ".join(self.source.parameters) or "none"
             raise OptionsError(
                 f"the search space has {', '.join(unknown)}, which is neither a parameter of model "
                 f"'{self.source.name}' ({parameters}) nor an option of training or of torch's optimizers: "
-                "rename or drop it"
+                "rename or drop it, or give an optimizer, scheduler, loss or step function that takes it"
             )
+
+    def _list_unknown(self, names: Iterable[str]) -> list[str]:
+        """The names that neither the model, the training nor any of torch's optimizers has."""
+        known = {*self.source.parameters, *self._searchable_options()}
+        return [name for name in names if not (name in known or "." in name or is_torch_setting(name))]
+
+    def _list_function_choices(self) -> list[dict[str, Any]]:
+        """The options, once for each combination of the searched optimizers, schedulers, losses and steps."""
+        names = [name for name in self.space.names if name in FUNCTION_OPTIONS and not self._find_setting(name)]
+        points = _combinations({name: self.space.by_name[name].grid(2) for name in names})
+        return [self._options | self.space.decode(point) for point in points]
+
+    def _find_takers(self, name: str) -> set[str]:
+        """The functions that get a searched name in some trial."""
+        unknown = self._list_unknown([name])
+        choices = (FunctionArguments(self.source, one, {name: None}, unknown) for one in self._list_function_choices())
+        return {role for arguments in choices for role in arguments.takers(name)}
+
+    def _warn_of_different_losses(self) -> None:
+        """Say so if a searched name changes how the loss that ranks the trials is computed."""
+        roles = {"loss", "step", "class_weights", "ignore_label"}
+        if self.objective.name != "loss":
+            roles = {"validation_step"} if self.source.validation_step else roles | {"validation_step"}
+        for name in self._list_varying():
+            if (name in roles and not self._find_setting(name)) or self._find_takers(name) & roles:
+                self._checks.report_different_losses(f"the searched {name}", warns=self.rank == 0)
+
+    def _warn_of_ambiguous_names(self) -> None:
+        """Say so if another function takes a name away from the optimizer, as a loss with an eps does."""
+        optimizer = build_options(OptimizerArguments, *self.resolved.layers).optimizer
+        if self.rank or optimizer == MODEL_OPTIMIZER or not isinstance(optimizer, str | type):
+            return
+        for name in self.space.names:
+            takers = self._find_takers(name) - {"optimizer", "worker_optimizer"}
+            if takers and name != "lr" and takes_setting(optimizer, name):
+                LOG.warning(
+                    "%s goes to the %s: for the optimizer's, write optimizer_params.%s", name, min(takers), name
+                )
+
+    def _list_varying(self) -> list[str]:
+        return [dimension.name for dimension in self.space.dimensions if dimension.size != 1]
 
     def _check_values(self, space: Space) -> None:
         """Raises OptionsError for an option or a value that no trial can have, whatever the others are."""
@@ -230,22 +311,26 @@ class SearchConfig:
     def _infer_condition(self, dimension: Dimension) -> Condition:
         """A dimension's condition, narrowed to the searched optimizers, modes, graphs and schedules that read it."""
         condition = dict(self.space.conditions[dimension.name])
+        selectors = [*SELECTOR_OPTIONS, *sorted(self._find_takers(dimension.name))]
         axes = {
             name: self.space.by_name[name].grid(2)
-            for name in SELECTOR_OPTIONS
+            for name in selectors
             if name in self.space.names and name not in self.source.parameters and not self.space.conditions[name]
         }
         axes[dimension.name] = dimension.grid(2)
         points = (dict(zip(axes, values, strict=True)) for values in product(*axes.values()))
-        reading = [point for point in points if self._is_read(dimension.name, self.trial_options(point))]
+        reading = [point for point in points if self._is_read(dimension.name, point)]
         for name, values in axes.items():
             read = [value for value in values if any(point[name] == value for point in reading)]
             if name != dimension.name and len(read) < len(values):
                 condition[name] = [value for value in read if value in condition.get(name, read)]
         return condition
 
-    def _is_read(self, name: str, options: Mapping[str, Any]) -> bool:
-        """Whether the options of a trial have what the search space calls `name`."""
+    def _is_read(self, name: str, parameters: Parameters) -> bool:
+        """Whether a function or the options of a trial have what the search space calls `name`."""
+        if self._function_arguments(parameters).takers(name):
+            return True
+        options = self.trial_options(parameters, binds=False)
         if setting := self._find_setting(name):
             return setting[1] in options.get(setting[0], {})
         return name in options
@@ -254,13 +339,15 @@ class SearchConfig:
         """Raises OptionsError unless one of these points gives a valid trial that reads the option `name`."""
         problems = []
         for parameters in points:
-            options = self.trial_options(parameters)
+            options = self.trial_options(parameters, binds=False)
+            if any("loss" in self._find_takers(one) for one in self.space.names):
+                options.pop("loss", None)  # which only a whole point can create
             try:
                 self._resolve(options).algo()
             except OptionsError as error:
                 problems.append(str(error))
             else:
-                if self._is_read(name, options):
+                if self._is_read(name, parameters):
                     return
                 problems.append("no trial would read it: drop it")
         raise OptionsError(f"the search space has {name} {format_value(points[0][name])}: {problems[0]}")
@@ -297,16 +384,31 @@ class SearchConfig:
             self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
         )
         validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
-        return MeasuredNames(self.resolved.algo().with_model_metrics(self.source.metrics).metrics, validates)
+        resolved = self.resolved
+        if inspect.isclass(loss := resolved.algo_objects.get("loss")):  # whose arguments may be searched
+            resolved = replace(resolved, algo_objects={**resolved.algo_objects, "loss": partial(loss)})
+        return MeasuredNames(resolved.algo().with_model_metrics(self.source.metrics).metrics, validates)
 
     # A single trial.
 
-    def trial_options(self, parameters: Parameters) -> dict[str, Any]:
+    def _function_arguments(self, parameters: Parameters) -> FunctionArguments:
+        values = self.space.decode(parameters)
+        chosen = {name: values[name] for name in FUNCTION_OPTIONS if name in values and not self._find_setting(name)}
+        return FunctionArguments(self.source, self._options | chosen, values, self._list_unknown(values))
+
+    def trial_options(self, parameters: Parameters, binds: bool = True) -> dict[str, Any]:
         """The user's options, updated with a trial's hyperparameters, without those that the trial does not read.
 
         By default a trial has a checkpoint after every epoch, so that a killed search loses only the running epochs.
+        `binds` fills in the searched arguments of the options that are functions, which needs a whole point.
         """
         values = self.space.decode(parameters)
+        arguments = self._function_arguments(parameters)
+        for name in values.keys() - set(self.source.parameters):
+            is_option = self._find_setting(name) is None
+            is_for_other_trials = not is_option and self._find_takers(name) - {"optimizer"}
+            if arguments.withholds(name) or is_for_other_trials:
+                del values[name]
         settings = {name: setting for name in values if (setting := self._find_setting(name))}
         searched = self._check_searched({name: value for name, value in values.items() if name not in settings})
         options = {"checkpoint_interval": 1, "model_params": {}, **self._options, **searched}
@@ -323,7 +425,10 @@ class SearchConfig:
                 layers = self._resolve(options).layers
                 options[option] = next((layer[option] for layer in layers if option in layer), {})
             options[option] = {**options[option], key: values[name]}
-        return self._drop_unread(options, [name for name in SELECTOR_OPTIONS if name in searched])
+        options = self._drop_unread(options, [name for name in SELECTOR_OPTIONS if name in searched])
+        if binds:
+            options |= {name: function for name, function in arguments.bind_options().items() if name in options}
+        return options
 
     def _check_searched(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Convert and check the options that a point of the space sets. Raises OptionsError."""
@@ -339,13 +444,26 @@ class SearchConfig:
 
     def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
-        trial_options = self.trial_options(parameters)
-        resolved = None
+        self._shared.begin_trial()
+        manager = self._create_manager(comm, parameters, self._manager_arguments(options))
+        manager.after_trial.callback(self._shared.restore)
+        values = self.space.decode({name: parameters[name] for name in self._list_varying() if name in parameters})
+        scheduled = [name for name in values if "scheduler" in self._find_takers(name)]
+        manager.callbacks.append(CheckingCallback(self._checks, values, scheduled))
+        return manager
+
+    def _create_manager(self, comm: Any, parameters: Parameters, overrides: Mapping[str, Any]) -> MPIManager:
+        options = self.trial_options(parameters, binds=False)
         if self.resolved.train_set is not None or self.resolved.val_set is not None:  # loaded once for all trials
-            resolved = self._resolve(trial_options)
-        if resolved and self.search.n_fold > 1:
+            resolved = self._resolve(options)
+        else:
+            resolved = ResolvedConfig.of(self._option_set, options)
+        if self.search.n_fold > 1:
             resolved = replace(resolved, val_set=None)
-        return build_manager(self._option_set, trial_options, comm, resolved, **self._manager_arguments(options))
+        arguments = self._function_arguments(parameters)
+        source = arguments.bind_source(resolved.source)
+        resolved = replace(resolved, source=source, algo_objects=arguments.bind_options())
+        return build_manager(self._option_set, options, comm, resolved, **overrides)
 
     def _manager_arguments(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """The arguments of `build_manager` that override a trial's options, with those that its trainer has `given`."""
@@ -374,6 +492,9 @@ class SearchConfig:
             json.dumps(self.space.decode(trial.parameters))
         except TypeError:
             return f"echo 'trial {trial.number} has a Python object as a choice, which no command can give' >&2; false"
+        if taken := list(filter(self._function_arguments(trial.parameters).takers, trial.parameters)):
+            advice = f"make the values of trial {trial.number} its defaults"
+            return f"echo 'no flag gives {taken[0]} to a function: {advice}' >&2; false"
         used = self.trial_options(trial.parameters)
         options = {name: value for name, value in self._stored_options().items() if name in used}
         parameters = {}
@@ -412,6 +533,8 @@ class SearchConfig:
 
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
+        self._warn_of_different_losses()
+        self._warn_of_ambiguous_names()
         search = self.search
         searcher = search.build_searcher(space)
         names = ("hyper_opt", "pruner", "random_state", "n_fold", "fold_by", *SEARCHERS[search.hyper_opt].settings)

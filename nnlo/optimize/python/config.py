@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,13 +14,14 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader
 
-from nnlo.adapter import WrappedOptimizer, adapter_of, as_optimizer_function, is_keras
+from nnlo.adapter import WrappedOptimizer, adapter_of, as_optimizer_function, is_keras, keras_adapter
 from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.errors import OptionsError
+from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.model.inspect.object_state import ObjectState
+from nnlo.model.losses import LOSSES
 from nnlo.model.spec import ModelSpec
+from nnlo.model.weight_files import load_stored_state
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import SearchFiles
@@ -27,8 +29,10 @@ from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.python.keywords import check_space, translate_keywords
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES
+from nnlo.optimize.training.checks import describe_model_loss
+from nnlo.optimize.training.shared_objects import SharedObjects, separate_model
 from nnlo.optimize.trial import Parameters
-from nnlo.options import to_plain_value
+from nnlo.options import build_options, to_plain_value
 from nnlo.resolve.fit import (
     OBJECT_KEYWORDS,
     build_fit_manager,
@@ -41,6 +45,8 @@ from nnlo.resolve.fit import (
 )
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, training_sections
+from nnlo.runtime.scoped import collect_afterwards
+from nnlo.runtime.watchdog import Hung
 from nnlo.storage.provenance import list_layers, spell_value
 from nnlo.training.config.core import TrainingArguments, model_option_names
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
@@ -85,7 +91,6 @@ class PythonSearchConfig(SearchConfig):
         option_set = search_options()
         self._given_space = check_space(space)
         self._data = data
-        self._state = ObjectState()
         named = inspect.signature(build).parameters
         is_option = {name: bool(option_set.field(name)) or name in OBJECT_KEYWORDS for name in keywords}
         fixed = {name: value for name, value in keywords.items() if name in named and not is_option[name]}
@@ -93,7 +98,9 @@ class PythonSearchConfig(SearchConfig):
             raise OptionsError(f"{twice[0]} is both in the space and a keyword: drop one")
         self._build = partial(build, **fixed)
         source = self._make_source(keywords)
-        self._look_at_model(source)
+        self._shared = SharedObjects([self._build, *map(keywords.get, ("step", "validation_step", "loss"))])
+        limit = option_set.checked(translate_keywords({"trial_timeout": keywords.get("trial_timeout")}, None, "loss"))
+        self._look_at_model(source, build_options(SearchArguments, limit).limits.trial_seconds)
         keywords = {name: value for name, value in keywords.items() if name not in fixed}
         options = check_keywords(
             option_set, translate_keywords(keywords, trials, "val_loss"), "search()", self._is_of_keras
@@ -105,6 +112,8 @@ class PythonSearchConfig(SearchConfig):
         super().__init__(option_set, options, comm, source)
         if self.search.opt_restore and self.folder is None:
             raise OptionsError("opt_restore needs the folder of the search: give checkpoint= or output=")
+        if self._model_loss is not None:
+            self._checks.compare_loss(self._model_loss)
         if self.rank == 0:
             self._warn_of_hidden_options()
 
@@ -139,23 +148,32 @@ class PythonSearchConfig(SearchConfig):
             raise OptionsError(f"build: {error}: put it into the space, or give it a default") from None
         return source
 
-    def _look_at_model(self, source: ModelSpec) -> None:
+    def _look_at_model(self, source: ModelSpec, seconds: float) -> None:
         """Build a first model, to learn what kind trials will have. If none can be built, they will report why."""
         self._is_of_keras = False
         self._is_compiled = False
         self._model_summary: dict[str, Any] = {}
+        self._model_loss: set[str] | None = None
         space = self._given_space
         for position in _PROBE_POSITIONS:
             point = space.decode(space.from_unit(np.full(len(space.names), position)))
-            try:
-                built = self._build(**{name: value for name, value in point.items() if name in source.parameters})
-            except Exception:
-                continue
-            model = check_model(built)
-            self._is_of_keras = adapter_of(model).is_keras
-            self._is_compiled = adapter_of(model).compiled.get("optimizer") is not None
-            self._model_summary = _summarize_model(model)
+            with suppress(Hung), self._trying_model(seconds):
+                self._try_model({name: value for name, value in point.items() if name in source.parameters})
+            if self._model_summary:
+                return
+
+    def _try_model(self, params: Mapping[str, Any]) -> None:
+        try:
+            built = self._build(**params)
+        except Exception:
             return
+        model = check_model(built)
+        self._shared.note_outputs(model)
+        self._is_of_keras = adapter_of(model).is_keras
+        self._is_compiled = adapter_of(model).compiled.get("optimizer") is not None
+        self._model_summary = _summarize_model(model)
+        if not any(map(is_lazy, model.parameters())):  # Keras creates regularisers along with the weights
+            self._model_loss = describe_model_loss(model)
 
     # Where Python can give more than a command line.
 
@@ -214,30 +232,65 @@ class PythonSearchConfig(SearchConfig):
 
     # Trials.
 
-    def build_model(self, options: Mapping[str, Any]) -> Any:
-        """A new model as `build` returns it, for the options of a trial, and from its seed."""
-        self.restore_objects()
+    def _build_model(self, options: Mapping[str, Any]) -> nn.Module:
+        """A new model for the options of a trial, and from its seed."""
         seed_everything(derive_seed(options.get("seed", TrainingArguments.seed), SeedPurpose.MODEL))
-        return self._build(**options["model_params"])
+        return check_model(self._build(**options["model_params"]))
 
     def restore_objects(self) -> None:
         """Undo what the last trial has changed in the user's objects, such as callbacks and shared layers."""
-        self._state.restore()
+        self._shared.restore()
 
-    def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
-        trial_options = self.trial_options(parameters)
-        model = check_model(self.build_model(trial_options))
+    def _own_options(self, parameters: Parameters) -> dict[str, Any]:
+        """The options of a trial, with a Keras optimizer of its own."""
+        options = self.trial_options(parameters)
+        for name in options.keys() & {"optimizer", "worker_optimizer"}:
+            options[name] = _renew_keras_optimizer(options[name])
+        return options
+
+    def _create_manager(self, comm: Any, parameters: Parameters, overrides: Mapping[str, Any]) -> MPIManager:
+        trial_options = self._own_options(parameters)
+        model = self._build_model(trial_options)
         del trial_options["model_params"]
-        for name in trial_options.keys() & {"optimizer", "worker_optimizer"}:
-            trial_options[name] = _renew_keras_optimizer(trial_options[name])
         names = ("callbacks", "loss", "metrics", "step", "validation_step", "early_stopping", "target_metric")
         objects = [item for name in names for item in _as_list(trial_options.get(name))]
+        objects += [item.func for item in objects if isinstance(item, partial)]
         loaders = [part for part in self._data if isinstance(part, DataLoader)]
         objects += [item for loader in loaders for item in (loader.sampler, loader.batch_sampler)]
         samples = [*(loader.dataset for loader in loaders), *(item for part in self._data for item in _as_list(part))]
-        self._state = ObjectState([model, *objects], samples)
+        self._shared.save([adapter_of(model).model, *objects], samples)
         data = (self._data[0], None) if self.search.n_fold > 1 else self._data
-        return build_fit_manager(self._option_set, trial_options, model, data, comm, **self._manager_arguments(options))
+        return build_fit_manager(self._option_set, trial_options, model, data, comm, **overrides)
+
+    def build_best_model(self, parameters: Parameters, state: Any) -> Any:
+        """The user's model for `parameters`, in eval mode, with the weights in `state` and with no shared layers."""
+        with collect_afterwards():
+            try:
+                return self._build_separate_model(self._own_options(parameters), state)
+            finally:
+                self._shared.restore()
+
+    def _build_separate_model(self, options: Mapping[str, Any], state: Any) -> Any:
+        self._shared.begin_trial()
+        other = self._build_model(options)  # what two models have in common is shared
+        self._shared.begin_trial()
+        module = self._build_model(options)
+        self._shared.save([adapter_of(other).model])
+        load_stored_state(module, state, Path("best_weights.pt"))
+        if adapter_of(module).is_keras:
+            algo = self._resolve(options).algo()
+            optimizer = algo.algorithm.worker_optimizer or algo.optimizer
+            keras_adapter().compile_as_trained(adapter_of(module).model, optimizer, _as_keras_loss(options.get("loss")))
+        try:
+            return separate_model(module.eval(), other)
+        except Exception as error:
+            LOG.warning(
+                "the layers that all trials share cannot be copied (%s), so they keep the weights of best_model: "
+                "create them in build",
+                describe_error(error),
+            )
+            self._shared.keep_changes()
+            return adapter_of(module).unwrap()
 
     # The whole search.
 
@@ -269,6 +322,13 @@ def _renew_keras_optimizer(given: Any) -> Any:
     if isinstance(given, WrappedOptimizer):
         return as_optimizer_function(type(given.optimizer).from_config(given.optimizer.get_config()))
     return given
+
+
+def _as_keras_loss(loss: Any) -> Any:
+    """The loss if it means the same to Keras; else None. By name, nnlo's losses for classes take other labels."""
+    if isinstance(loss, str):
+        return loss if loss in LOSSES and not LOSSES[loss].classifies else None
+    return loss if is_keras(loss, "Loss") or str(getattr(loss, "__module__", "")).startswith("keras.") else None
 
 
 def _summarize_model(model: nn.Module) -> dict[str, Any]:

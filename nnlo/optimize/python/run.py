@@ -11,20 +11,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nnlo.adapter import adapter_of
 from nnlo.comm import excepthook
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_everywhere, run_on_all
 from nnlo.comm.base import Transport, World
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.model.weight_files import load_stored_state
 from nnlo.optimize.launch import assign_device, launch_search, report_to_supervisor, search_world
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.python.config import PythonSearchConfig
 from nnlo.optimize.python.result import SearchResult as SearchResult
 from nnlo.optimize.python.result import run_to_result
 from nnlo.optimize.trial import Trial
-from nnlo.resolve.fit import check_model
 from nnlo.runtime.status import report_success
 from nnlo.tensors.pt_files import read_pt
 from nnlo.training.config.faults import FaultToleranceArguments
@@ -95,7 +92,4 @@ async def _make_scratch_folder(stack: ExitStack, transport: Transport) -> Path:
 
 
 def _build_best_model(config: PythonSearchConfig, best: Trial, weights: bytes) -> Any:
-    module = check_model(config.build_model(config.trial_options(best.parameters)))
-    state = read_pt(io.BytesIO(weights))
-    load_stored_state(module, state, Path("best_weights.pt"))
-    return adapter_of(module.eval()).unwrap()
+    return config.build_best_model(best.parameters, read_pt(io.BytesIO(weights)))

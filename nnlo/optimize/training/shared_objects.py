@@ -1,0 +1,106 @@
+"""Keeps trials apart that share objects of the user's, such as a callback or a pretrained backbone."""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Iterable
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from nnlo.adapter import adapter_of, is_keras, keras_adapter
+from nnlo.model.inspect.object_state import ObjectState
+from nnlo.model.inspect.settings import list_settings
+from nnlo.model.inspect.walker import walk
+
+
+class SharedObjects:
+    """Saves what trials share before each trial, and restores it afterwards.
+
+    The modules that `functions` refer to are saved before a model is built, which may freeze or replace layers.
+    """
+
+    def __init__(self, functions: Iterable[Any]) -> None:
+        found = {id(member.value): member.value for member in walk(dict(enumerate(functions)), _list_outside_modules)}
+        self._modules = [value for value in found.values() if isinstance(value, nn.Module)]
+        self._name_counts = keras_adapter().count_names() if _has_keras() else {}
+        self._rewinds_layers = False
+        self._undo = ExitStack()
+        self._names = ExitStack()
+
+    def note_outputs(self, model: nn.Module) -> None:
+        """Have layers keep their names too if a Keras model has several outputs, after which its metrics are named."""
+        self._rewinds_layers = len(getattr(adapter_of(model).model, "output_names", None) or ()) > 1
+
+    def begin_trial(self) -> None:
+        """Call this before a trial's model is built. Keras then names its metrics as in every trial."""
+        self.restore()
+        self.save(self._modules)
+        if _has_keras():
+            counts = self._name_counts if self._rewinds_layers else keras_adapter().count_names()
+            self._names.enter_context(keras_adapter().rewind_names(counts))
+
+    def save(self, objects: Iterable[Any], constants: Iterable[Any] = ()) -> None:
+        """Have `restore` bring back the present state of further objects; the arguments are those of `ObjectState`."""
+        others = []
+        for item in objects:
+            if is_keras(item, "Layer") and isinstance(item, nn.Module):
+                self._undo.callback(keras_adapter().save_layer(item))
+            else:
+                others.append(item)
+        self._undo.callback(ObjectState(others, constants).restore)
+
+    def restore(self) -> None:
+        """Undo what the last trial has changed, and drop all references to its model."""
+        self._undo.close()
+        self._names.close()
+
+    def keep_changes(self) -> None:
+        """Have `restore` leave the objects as they are now."""
+        self._undo.pop_all()
+
+
+def _has_keras() -> bool:
+    return getattr(sys.modules.get("keras"), "__version__", "").startswith("3.")
+
+
+def _list_outside_modules(path: str, value: Any) -> dict[Any, Any]:
+    return {} if isinstance(value, nn.Module) or is_keras(value, "KerasSaveable") else list_settings(path, value)
+
+
+def separate_model(module: nn.Module, other: nn.Module) -> Any:
+    """The user's model in `module`, with copies of the layers and tensors that it shares with the `other` model."""
+    adapter = adapter_of(module)
+    model = adapter.unwrap()
+    foreign = set(map(_identify, _list_parts(adapter_of(other).model)))
+    parts = _list_parts(model)
+    own = {id(part): part for part in parts if _identify(part) not in foreign}
+    if all(id(part) in own for part in parts):
+        return model
+    if adapter.is_keras:
+        return keras_adapter().copy_model(model)
+    memo: dict[int, Any] = {}
+    for owner in model.modules():  # deepcopy refuses computed tensors, such as the weight of weight_norm
+        computed = [value for value in vars(owner).values() if isinstance(value, Tensor) and not value.is_leaf]
+        memo |= {id(tensor): tensor.detach().clone() for tensor in computed}
+    if id(model) not in own:
+        return copy.deepcopy(model, memo)
+    memo |= own  # the model's own layers remain the same objects, since hooks may refer to them
+    attributes = [(part, copy.deepcopy(vars(part), memo)) for part in own.values() if isinstance(part, nn.Module)]
+    for owner, values in attributes:
+        vars(owner).update(values)
+    return model
+
+
+def _list_parts(model: nn.Module) -> list[Any]:
+    return [*model.modules(), *model.parameters(), *model.buffers()]
+
+
+def _identify(part: Any) -> int:
+    """Different tensors may have the same memory, as after `nn.Embedding.from_pretrained`."""
+    has_memory = isinstance(part, Tensor) and not is_lazy(part) and part.layout is torch.strided
+    return (has_memory and part.untyped_storage().data_ptr()) or id(part)

@@ -1,0 +1,231 @@
+"""Searched values take effect or are warned of, and trials leave nothing behind."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import queue
+import weakref
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, StepLR
+
+import nnlo
+from nnlo.logs import LOG
+from nnlo.optimize.config import SearchConfig
+from nnlo.optimize.python.config import search_options
+from nnlo.runtime import watchdog
+from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from tests.support.search_calls import TRAIN, VAL, build, check_best_model, column
+
+MODEL_FILE = """
+import torch
+from tests.support.search_calls import TRAIN, VAL, build
+
+get_model = lambda: build()
+get_datasets = lambda: (TRAIN, VAL)
+get_optimizer = lambda model, rate: torch.optim.SGD(model.parameters(), rate)
+get_scheduler = lambda optimizer, gamma=1.0: torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma)
+get_model.parameter_range = {"rate": (0.1, 1.0), "gamma": (0.1, 1.0)}
+"""
+COMMON = {"train_data": TRAIN, "val_data": VAL, "epochs": 2, "batch": 30, "verbose": False}
+search = functools.partial(nnlo.search, hyper_opt="grid", **COMMON)
+
+
+@pytest.fixture
+def warnings(monkeypatch):
+    texts = []
+    monkeypatch.setattr(LOG, "warning", lambda text, *values, **_: texts.append(text % values))
+    return texts
+
+
+def make_sgd(model, learning_rate):
+    optimizer = torch.optim.SGD(model.parameters(), learning_rate / 2)
+    return [optimizer], [StepLR(optimizer, 1)]
+
+
+def scaled_step(model, batch, scale):
+    return scale * cross_entropy(model(batch[0]), batch[1])
+
+
+class ScaledLoss(nn.Module):
+    def __init__(self, alpha):
+        super().__init__()
+        self.factor = 1 - alpha
+
+    def forward(self, output, labels):
+        return self.factor * cross_entropy(output, labels)
+
+
+@pytest.mark.parametrize(
+    ("option", "given", "name", "fixed"),
+    [
+        ("optimizer", make_sgd, "learning_rate", lambda model: make_sgd(model, 0.3)),
+        ("scheduler", functools.partial(StepLR, step_size=1), "gamma", lambda one: StepLR(one, 1, 0.3)),
+        ("loss", nn.CrossEntropyLoss(), "label_smoothing", nn.CrossEntropyLoss(label_smoothing=0.3)),
+        ("loss", cross_entropy, "label_smoothing", nn.CrossEntropyLoss(label_smoothing=0.3)),
+        ("loss", ScaledLoss, "alpha", ScaledLoss(0.3)),
+        ("step", scaled_step, "scale", lambda model, batch: scaled_step(model, batch, 0.3)),
+    ],
+)
+def test_a_name_goes_to_the_function_that_takes_it(option, given, name, fixed, warnings):
+    result = search(build, {name: [0.3, 0.6]}, **{option: given})
+    assert ["compute it differently" in text for text in warnings] == [True] * (option in ("loss", "step"))
+    seed_everything(derive_seed(0, SeedPurpose.MODEL))
+    expected = nnlo.fit(build(), **COMMON, **{option: fixed})["epochs"][-1]["val_loss"]
+    values = {trial[name]: trial["value"] for trial in result.trials}
+    assert values[0.3] == expected != values[0.6]
+
+
+def test_the_functions_of_a_model_file_take_searched_names(tmp_path):
+    (tmp_path / "decayed.py").write_text(MODEL_FILE)
+    config = SearchConfig(search_options(), {"model": str(tmp_path / "decayed.py"), "epochs": 2}, None)
+    config.load_space()
+    history = config.build_manager(None, {"rate": 0.5, "gamma": 0.25}).train()
+    assert [epoch["lr"] for epoch in history["epochs"]] == [0.5, 0.125]
+
+
+def test_only_the_searched_functions_that_take_a_name_use_it():
+    def decay(optimizer, gamma):
+        return StepLR(optimizer, 1, gamma)
+
+    result = search(build, {"scheduler": [decay, None], "gamma": [0.2, 0.5]})
+    assert sorted(column(result, "gamma"), key=str) == [0.2, 0.5, None]
+    assert len(set(column(result, "value")) - {None}) == 3
+
+
+class SetRate(nnlo.Callback):
+    def on_epoch_begin(self, epoch, logs):
+        self.manager.lr = 0.1
+
+
+def cycle(optimizer):
+    return OneCycleLR(optimizer, 0.1, total_steps=4)
+
+
+def make_cycling_sgd(model, lr):
+    optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
+    return [optimizer], [{"scheduler": cycle(optimizer), "interval": "step"}]
+
+
+BY_STEP = {"optimizer": "momentum", "scheduler_interval": "step"}
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "is_overwritten"),
+    [
+        ("lr", {"scheduler": cycle, **BY_STEP}, True),
+        ("momentum", {"scheduler": cycle, **BY_STEP}, True),
+        ("lr", {"optimizer": make_cycling_sgd}, True),
+        ("lr", {"callbacks": [SetRate()]}, True),
+        ("lr", {"scheduler": lambda one: LambdaLR(one, lambda epoch: epoch)}, False),
+        ("lr", {"scheduler": lambda one, lr: OneCycleLR(one, lr, total_steps=4), **BY_STEP}, False),
+        ("lr", {"scheduler": lambda one: OneCycleLR(one, one.defaults["lr"], total_steps=4), **BY_STEP}, False),
+    ],
+)
+def test_an_overwritten_setting_is_noticed(name, options, is_overwritten, warnings):
+    first, second = column(search(build, {name: [0.1, 0.2]}, **options), "value")
+    assert (first == second) == is_overwritten
+    assert sum(text.startswith(f"{name} is searched, but") for text in warnings) == is_overwritten
+
+
+def test_one_trial_shows_that_a_scheduler_ignores_the_rate(warnings):
+    search(build, {"lr": (0.1, 0.2)}, hyper_opt="random", trials=1, scheduler=cycle, **BY_STEP)
+    assert [text.partition(",")[0] for text in warnings] == ["lr is searched"]
+
+
+@pytest.mark.parametrize("wrap", [nn.Sequential, lambda model: model])
+def test_a_shared_backbone_is_left_as_it_was_given(wrap):
+    backbone = nn.Sequential(nn.Linear(8, 4), nn.BatchNorm1d(4), nn.Linear(4, 9))
+    given = copy.deepcopy(backbone.state_dict())
+
+    def adapt(freezes):
+        if freezes:
+            backbone.requires_grad_(False)
+        backbone[2] = nn.Linear(4, 2)
+        return wrap(backbone)
+
+    first = search(adapt, {"freezes": [True, False]})
+    second = search(adapt, {"freezes": [False, True]})
+    torch.testing.assert_close(backbone.state_dict(), given, rtol=0, atol=0)
+    assert backbone.training and all(one.requires_grad and one.grad is None for one in backbone.parameters())
+    assert len(set(column(first, "value")) & set(column(second, "value"))) == 2
+    check_best_model(first)
+
+
+@pytest.mark.parametrize("options", [{}, {"n_fold": 2, "val_data": None}])
+def test_no_trial_finds_an_earlier_model_in_memory(options):
+    alive = weakref.WeakSet()
+    counts = []
+
+    def build_counted():
+        counts.append(len(alive))
+        model = build()
+        model.itself = [model]
+        alive.add(model)
+        return model
+
+    result = search(build_counted, {"lr": [0.1, 0.2, 0.3]}, callbacks=[nnlo.Callback()], **options)
+    assert set(counts[:-1]) == {0} and list(alive) == [result.best_model]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["forward", "build"])
+def test_a_trial_that_waits_from_the_start_fails_alone(place, monkeypatch):
+    def build_waiting(waits):
+        if waits == "build":
+            queue.Queue().get()
+        model = build()
+        if waits == "forward":
+            model.register_forward_hook(lambda *_: queue.Queue().get())
+        return model
+
+    search(build, {"width": [4]})  # which imports what is needed
+    monkeypatch.setattr(watchdog, "MIN_SECONDS", 1.0)
+    monkeypatch.setattr(watchdog.Watchdog, "has_faulthandler", False)
+    result = search(build_waiting, {"waits": [place, None]}, trial_timeout=1.4, epochs=1)
+    assert result.best_params == {"waits": None}
+    assert sum("it hangs" in str(reason) for reason in column(result, "reason")) == 1
+
+
+def compile_keras(keras, *layers, l2=0.0):
+    head = keras.layers.Dense(1, "sigmoid", kernel_regularizer=keras.regularizers.L2(l2))
+    model = keras.Sequential([keras.Input((8,)), *layers, head])
+    model.compile("rmsprop", "binary_crossentropy", metrics=[keras.metrics.AUC()])
+    return model
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", [None, "sgd", "SGD"])
+def test_the_best_keras_model_has_the_searched_optimizer_and_the_same_metric(optimizer):
+    keras = pytest.importorskip("keras")
+    keras.metrics.AUC()  # the next one would be auc_1
+    space = {"lr": [0.25], "momentum": [0.5]}
+    if optimizer:
+        space["optimizer"] = [keras.optimizers.SGD if optimizer == "SGD" else optimizer]
+    result = search(lambda: compile_keras(keras), space, figure_of_merit="val_auc,max")
+    best = result.best_model.optimizer
+    assert isinstance(best, keras.optimizers.SGD if optimizer else keras.optimizers.RMSprop)
+    assert (float(best.learning_rate), best.momentum) == (0.25, 0.5)
+    assert result.best_model.evaluate(*VAL, verbose=0, return_dict=True)["auc"] == pytest.approx(result.best_value)
+
+
+@pytest.mark.slow
+def test_shared_keras_layers_are_left_as_they_were_given(warnings):
+    keras = pytest.importorskip("keras")
+    backbone = keras.Sequential([keras.Input((8,)), keras.layers.Dense(4), keras.layers.BatchNormalization()])
+    given = backbone.get_weights()
+    result = search(lambda unused: compile_keras(keras, backbone), {"unused": [1, 2]})
+    torch.testing.assert_close(backbone.get_weights(), given, rtol=0, atol=0)
+    assert len(set(column(result, "value"))) == 1 and not warnings
+    assert result.best_model.evaluate(*VAL, verbose=0)[0] == pytest.approx(result.best_value, rel=1e-5)
+
+
+@pytest.mark.slow
+def test_different_keras_regularisers_are_noticed(warnings):
+    keras = pytest.importorskip("keras")
+    search(lambda l2: compile_keras(keras, l2=l2), {"l2": [0.01, 0.1]})
+    assert ["regularisers in their models" in text for text in warnings] == [True]
