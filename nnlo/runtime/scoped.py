@@ -8,7 +8,10 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import psutil
 import torch
+
+from nnlo.runtime.memory import release_freed_memory
 
 #: cuBLAS gives the same bits in every run only with one of its fixed workspaces.
 _CUBLAS_WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
@@ -54,6 +57,8 @@ def collect_afterwards() -> Iterator[None]:
     if _last_collection is not None:
         yield
         return
+    process = psutil.Process()
+    resident = process.memory_info().rss
     thresholds = gc.get_threshold()
     gc.set_threshold(thresholds[0], max(thresholds[1], _YOUNG_COLLECTIONS))
     _last_collection = _count_promotions(), time.monotonic()
@@ -62,6 +67,7 @@ def collect_afterwards() -> Iterator[None]:
     finally:
         try:
             collect_now()
+            release_freed_memory(process.memory_info().rss - resident)
         finally:
             _last_collection = None
             gc.set_threshold(*thresholds)
