@@ -173,9 +173,9 @@ def search(
             Within it, `fit` and `init` use the ranks of its block, which has one rank by default. Nothing that it
             changes is reset, and the search takes no options of a training.
         space: The values to try, by name: a list of choices, `(low, high)`, `(low, high, "log")`, `(low, high, step)`,
-            or a dict as in a `--search-space` file. Two ints give whole numbers. Names that `build` takes go to it
-            alone; the others are options of `fit` or settings of the optimizer. Its `**kwargs` get the names that are
-            no options.
+            or a dict as in a `--search-space` file. Two ints give whole numbers. A name goes to `build` and to the
+            optimizer, scheduler, loss and step functions that take it; the others are options of `fit` or settings of
+            the optimizer. The `**kwargs` of `build` get the names that are no options.
         train_data: The training data, in any form that `fit` takes.
         val_data: The validation data, by which trials are compared.
         trials: The number of trials; 10 by default.

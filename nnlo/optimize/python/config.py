@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import io
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -30,7 +31,7 @@ from nnlo.optimize.python.keywords import check_space, translate_keywords
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES
 from nnlo.optimize.training.checks import describe_model_loss
-from nnlo.optimize.training.shared_objects import SharedObjects, separate_model
+from nnlo.optimize.training.shared_objects import ModelParts, SharedObjects, separate_model
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_plain_value
 from nnlo.resolve.fit import (
@@ -45,9 +46,10 @@ from nnlo.resolve.fit import (
 )
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, training_sections
-from nnlo.runtime.scoped import collect_afterwards
+from nnlo.runtime.scoped import collect_afterwards, collect_now
 from nnlo.runtime.watchdog import Hung
 from nnlo.storage.provenance import list_layers, spell_value
+from nnlo.tensors.pt_files import read_pt
 from nnlo.training.config.core import TrainingArguments, model_option_names
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
 from nnlo.training.stopping import EarlyStopping
@@ -262,27 +264,29 @@ class PythonSearchConfig(SearchConfig):
         data = (self._data[0], None) if self.search.n_fold > 1 else self._data
         return build_fit_manager(self._option_set, trial_options, model, data, comm, **overrides)
 
-    def build_best_model(self, parameters: Parameters, state: Any) -> Any:
-        """The user's model for `parameters`, in eval mode, with the weights in `state` and with no shared layers."""
+    def build_best_model(self, parameters: Parameters, weights: bytes) -> Any:
+        """The user's model for `parameters`, in eval mode, with the `weights` of a .pt file and no shared layers."""
         with collect_afterwards():
             try:
-                return self._build_separate_model(self._own_options(parameters), state)
+                return self._build_separate_model(self._own_options(parameters), weights)
             finally:
                 self._shared.restore()
 
-    def _build_separate_model(self, options: Mapping[str, Any], state: Any) -> Any:
+    def _build_separate_model(self, options: Mapping[str, Any], weights: bytes) -> Any:
         self._shared.begin_trial()
-        other = self._build_model(options)  # what two models have in common is shared
+        first_parts = ModelParts(self._build_model(options))  # what two models have in common is shared
         self._shared.begin_trial()
+        collect_now()
         module = self._build_model(options)
-        self._shared.save([adapter_of(other).model])
-        load_stored_state(module, state, Path("best_weights.pt"))
+        shared = first_parts.find_shared(module)
+        self._shared.save(shared)
+        load_stored_state(module, read_pt(io.BytesIO(weights)), Path("best_weights.pt"))
         if adapter_of(module).is_keras:
             algo = self._resolve(options).algo()
             optimizer = algo.algorithm.worker_optimizer or algo.optimizer
             keras_adapter().compile_as_trained(adapter_of(module).model, optimizer, _as_keras_loss(options.get("loss")))
         try:
-            return separate_model(module.eval(), other)
+            return separate_model(module.eval(), shared)
         except Exception as error:
             LOG.warning(
                 "the layers that all trials share cannot be copied (%s), so they keep the weights of best_model: "

@@ -125,6 +125,7 @@ def _read_weights(plan: SearchPlan, best: Trial) -> bytes:
     assert plan.reporter is not None
     if plan.reporter.best_weights is not None:
         trial, weights = plan.reporter.best_weights
+        plan.reporter.best_weights = None  # so that the weights are not in memory twice
         if (trial.number, trial.figure) == (best.number, best.figure):
             return read_packed_state(weights)
     if plan.files is not None and (weights := plan.files.read_weights(best)):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import socket
 import tempfile
 from collections.abc import Callable, Mapping
@@ -23,7 +22,6 @@ from nnlo.optimize.python.result import SearchResult as SearchResult
 from nnlo.optimize.python.result import run_to_result
 from nnlo.optimize.trial import Trial
 from nnlo.runtime.status import report_success
-from nnlo.tensors.pt_files import read_pt
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.seeds import read_script_seed
@@ -92,4 +90,4 @@ async def _make_scratch_folder(stack: ExitStack, transport: Transport) -> Path:
 
 
 def _build_best_model(config: PythonSearchConfig, best: Trial, weights: bytes) -> Any:
-    return config.build_best_model(best.parameters, read_pt(io.BytesIO(weights)))
+    return config.build_best_model(best.parameters, weights)

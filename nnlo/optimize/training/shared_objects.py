@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Iterable
+import weakref
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -72,17 +73,30 @@ def _list_outside_modules(path: str, value: Any) -> dict[Any, Any]:
     return {} if isinstance(value, nn.Module) or is_keras(value, "KerasSaveable") else list_settings(path, value)
 
 
-def separate_model(module: nn.Module, other: nn.Module) -> Any:
-    """The user's model in `module`, with copies of the layers and tensors that it shares with the `other` model."""
+class ModelParts:
+    """Knows the layers and tensors of a model without keeping them alive, to find those that another model has too."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._references = [weakref.ref(_identify(part)) for part in _list_parts(adapter_of(module).model)]
+
+    def find_shared(self, module: nn.Module) -> list[Any]:
+        """The layers and tensors of `module` that the first model has had."""
+        alive = [reference() for reference in self._references]
+        known = set(map(id, alive))
+        return [part for part in _list_parts(adapter_of(module).model) if id(_identify(part)) in known]
+
+
+def separate_model(module: nn.Module, shared: Sequence[Any]) -> Any:
+    """The user's model in `module`, with copies in place of the `shared` layers and tensors."""
     adapter = adapter_of(module)
     model = adapter.unwrap()
-    foreign = set(map(_identify, _list_parts(adapter_of(other).model)))
-    parts = _list_parts(model)
-    own = {id(part): part for part in parts if _identify(part) not in foreign}
-    if all(id(part) in own for part in parts):
+    if not shared:
         return model
     if adapter.is_keras:
         return keras_adapter().copy_model(model)
+    within = [part for owner in shared if isinstance(owner, nn.Module) for part in _list_parts(owner)]
+    shared_ids = set(map(id, [*shared, *within]))
+    own = {id(part): part for part in _list_parts(model) if id(part) not in shared_ids}
     memo: dict[int, Any] = {}
     for owner in model.modules():  # deepcopy refuses computed tensors, such as the weight of weight_norm
         computed = [value for value in vars(owner).values() if isinstance(value, Tensor) and not value.is_leaf]
@@ -100,7 +114,7 @@ def _list_parts(model: nn.Module) -> list[Any]:
     return [*model.modules(), *model.parameters(), *model.buffers()]
 
 
-def _identify(part: Any) -> int:
+def _identify(part: Any) -> Any:
     """Different tensors may have the same memory, as after `nn.Embedding.from_pretrained`."""
     has_memory = isinstance(part, Tensor) and not is_lazy(part) and part.layout is torch.strided
-    return (has_memory and part.untyped_storage().data_ptr()) or id(part)
+    return part.untyped_storage() if has_memory else part

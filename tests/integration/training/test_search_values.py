@@ -156,6 +156,18 @@ def test_a_shared_backbone_is_left_as_it_was_given(wrap):
     check_best_model(first)
 
 
+def test_pretrained_values_are_not_trained_through_a_parameter_that_shares_their_memory():
+    pretrained = torch.ones(2, 8)
+
+    def build_pretrained():
+        model = nn.Linear(8, 2)
+        model.weight = nn.Parameter(pretrained)
+        return model
+
+    check_best_model(search(build_pretrained, {"lr": [0.1, 0.2]}))
+    assert torch.equal(pretrained, torch.ones(2, 8))
+
+
 @pytest.mark.parametrize("options", [{}, {"n_fold": 2, "val_data": None}])
 def test_no_trial_finds_an_earlier_model_in_memory(options):
     alive = weakref.WeakSet()
@@ -169,7 +181,7 @@ def test_no_trial_finds_an_earlier_model_in_memory(options):
         return model
 
     result = search(build_counted, {"lr": [0.1, 0.2, 0.3]}, callbacks=[nnlo.Callback()], **options)
-    assert set(counts[:-1]) == {0} and list(alive) == [result.best_model]
+    assert set(counts) == {0} and list(alive) == [result.best_model]
 
 
 @pytest.mark.slow
