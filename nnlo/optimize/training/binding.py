@@ -71,6 +71,8 @@ class FunctionArguments:
             for parameter in _list_parameters(role, function):
                 if parameter.kind is parameter.VAR_KEYWORD:
                     open_ended.append(role)
+                elif parameter.name in source.parameters and _is_of_library(function):
+                    continue  # such as the reduction of a squeeze-and-excitation block, which is not the loss's
                 elif name := searched.get(ALIASES.get(parameter.name, parameter.name)):
                     self._keywords[role][name] = parameter.name
         left = {name: name for name in unknown if name in values and not self.takers(name)}
@@ -141,6 +143,10 @@ def _load_loss(source: ModelSpec, name: str) -> Any:
 
 def _unwrap(function: Any) -> Any:
     return function.func if isinstance(function, partial) else function
+
+
+def _is_of_library(function: Any) -> bool:
+    return str(getattr(_unwrap(function), "__module__", "")).partition(".")[0] in ("torch", "keras")
 
 
 def _list_parameters(role: str, function: Any) -> list[inspect.Parameter]:

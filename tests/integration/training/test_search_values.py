@@ -241,3 +241,13 @@ def test_different_keras_regularisers_are_noticed(warnings):
     keras = pytest.importorskip("keras")
     search(lambda l2: compile_keras(keras, l2=l2), {"l2": [0.01, 0.1]})
     assert ["regularisers in their models" in text for text in warnings] == [True]
+
+
+@pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(), nn.functional.cross_entropy])
+def test_a_name_of_the_model_does_not_reach_a_loss_of_torch(loss):
+    def make(reduction):
+        return nn.Sequential(nn.Linear(8, 8 // reduction), nn.Linear(8 // reduction, 2))
+
+    x, y = torch.randn(20, 8), torch.arange(20) % 2
+    result = nnlo.search(make, {"reduction": [2]}, (x, y), (x, y), loss=loss, epochs=1, verbose=False)
+    assert result.best_value == pytest.approx(loss(result.best_model(x), y).item())
