@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
 from typing import Protocol
 
 from nnlo.errors import LauncherLost, StrandedError
+from nnlo.runtime.clock import running_time
 
 #: Seconds between two checks.
 INTERVAL = 1.0
@@ -48,7 +48,7 @@ class LivenessMonitor:
 
         Raises StrandedError or LauncherLost if this rank cannot continue.
         """
-        now = time.monotonic()
+        now = running_time()
         if now < self._next_check:
             return False
         self._next_check = now + self.interval
@@ -73,7 +73,7 @@ class LivenessMonitor:
         if self.failures:
             self.lose(peer)
         else:
-            self._disconnected.setdefault(peer, time.monotonic())
+            self._disconnected.setdefault(peer, running_time())
 
     def close(self) -> None:
         """Drop the callback. Otherwise, a cycle of references would keep the memory that ranks have shared."""

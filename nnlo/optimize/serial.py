@@ -14,6 +14,7 @@ from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment
 from nnlo.optimize.search import Search
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer
 from nnlo.optimize.trial import Metrics, Status
+from nnlo.runtime.clock import wait_running
 from nnlo.training.signals import SignalCatcher
 
 BLOCK = 1
@@ -75,20 +76,22 @@ class SerialDispatcher(DispatcherLink):
     @contextmanager
     def _mark_if_overdue(self, seconds: float) -> Iterator[None]:
         """If the body takes longer, the journal says so before the process can be ended for hanging."""
+        has_ended = threading.Event()
 
         def mark() -> None:
-            with self._lock:
-                self.search.mark_overdue()
+            if not wait_running(has_ended.wait, seconds):
+                with self._lock:
+                    self.search.mark_overdue()
 
         if seconds == math.inf:
             yield
             return
-        timer = threading.Timer(seconds, mark)
+        timer = threading.Thread(target=mark)
         timer.start()
         try:
             yield
         finally:
-            timer.cancel()
+            has_ended.set()
             timer.join()
 
     async def report_epoch(self, epoch: int, value: float, metrics: Metrics | None = None) -> EpochVerdict:

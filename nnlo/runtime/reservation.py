@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import OptionsError, Superseded
+from nnlo.runtime.clock import running_time
 from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.status import read_json
 
@@ -60,9 +61,9 @@ class Reservation:
         self._released = threading.Event()
         if _is_earlier_attempt(read_json(path).get("job", ""), job):
             path.unlink(missing_ok=True)  # its process may live on, cut off, and keep the lock on the old file
-        deadline = time.monotonic() + LOCK_SECONDS
+        deadline = running_time() + LOCK_SECONDS
         while not self._try_to_take():
-            if time.monotonic() > deadline:
+            if running_time() > deadline:
                 other = read_json(path)
                 where = f" (process {other['pid']} on {other['host']})" if "pid" in other else ""
                 raise OptionsError(f"{subject}: another job is writing there{where}: end it, or {advice}")
@@ -94,8 +95,8 @@ class Reservation:
         other = read_json(self._path)
         if "pid" not in other or (has_lock and other["host"] == self._holder["host"]):
             return False
-        deadline = time.monotonic() + LEASE_SECONDS
-        while time.monotonic() < deadline:
+        deadline = running_time() + LEASE_SECONDS
+        while running_time() < deadline:
             time.sleep(_POLL_SECONDS)
             if (latest := read_json(self._path)) != other:
                 return "pid" in latest

@@ -1,7 +1,7 @@
 """Ends a rank whose own work hangs, so that the others, or a supervisor, can treat it as lost.
 
 The watchdog times a rank's own work, never how long it waits for other ranks. If native code hangs without releasing
-the GIL, the watchdog's thread cannot run, and Python's faulthandler ends the process.
+the GIL, the watchdog's thread cannot run, and an alarm ends the process. Suspensions count for neither.
 
 Within `interrupt_hangs`, work that hangs on the main thread first gets an exception, which saves the process.
 """
@@ -14,7 +14,6 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -25,17 +24,17 @@ import psutil
 
 from nnlo.errors import Cause
 from nnlo.logs import log_fatal_error
+from nnlo.runtime.alarm import STDERR, cancel_alarm, set_alarm
+from nnlo.runtime.clock import running_time
 from nnlo.runtime.forks import ParentOnly, reset_in_children
 from nnlo.runtime.status import report_status
 
 T = TypeVar("T")
 
-STDIN = 0
-STDERR = 2
 #: The number of checks within the time limit.
 CHECKS = 8
-#: The time limit of faulthandler, as a multiple of the watchdog's own.
-FAULTHANDLER_FACTOR = 1.25
+#: The time limit of the alarm, as a multiple of the watchdog's own.
+ALARM_FACTOR = 1.25
 #: The least time limit of work other than a training batch: it may import libraries, or run at a low priority.
 MIN_SECONDS = 10.0
 #: Activities for `watched`. The first may take any time for as long as it reads data or validates batches.
@@ -79,8 +78,6 @@ class Watchdog:
     current: Watchdog | None = None
     #: The time limit of `interrupt_hangs`; None outside of it.
     trial_limit: float | None = None
-    #: False in the fork of a watched process, where faulthandler would wait for ever for its parent's thread.
-    has_faulthandler = True
 
     def __init__(self, seconds: float = 0.0, name: str = "") -> None:
         self._flag = "--stall-timeout"
@@ -116,12 +113,11 @@ class Watchdog:
         if is_running:
             Watchdog.current = self._outer
             self._thread.join()
-            if self.has_faulthandler:
-                faulthandler.cancel_dump_traceback_later()
+            cancel_alarm()
 
     def begin(self) -> None:
         """Start to time a training batch."""
-        self._since = time.monotonic()
+        self._since = running_time()
         if not self._trains:
             self._trains = True
             if self._thread.is_alive():  # its next check comes too late if this batch never releases the GIL
@@ -137,19 +133,14 @@ class Watchdog:
             self.begin()
         for work in list(self.work):
             if work.activity == SET_UP:
-                work.since = time.monotonic()
+                work.since = running_time()
 
     def _monitor(self) -> None:
         interval = min(self._seconds, MIN_SECONDS) / CHECKS
-        checked = time.monotonic()
-        resumed = -math.inf
         while not self._stopped.wait(interval):
             self._set_alarm()
-            now = time.monotonic()
-            if now - checked > self._other_seconds:  # the whole process was suspended, as by Ctrl-Z
-                resumed = now
-            checked = now
-            if now - resumed > min(self._seconds, MIN_SECONDS) and now - self._interrupted_at > MIN_SECONDS:
+            now = running_time()
+            if now - self._interrupted_at > MIN_SECONDS:
                 self._check(now)
 
     def _check(self, now: float) -> None:
@@ -170,15 +161,13 @@ class Watchdog:
                 on_check(work.activity, now - work.since)
 
     def _set_alarm(self) -> None:
-        if os.isatty(STDIN) or not self.has_faulthandler:  # faulthandler would take a pause by Ctrl-Z for a stall
-            return
         seconds = self._seconds if self._trains else self._other_seconds
-        faulthandler.dump_traceback_later(FAULTHANDLER_FACTOR * seconds, exit=True, file=STDERR)
+        set_alarm(ALARM_FACTOR * seconds)
 
     def _end_hang(self, symptom: str, is_on_main_thread: bool) -> None:
         if self._may_interrupt and is_on_main_thread:
             self._may_interrupt = False
-            self._interrupted_at = time.monotonic()
+            self._interrupted_at = running_time()
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
         else:
             self._kill_process(symptom)
@@ -194,7 +183,6 @@ class Watchdog:
 
 
 def _forget_watchdog() -> None:
-    Watchdog.has_faulthandler &= Watchdog.current is None
     Watchdog.current = None
     Watchdog.trial_limit = None
 
@@ -234,7 +222,7 @@ def watched(activity: str) -> Iterator[None]:
     if watchdog is None:
         yield
         return
-    work = _Work(activity, time.monotonic(), threading.current_thread() is threading.main_thread())
+    work = _Work(activity, running_time(), threading.current_thread() is threading.main_thread())
     if work.is_on_main_thread:
         watchdog.restart_timers()
     watchdog.work.append(work)

@@ -56,11 +56,11 @@ def body_a_block_goes_on_after_a_slow_trial(comm):
     """The time limit has a clock that races in the slow trial, and stands still in the others."""
 
     def build_model(is_faulty):
-        clock.monotonic.side_effect = itertools.count(step=TRIAL_SECONDS + 1 if is_faulty else 0)
+        clock.side_effect = itertools.count(step=TRIAL_SECONDS + 1 if is_faulty else 0)
         return build()
 
-    with mock.patch.object(callbacks, "time") as clock:
-        clock.monotonic.return_value = 0
+    with mock.patch.object(callbacks, "running_time") as clock:
+        clock.return_value = 0
         assert search_three_trials(comm, build_model) == ["done", "pruned", "done"]
 
 
@@ -71,8 +71,8 @@ class WatchdogClock:
         self._now = 0
         self._end = 0
 
-    def monotonic(self):
-        self._now = min(self._now + 1, self._end)  # the watchdog would take a leap for a suspended process
+    def read(self):
+        self._now = min(self._now + 1, self._end)
         return self._now
 
     def hang(self):
@@ -97,5 +97,5 @@ def body_a_block_goes_on_after_a_trial_that_hangs(comm, place):
             clock.hang()
         return model
 
-    with mock.patch.multiple(watchdog, time=clock, CHECKS=1000):
+    with mock.patch.multiple(watchdog, running_time=clock.read, CHECKS=1000):
         assert search_three_trials(comm, build_model) == ["done", "failed", "done"]

@@ -127,13 +127,10 @@ def test_no_rank_outlives_its_launcher(mpi: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("transport", "how"), [("mpi", "sleep"), ("shm", "held")])
 def test_workers_that_hang_are_lost(transport: str, how: str) -> None:
-    """The second one is stopped, so that it cannot end itself: rank 0 gives it up, and it does not hold up the end.
-
-    The launcher's exit code is that of a rank that left with one, as faulthandler has it do.
-    """
+    """The second one is stopped, so that it cannot end itself: rank 0 gives it up, and it does not hold up the end."""
     program = [str(SCRIPT.with_name("stalling.py")), transport, how, "stopped"]
     result = launch(4, program, mpi="openmpi", flags=SURVIVES, timeout=60)
-    assert result.code == (how == "held"), result
+    assert result.code == 0, result
     assert result.stdout == "done [2, 3] 512\n"
     assert "rank 2 is lost" in result.stderr and "stalling.py" in result.stderr, "where it hung"
     assert "nothing was heard of rank 3 on " in result.stderr

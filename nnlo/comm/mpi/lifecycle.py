@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import faulthandler
 import os
 import re
 import signal
@@ -16,6 +15,7 @@ from typing import NoReturn
 
 from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.errors import MpiFault
+from nnlo.runtime.alarm import cancel_alarm, set_alarm
 from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.launcher import detach_from_srun_shell
 from nnlo.runtime.mpi_library import (
@@ -36,7 +36,6 @@ try:
 except (ImportError, RuntimeError) as error:
     raise MpiFault(describe_missing_library(error)) from None
 
-STDERR = 2
 #: Seconds within which all ranks of a ULFM job must start: MPI would wait for ever for one that died before.
 START_TIMEOUT = 1800.0
 #: How often to call MPI for it to notice deaths, as one call in eight looks for them.
@@ -75,15 +74,15 @@ def _default_sigint() -> Iterator[None]:
 
 
 def _init_mpi() -> None:
-    """Initialise MPI. With ULFM, faulthandler ends this process if that takes too long, since nothing else would."""
+    """Initialise MPI. With ULFM, an alarm ends this process if that takes too long, since nothing else would."""
     level = getattr(MPI, f"THREAD_{_THREAD_LEVEL.upper()}")
     detach_from_srun_shell()
     if has_ulfm():
-        faulthandler.dump_traceback_later(START_TIMEOUT, exit=True, file=STDERR)
+        set_alarm(START_TIMEOUT)
     with _default_sigint():
         MPI.Init_thread(level)
     if has_ulfm():
-        faulthandler.cancel_dump_traceback_later()
+        cancel_alarm()
 
 
 if not MPI.Is_initialized():

@@ -16,6 +16,7 @@ from nnlo.comm.base import SendRequest, Waitable
 from nnlo.comm.liveness import FailureSource, LivenessMonitor
 from nnlo.comm.shm.host import MAX_SLEEP, MAX_SLEEP_WITH_MPI, HostEndpoint
 from nnlo.errors import PeerLost
+from nnlo.runtime.clock import running_time
 
 
 class PendingOp(Protocol):
@@ -104,7 +105,7 @@ class ProgressEngine:
     def __init__(
         self, host: HostEndpoint | None, comm: Any, failures: FailureSource | None = None, direct: bool = False
     ) -> None:
-        self.began = time.perf_counter()
+        self.began = running_time()
         self.host = host
         self._comm = comm
         self.uses_mpi = host is None or len(host.peers) < comm.size
@@ -122,7 +123,7 @@ class ProgressEngine:
             host.on_disconnect = self.liveness.on_disconnect
 
     def clock(self) -> float:
-        return time.perf_counter() - self.began
+        return running_time() - self.began
 
     @property
     def can_block(self) -> bool:

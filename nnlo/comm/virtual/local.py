@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, nullcontext
@@ -18,6 +17,7 @@ from nnlo.comm.virtual.rng import RandomStates, SharedRandomState
 from nnlo.comm.virtual.scheduler import VirtualGroup, VirtualProcess
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.runtime.clock import running_time
 
 T = TypeVar("T")
 
@@ -33,7 +33,7 @@ class LocalWorld(VirtualWorld):
         super().__init__(size, hosts=[Host(tuple(range(size)), os.cpu_count() or 1)], costs=NO_COSTS, direct=True)
 
     def _reset(self) -> None:
-        self._since = time.perf_counter()
+        self._since = running_time()
         self._task_ended = threading.Condition()
         self._ended: deque[Callable[[], None]] = deque()
         self._running_tasks = 0
@@ -41,7 +41,7 @@ class LocalWorld(VirtualWorld):
         super()._reset()
 
     def now(self) -> float:
-        return time.perf_counter() - self._since
+        return running_time() - self._since
 
     def start(self, main: Main[T]) -> Generator[None, Any, T | None]:
         try:

@@ -34,6 +34,7 @@ from torch.utils.data import DataLoader, Dataset
 from nnlo.data.datasets import transfer
 from nnlo.errors import DataError
 from nnlo.logs import LOG
+from nnlo.runtime.clock import wait_running
 from nnlo.runtime.launcher import LAUNCHERS
 from nnlo.runtime.rng import isolated_rng
 from nnlo.torch_compat import set_worker_info
@@ -170,7 +171,7 @@ class _LoaderProcess:
     def _exchange(self, method: str, arguments: tuple[Any, ...]) -> Any:
         with suppress(EOFError, OSError):
             self._connection.send((method, arguments))
-            if self._connection.poll(self._timeout):
+            if wait_running(self._connection.poll, self._timeout):
                 return transfer.receive(self._connection)
             self._process.kill()  # its late answer would be taken for the answer to the next call
             raise DataError(f"a loader process has given no batch in {self._timeout} s: raise the DataLoader's timeout")

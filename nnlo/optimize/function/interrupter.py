@@ -6,7 +6,6 @@ import math
 import os
 import signal
 import threading
-import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -16,6 +15,7 @@ from typing import Any
 
 from nnlo.errors import Cause
 from nnlo.logs import LOG
+from nnlo.runtime.clock import running_time
 from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.status import report_status
 from nnlo.runtime.watchdog import MIN_SECONDS
@@ -43,7 +43,7 @@ class Interrupter:
     """
 
     def __init__(self, seconds: float, signals: SignalCatcher, may_end_job: bool) -> None:
-        self._deadline = time.monotonic() + seconds
+        self._deadline = running_time() + seconds
         self._signals = signals
         self._may_end_job = may_end_job
         self._quiet_until = -math.inf  # after an interruption, the function has time to clean up
@@ -58,12 +58,12 @@ class Interrupter:
     def raise_if_due(self) -> None:
         if self._is_due:
             self.has_interrupted = True
-            self._quiet_until = time.monotonic() + MIN_SECONDS
+            self._quiet_until = running_time() + MIN_SECONDS
             raise TrialInterrupted(self._signals.caught or "trial_timeout")
 
     @property
     def _is_due(self) -> bool:
-        now = time.monotonic()
+        now = running_time()
         return (now > self._deadline or self._signals.caught is not None) and now > self._quiet_until
 
     @contextmanager
@@ -81,12 +81,12 @@ class Interrupter:
             yield
 
     def _send_signals(self) -> None:
-        polls_left = round(3 * MIN_SECONDS / _POLL_SECONDS)  # no clock, which would go on while the job is suspended
+        give_up_at = self._deadline + 3 * MIN_SECONDS
         while not self._has_returned.wait(_POLL_SECONDS):
             if self._is_due:
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
-            polls_left -= time.monotonic() > self._deadline
-            if polls_left == 0:
+            if running_time() > give_up_at:
+                give_up_at = math.inf
                 self._give_up()
 
     def _handle_signal(self, number: int, frame: FrameType | None) -> None:

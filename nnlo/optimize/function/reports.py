@@ -7,7 +7,6 @@ verdict on the first rank's report of the same number, so that all stop after th
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +16,7 @@ from nnlo.logs import warn_once
 from nnlo.optimize.function.figures import Figures, read_figures
 from nnlo.optimize.protocol import EpochDecision
 from nnlo.optimize.training.block import DispatcherLink
+from nnlo.runtime.clock import running_time
 
 if TYPE_CHECKING:
     from nnlo.comm.mpi.block.call import BlockCall
@@ -97,8 +97,8 @@ class Reports:
     def _release_if_deadlocked(self) -> None:
         assert self._call is not None
         if self._call.notes.get(_AWAITED, 0) > len(self.figures):
-            self._awaited_since = min(self._awaited_since, time.monotonic())
-            if time.monotonic() > self._awaited_since + _DEADLOCK_SECONDS:
+            self._awaited_since = min(self._awaited_since, running_time())
+            if running_time() > self._awaited_since + _DEADLOCK_SECONDS:
                 self.release()
 
     def release(self) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import math
-import time
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
@@ -15,6 +14,7 @@ from nnlo.optimize.objective import BEST, FigureOfMerit, metrics_of
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, copy_weights
 from nnlo.optimize.training.block import DispatcherLink
 from nnlo.optimize.trial import TIMED_OUT
+from nnlo.runtime.clock import running_time
 from nnlo.tensors.pt_files import read_pt
 from nnlo.training.callbacks import Callback, Logs
 
@@ -95,9 +95,9 @@ class ReportingCallback(WeightKeeper):
             self._apply(run_coroutine(report))
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
-        if time.monotonic() - self._last_poll > POLL_SECONDS:
+        if running_time() - self._last_poll > POLL_SECONDS:
             self._apply(run_coroutine(self._link.poll_verdict()))
-            self._last_poll = time.monotonic()
+            self._last_poll = running_time()
 
     def _apply(self, verdict: EpochVerdict) -> None:
         if verdict.decision is EpochDecision.CONTINUE:
@@ -132,8 +132,8 @@ class TimeLimit(Callback):
         self._deadline = math.inf
 
     def on_train_begin(self, logs: Logs) -> None:
-        self._deadline = min(self._deadline, time.monotonic() + self.seconds)
+        self._deadline = min(self._deadline, running_time() + self.seconds)
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
-        if time.monotonic() > self._deadline and not self.manager.stop_training:
+        if running_time() > self._deadline and not self.manager.stop_training:
             self.manager.stop(TIMED_OUT, at_once=True)

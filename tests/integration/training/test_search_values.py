@@ -197,7 +197,7 @@ def test_a_trial_that_waits_from_the_start_fails_alone(place, monkeypatch):
 
     search(build, {"width": [4]})  # which imports what is needed
     monkeypatch.setattr(watchdog, "MIN_SECONDS", 1.0)
-    monkeypatch.setattr(watchdog.Watchdog, "has_faulthandler", False)
+    monkeypatch.setattr(watchdog, "set_alarm", lambda seconds: None)
     result = search(build_waiting, {"waits": [place, None]}, trial_timeout=1.4, epochs=1)
     assert result.best_params == {"waits": None}
     assert sum("it hangs" in str(reason) for reason in column(result, "reason")) == 1

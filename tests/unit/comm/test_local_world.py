@@ -10,6 +10,7 @@ import pytest
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.errors import ProtocolError
+from nnlo.runtime.clock import running_time
 from tests.support.transport_bodies import BODIES, WALL_TIME_BODIES, Body, meet, receive
 
 
@@ -54,6 +55,7 @@ def test_an_exception_of_a_rank_ends_the_world_and_its_threads() -> None:
         await meet(transport)
         await receive(transport, transport.channel(1, 1, 64))
 
+    running_time()  # the clock's thread stays
     before = threading.active_count()
     with pytest.raises(ValueError, match="on purpose"):
         LocalWorld(2).run(main)

@@ -1,15 +1,11 @@
 """The watchdog's last resort; tests/mpi/test_stalls.py has work that really hangs."""
 
-import faulthandler
-import os
-
 from nnlo.runtime.watchdog import Watchdog
 
 
 def test_the_limit_of_a_batch_holds_from_the_first_one_even_if_it_keeps_the_gil(monkeypatch):
     limits = []
-    monkeypatch.setattr(os, "isatty", lambda _: False)
-    monkeypatch.setattr(faulthandler, "dump_traceback_later", lambda seconds, **_: limits.append(seconds))
+    monkeypatch.setattr("nnlo.runtime.watchdog.set_alarm", limits.append)
     watchdog = Watchdog(8.0)
     watchdog.start()
     try:
