@@ -29,17 +29,25 @@ def _run_landscape(words: Sequence[str]) -> NoReturn:
     landscape.main(words)
 
 
+def _run_send(words: Sequence[str]) -> NoReturn:
+    from nnlo.reporting.tracking.command import send_rest
+
+    run(f"{PROG} send", lambda: send_rest(words))
+
+
 #: By name, the functions that run a subcommand: they take the words after its name, and exit with its code.
 COMMANDS: dict[str, Callable[[Sequence[str]], NoReturn]] = {
     "doctor": _run_doctor,
     "landscape": _run_landscape,
     "supervise": supervisor.main,
+    "send": _run_send,
 }
 USAGE = f"""usage: {PROG} COMMAND [options]
 
   doctor     {doctor.DESCRIPTION}
   landscape  Measure the shape of a minimum: the spectrum of the Hessian, sharpness, slices and trajectories.
   supervise  {supervisor.DESCRIPTION}
+  send       Send a tracker what a job has left unsent.
 
 These commands are typed without "{PROG}":
 

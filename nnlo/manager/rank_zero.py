@@ -90,7 +90,8 @@ async def run_rank_zero(
     """
     with ExitStack() as stack:
         if job.config.tracking.track:
-            tracking = TrackingCallback(job, history, context.provenance, reporting.files)
+            rate = job.base_rate(context.layout, context.optimized)
+            tracking = TrackingCallback(job, history, context.provenance, reporting.files, rate)
             stack.enter_context(closing(tracking))
             reporting = replace(reporting, callbacks=[*reporting.callbacks, tracking])
         await _train(transport, job, context, state, reporting, exports, history)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -19,12 +20,15 @@ class TrackingCallback(Callback):
     """Records the options and curves of a training by samples and, when it is closed, its outcome and files.
 
     A run belongs to its folder of checkpoints: a job that starts from another folder is a new run.
+    `rate` is the learning rate before any schedule; NaN if there is none.
     """
 
     retells = True
     may_stop = False
 
-    def __init__(self, job: Job, history: History, provenance: Mapping[str, Any], files: OutputFiles | None) -> None:
+    def __init__(
+        self, job: Job, history: History, provenance: Mapping[str, Any], files: OutputFiles | None, rate: float
+    ) -> None:
         self._history = history
         self._files = files
         source = job.config.checkpoints.source
@@ -34,6 +38,8 @@ class TrackingCallback(Callback):
         name = "_".join(filter(None, (history["model"], job.config.output.trial_name)))
         facts = {key: history[key] for key in ("nnlo", "ranks", "parameters", "train_samples", "val_samples")}
         facts |= {key: provenance[key] for key in ("model", "loss")}  # for a user's objects, the options have defaults
+        if not math.isnan(rate):  # the options lack the rate of a user's optimizer
+            facts["optimizer"] = {"lr": rate, **(history["arguments"].get("optimizer") or {})}
         self._client.open(MAIN, name, "training", "samples", {**history["arguments"], **facts})
 
     def on_steps_logged(self, logs: Logs) -> None:

@@ -10,7 +10,6 @@ import os
 import pickle
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,6 +18,8 @@ from typing import Any
 
 from nnlo.logs import LOG
 from nnlo.reporting.tracking import sender
+from nnlo.reporting.tracking.held_curves import HeldCurves
+from nnlo.reporting.tracking.outbox import Outbox
 from nnlo.reporting.tracking.trackers import RunDescription
 from nnlo.runtime.status import ATTEMPT_VARIABLES
 from nnlo.storage.io.atomic import remove_if_possible
@@ -27,6 +28,31 @@ from nnlo.storage.io.strict_json import to_json_value
 #: At the end, a job waits so many seconds for a tracker that works, and for one that has just been in trouble.
 _WAIT_SECONDS = 30.0
 _WAIT_SECONDS_IN_TROUBLE = 2.0
+#: The outbox of this process's last job in each run of the script.
+_LAST_OUTBOXES: dict[str, Outbox] = {}
+
+
+def start_sender(outbox: Outbox, job: int | None = None, borrowed: str | None = None) -> subprocess.Popen[bytes]:
+    """Start the sender of `outbox`; see `Sender` for `job`, and `RunDescription` for `borrowed`."""
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+    for name in ATTEMPT_VARIABLES:  # by which `nnlo supervise` would kill it before it has delivered
+        environment.pop(name, None)
+    previous = None
+    if borrowed is None:
+        environment.pop("WANDB_SERVICE", None)  # which would end with this process
+    else:
+        previous = _LAST_OUTBOXES.get(borrowed)
+        _LAST_OUTBOXES[borrowed] = outbox
+    arguments = [str(outbox.folder), str(job or ""), str(previous.folder) if previous else ""]
+    with outbox.open_messages() as messages:
+        return subprocess.Popen(
+            [sys.executable, "-P", "-m", sender.__name__, *arguments],
+            stdin=messages,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,  # mpirun would wait for a process that has its own
+            env=environment,
+            start_new_session=job is not None,  # so that it outlives a job that is killed
+        )
 
 
 class SenderProcess:
@@ -37,22 +63,13 @@ class SenderProcess:
         self.borrowed = _find_open_run(tracker)
         self._is_in_trouble = False
         self._has_warned = False
+        self._is_warning_current = False
         self._unwritten = b""
-        self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
-        for name in ATTEMPT_VARIABLES:  # by which `nnlo supervise` would kill it before it has delivered
-            environment.pop(name, None)
-        if self.borrowed is None:
-            environment.pop("WANDB_SERVICE", None)  # which would end with this process
-        arguments = [tracker, str(os.getpid()), str(ledger or ""), sys.argv[0]]
-        self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", sender.__name__, *arguments],
-            stdin=self._file,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,  # mpirun would wait for a process that has its own
-            env=environment,
-            start_new_session=True,  # so that it outlives a job that is killed
-        )
+        self._outbox = Outbox.create(tracker, ledger)
+        self._file = self._outbox.messages.open("ab", buffering=0)
+        self._process = start_sender(self._outbox, os.getpid(), self.borrowed)
+        if "SLURM_JOB_ID" in os.environ:  # a step that is killed takes the sender along, and can say nothing
+            LOG.info("--track %s: if this step is killed, send the rest with: %s", tracker, self._outbox.command)
         self._listener = threading.Thread(target=self._listen, name=f"nnlo {tracker}", daemon=True)
         self._listener.start()
 
@@ -63,7 +80,7 @@ class SenderProcess:
             while self._unwritten:
                 self._unwritten = self._unwritten[self._file.write(self._unwritten) :]
         except OSError as error:
-            self._warn(f"cannot write to {tempfile.gettempdir()} ({error.strerror}): make room there")
+            self._warn(f"cannot write to {self._outbox.folder} ({error.strerror}): make room there")
 
     def _listen(self) -> None:
         assert self._process.stdout is not None
@@ -73,7 +90,10 @@ class SenderProcess:
                 if kind == "location":
                     LOG.info("--track %s: %s", self.tracker, text)
                 elif kind == "trouble":
-                    self._warn(f"{text}; the job does not wait: the tracker gets what it lacks if it answers in time")
+                    self._is_warning_current |= not self._has_warned
+                    self._warn(f"{text}; the job does not wait: send what stays unsent with: {self._outbox.command}")
+                else:
+                    self._is_warning_current = False
         if code := self._process.wait():
             self._warn(f"its process has ended with code {code}; the job goes on without it")
 
@@ -83,13 +103,18 @@ class SenderProcess:
         self._has_warned = True
 
     def wait(self, since: float) -> None:
-        """Wait for the sender, which was told to close at that time. It finishes by itself if it takes too long."""
+        """Wait for the sender, which was told to close at that time. Warns if anything remains unsent."""
         self._file.close()
         self._listener.join(since + _WAIT_SECONDS_IN_TROUBLE - time.monotonic())
         while self._listener.is_alive() and not self._is_in_trouble and time.monotonic() < since + _WAIT_SECONDS:
             self._listener.join(0.1)
+        if not self._outbox.messages.exists():
+            return
+        advice = "send the rest with"
         if self._listener.is_alive():
-            self._warn(f"it is slow: process {self._process.pid} sends the rest in the background")
+            advice = f"process {self._process.pid} goes on; if it fails, or ends with a Slurm step, {advice}"
+        say = LOG.info if self._is_warning_current else LOG.warning
+        say("--track %s: part of the run is unsent: %s: %s", self.tracker, advice, self._outbox.command)
 
 
 class TrackerClient:
@@ -103,6 +128,9 @@ class TrackerClient:
 
     def __init__(self, trackers: Sequence[str], folder: Path | None, resumes: bool) -> None:
         self._senders: list[SenderProcess] = []
+        self._source = str(folder.resolve()) if folder else ""
+        self._resumes = resumes
+        self._held: HeldCurves | None = None
         for tracker in dict.fromkeys(trackers):
             ledger = folder and folder.absolute() / f"{tracker}.json"
             if ledger and not resumes:
@@ -118,11 +146,16 @@ class TrackerClient:
         for process in self._senders:
             borrowed = process.borrowed if key == sender.MAIN else None
             process.send("open", key, RunDescription(name, flat, axis, time.time(), role, borrowed))
+            if borrowed and process.tracker == "wandb":
+                self._held = HeldCurves(sys.modules["wandb"].run, axis, self._source, self._resumes)
 
     def log(self, key: str, step: int, metrics: Mapping[str, float]) -> None:
         """Add to the curves of a run; a value is left out if its metric has one at this step or a later one."""
+        values = {name: float(value) for name, value in metrics.items()}
         for process in self._senders:
-            process.send("log", key, step, time.time(), {name: float(value) for name, value in metrics.items()})
+            process.send("log", key, step, time.time(), values)
+        if self._held and key == sender.MAIN:
+            self._held.add(step, time.time(), values)
 
     def end(self, key: str, state: str, notes: Mapping[str, Any], files: Iterable[Path] = ()) -> None:
         """End a run, with its files; see `TrackedRun.end`."""

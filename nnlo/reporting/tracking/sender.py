@@ -5,7 +5,8 @@ Its standard input is a file to which the job appends JSON lines (see `nnlo.repo
     ["open", KEY, DESCRIPTION]   ["log", KEY, STEP, TIME, METRICS]   ["end", KEY, TIME, STATE, NOTES, FILES]   ["close"]
 
 It answers on its standard output with lines [KIND, TEXT]. What fails is tried again until the job closes. If the job
-dies, the sender delivers the rest, and ends the open runs as killed.
+dies, the sender delivers the rest, and ends the open runs as killed. It removes its outbox once all is delivered;
+otherwise `nnlo send` starts another sender for it.
 
 A job that resumes tells its whole history again. The ledger, a file beside its checkpoints, has the id of each run and
 the last step of each metric, so that only what is new is sent. Its lock makes a sender wait for that of the job before.
@@ -18,19 +19,20 @@ import importlib
 import json
 import math
 import os
-import re
 import signal
 import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from nnlo.errors import NnloError, describe_error
-from nnlo.reporting.tracking.trackers import TRACKERS, Point, RunDescription, TrackedRun
+from nnlo.reporting.tracking.outbox import Outbox
+from nnlo.reporting.tracking.points import AcceptedNames, Point, drop_repeats, shift_steps
+from nnlo.reporting.tracking.trackers import BORROWED_RUNS, TRACKERS, RunDescription, TrackedRun
 from nnlo.runtime.status import read_json
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.training.signals import PREEMPTION_SIGNALS
@@ -61,15 +63,17 @@ class Backlog:
 
 
 class Sender:
-    """Delivers the messages of the process `job` to a tracker; without a `ledger`, no run is resumed."""
+    """Delivers the messages in `outbox`, which the process `job` writes; `job` is None for `nnlo send`."""
 
-    def __init__(self, tracker: str, job: int, ledger: Path | None) -> None:
-        self._tracker = tracker
+    def __init__(self, outbox: Outbox, job: int | None) -> None:
+        described = outbox.read_job()
+        self._outbox = outbox
+        self._tracker = described["tracker"]
         self._job = job
-        self._path = ledger
+        self._path = Path(described["ledger"]) if described["ledger"] else None
         self._ledger: dict[str, Any] = {}
         self._backlogs: dict[str, Backlog] = {}
-        self._names: dict[str, str] = {}
+        self._names = AcceptedNames()
         self._offset = 0
         self._deadline = math.inf
         self._is_over = False
@@ -80,6 +84,8 @@ class Sender:
         importlib.import_module(self._tracker)
         threading.Thread(target=self._watch, daemon=True).start()
         self._load_ledger()
+        if self._job is None:
+            self._take_over()
         while True:
             self._read()
             is_last = self._is_over
@@ -89,6 +95,8 @@ class Sender:
                 self.reply("trouble", describe_error(error))
             else:
                 self.reply("delivered")
+                if is_last:
+                    self._remove_outbox()
             if is_last:
                 break
             due = time.monotonic() + _SEND_SECONDS
@@ -96,6 +104,30 @@ class Sender:
                 time.sleep(_POLL_SECONDS)
                 self._read()
         self._deadline = time.monotonic() + _PATIENCE_SECONDS  # for the library's handlers at exit
+
+    def _remove_outbox(self) -> None:
+        self._outbox.messages.unlink(missing_ok=True)
+        os.dup2(2, 0)  # NFS keeps the folder of an open file
+        self._outbox.remove()
+
+    def _take_over(self) -> None:
+        """Continue where the sender of a job that is over has stopped."""
+        self._read()
+        backlog = self._backlogs.get(MAIN)
+        if backlog is None:
+            return
+        own = read_json(self._outbox.ledger)
+        latest = self._ledger.get(MAIN, {})
+        if not latest or latest.get("time", 0) > backlog.description.time:
+            if latest:
+                self._path = None  # it belongs to a later job
+                if latest["id"] == own.get(MAIN, {}).get("id") and not backlog.description.borrowed:
+                    self._backlogs.clear()  # that job has resumed the run, and told its history again
+            self._ledger = own
+        if self._tracker == "wandb" and backlog.description.borrowed:  # W&B adds to a run only by reopening it
+            backlog.description = backlog.description._replace(borrowed=None)
+            self._path = None
+            os.environ.pop("WANDB_RUN_ID", None)
 
     # The job.
 
@@ -117,24 +149,12 @@ class Sender:
             case ["open", key, fields]:
                 self._backlogs.setdefault(key, Backlog(RunDescription(*fields))).ending = None
             case ["log", key, step, moment, metrics]:
-                values = {name: value if math.isfinite(value) else math.nan for name, value in metrics.items()}
-                self._backlogs[key].points.append(Point(step, moment, self._rename(values)))
+                self._backlogs[key].points.append(self._names.make_point(step, moment, metrics))
             case ["end", key, moment, state, notes, files]:
-                self._backlogs[key].ending = (state, self._rename(notes), moment)
+                self._backlogs[key].ending = (state, self._names.rename(notes), moment)
                 self._backlogs[key].files = files
             case ["close"]:
                 self._is_over = True
-
-    def _rename(self, values: dict[str, Any]) -> dict[str, Any]:
-        """The values by names that trackers accept; different names stay different."""
-        for name in values:
-            if name not in self._names:
-                parts = [re.sub(r"[^\w.\- ]", "_", part).strip("_. ") or "_" for part in name.split("/")]
-                accepted = "/".join(parts)[:200]
-                while accepted in self._names.values():
-                    accepted += "_"
-                self._names[name] = accepted
-        return {self._names[name]: value for name, value in values.items()}
 
     def reply(self, kind: str, text: str = "") -> None:
         """Tell the job the "location" of its run, that all is "delivered", or of "trouble"."""
@@ -161,18 +181,30 @@ class Sender:
         entry = self._ledger.get(key)
         if entry is None or backlog.ending is None or backlog.ending[0] != entry["state"]:
             return True
-        return bool(_drop_repeats(backlog.points, dict(entry["steps"])))
+        return bool(drop_repeats(backlog.points, dict(entry["steps"])))
 
     def _open(self, key: str, search: TrackedRun | None) -> TrackedRun:
         backlog = self._backlogs[key]
         if backlog.run is None:
             earlier = self._ledger.get(key, {}).get("id")
+            is_borrowed = backlog.description.borrowed is not None
+            if not is_borrowed and self._ledger.get(key, {}).get("is_borrowed"):
+                earlier = None  # the script of an earlier job has closed that run
+            kind = (BORROWED_RUNS if is_borrowed else TRACKERS)[self._tracker]
             with self._expect_answer():
-                backlog.run = TRACKERS[self._tracker](backlog.description, earlier, search)
+                run = kind(backlog.description, earlier, search)
+                offset = run.read_offset() if run.id != earlier else 0
+            backlog.run = run
             if backlog.run.id != earlier:
                 if key == MAIN:  # the trials in the ledger belong to another search
                     self._ledger.clear()
-                self._ledger[key] = {"id": backlog.run.id, "steps": {}, "state": None}
+                self._ledger[key] = {
+                    "id": run.id,
+                    "steps": {},
+                    "state": None,
+                    "offset": offset,
+                    "is_borrowed": is_borrowed,
+                }
                 self._save_ledger()
             if key == MAIN:
                 self.reply("location", backlog.run.location)
@@ -182,8 +214,9 @@ class Sender:
                 if entry["state"] is not None:
                     entry["steps"] = backlog.run.read_last_steps() or entry["steps"]
                 entry["state"] = "running"
+                entry["time"] = backlog.description.time
                 self._save_ledger()
-                backlog.run.begin(self._rename(backlog.description.params))
+                backlog.run.begin(self._names.rename(backlog.description.params))
             backlog.is_begun = True
         return backlog.run
 
@@ -191,7 +224,7 @@ class Sender:
         backlog = self._backlogs[key]
         entry = self._ledger[key]
         steps = dict(entry["steps"])
-        if points := _drop_repeats(backlog.points, steps):
+        if points := drop_repeats(shift_steps(backlog.points, entry.get("offset", 0)), steps):
             with self._expect_answer():
                 run.log(points)
             entry["steps"] = steps
@@ -245,29 +278,22 @@ class Sender:
         self._ledger = read_json(self._path)
 
     def _save_ledger(self) -> None:
-        if self._path is not None:
-            with suppress(NnloError), atomic_write(self._path) as scratch:  # on a full disk, the tracker still works
+        for path in filter(None, (self._path, self._outbox.ledger)):
+            with suppress(NnloError), atomic_write(path) as scratch:  # on a full disk, the tracker still works
                 scratch.write_text(json.dumps(self._ledger), encoding="utf-8")
-
-
-def _drop_repeats(points: Iterable[Point], last_steps: dict[str, int]) -> list[Point]:
-    """The values that come after the last step of their metric; brings `last_steps` up to date."""
-    kept = []
-    for point in points:
-        metrics = {name: value for name, value in point.metrics.items() if point.step > last_steps.get(name, -1)}
-        last_steps.update(dict.fromkeys(metrics, point.step))
-        if metrics:
-            kept.append(point._replace(metrics=metrics))
-    return kept
 
 
 def main() -> None:
     sys.excepthook = sys.__excepthook__  # nnlo's is for the ranks of a job
     for number in PREEMPTION_SIGNALS:  # a scheduler may signal every process of a job
         signal.signal(number, signal.SIG_IGN)
-    tracker, job, ledger, program = sys.argv[1:]
-    sys.argv = [program]  # where the libraries look for the source of a run, and its commit
-    sender = Sender(tracker, int(job), Path(ledger) if ledger else None)
+    folder, job, previous = sys.argv[1:]
+    outbox = Outbox(Path(folder))
+    sys.argv = [outbox.read_job()["program"]]  # where the libraries look for the source of a run, and its commit
+    if previous:  # the steps of this job follow those of the previous job in the run
+        with suppress(OSError):
+            Outbox(Path(previous)).open_messages().close()
+    sender = Sender(outbox, int(job) if job else None)
     try:
         sender.run()
     except Exception as error:

@@ -10,16 +10,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from nnlo.reporting.tracking.points import Point, choose_name
+
 #: The longest value of a parameter or a tag that every MLflow server takes.
 _MAX_TEXT = 500
-
-
-class Point(NamedTuple):
-    """Metrics at a step, and the time at which they were recorded."""
-
-    step: int
-    time: float
-    metrics: dict[str, float]
+#: Begins the tags that mark nnlo's curves in a script's MLflow run. Their values say what the steps count.
+_AXIS_TAG = "nnlo.axis."
 
 
 class RunDescription(NamedTuple):
@@ -61,6 +57,10 @@ class TrackedRun(ABC):
         """The last step of each metric that the run has; None if the tracker cannot tell."""
         return None
 
+    def read_offset(self) -> int:
+        """The step at which a new job begins: the last step of nnlo's earlier jobs in this run."""
+        return 0
+
     @abstractmethod
     def log(self, points: Sequence[Point]) -> None:
         """Add to the curves."""
@@ -83,9 +83,8 @@ class MlflowRun(TrackedRun):
         import mlflow
 
         os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")  # the sender reports a failure, and tries again
-        os.environ["MLFLOW_ENABLE_ASYNC_LOGGING"] = "false"
         self._client = mlflow.MlflowClient()
-        self._is_borrowed = description.borrowed is not None
+        self._axis = description.axis
         given = None if search else os.environ.get("MLFLOW_RUN_ID")
         self._run = self._find(description.borrowed or given or run_id) or self._create(description, search)
         self.id = self._run.info.run_id
@@ -121,19 +120,37 @@ class MlflowRun(TrackedRun):
         curves = {name: self._client.get_metric_history(self.id, name) for name in self._run.data.metrics}
         return {name: max(metric.step for metric in curve) for name, curve in curves.items()}
 
-    def begin(self, params: Mapping[str, Any]) -> None:
-        """MLflow cannot change a parameter, so the new value of a resumed run is a tag."""
-        from mlflow.entities import Param, RunTag
+    def read_offset(self) -> int:
+        return max(self.read_last_steps().values(), default=0)
 
-        known = self._run.data.params
-        texts = {name: str(value)[:_MAX_TEXT] for name, value in params.items()}
-        new = [Param(name, text) for name, text in texts.items() if name not in known]
-        tags = [RunTag(f"changed.{name}", text) for name, text in texts.items() if known.get(name, text) != text]
-        self._client.log_batch(self.id, params=new, tags=[*tags, RunTag("state", "running")])
+    def begin(self, params: Mapping[str, Any]) -> None:
+        self._set_params(params)
+        self._set_tags({"state": "running"})
         if self._run.info.status != "RUNNING":
             if "reason" in self._run.data.tags:  # why the job before has ended
                 self._client.delete_tag(self.id, "reason")
             self._client.update_run(self.id, status="RUNNING")
+
+    def _set_params(self, params: Mapping[str, Any]) -> None:
+        """MLflow cannot change a parameter, so the new value of a later job is a tag."""
+        from mlflow.entities import Param
+
+        new = []
+        changed = {}
+        for name, value in params.items():
+            text = str(value)[:_MAX_TEXT]
+            if name not in self._run.data.params:
+                new.append(Param(name, text))
+            elif self._run.data.params[name] != text or f"changed.{name}" in self._run.data.tags:
+                changed[f"changed.{name}"] = text
+        self._client.log_batch(self.id, params=new, synchronous=True)
+        self._set_tags(changed)
+
+    def _set_tags(self, values: Mapping[str, Any]) -> None:
+        from mlflow.entities import RunTag
+
+        tags = [RunTag(name, str(value)[:_MAX_TEXT]) for name, value in values.items()]
+        self._client.log_batch(self.id, tags=tags, synchronous=True)
 
     def log(self, points: Sequence[Point]) -> None:
         from mlflow.entities import Metric
@@ -141,18 +158,43 @@ class MlflowRun(TrackedRun):
         metrics = []
         for step, time, values in points:
             metrics += [Metric(name, value, round(1000 * time), step) for name, value in values.items()]
-        self._client.log_batch(self.id, metrics=metrics)
+        self._client.log_batch(self.id, metrics=metrics, synchronous=True)
 
     def upload(self, path: str) -> None:
         self._client.log_artifact(self.id, path)
 
     def end(self, state: str, notes: Mapping[str, Any], time: float) -> None:
-        from mlflow.entities import RunTag
+        self._set_tags({**notes, "state": state})
+        self._client.set_terminated(self.id, self._STATUS.get(state, "KILLED"), round(1000 * time))
 
-        tags = [RunTag(name, str(value)[:_MAX_TEXT]) for name, value in {**notes, "state": state}.items()]
-        self._client.log_batch(self.id, tags=tags)
-        if not self._is_borrowed:
-            self._client.set_terminated(self.id, self._STATUS.get(state, "KILLED"), round(1000 * time))
+
+class BorrowedMlflowRun(MlflowRun):
+    """An MLflow run of the user's script, whose status, parameters, tags and metrics stay as the script sets them."""
+
+    def _create(self, description: RunDescription, search: TrackedRun | None) -> Any:
+        raise LookupError(f"the store has no run {description.borrowed}: check MLFLOW_TRACKING_URI")
+
+    def read_last_steps(self) -> dict[str, int]:
+        steps = super().read_last_steps()
+        own = [name for name in steps if self._run.data.tags.get(_AXIS_TAG + name) == self._axis]
+        return {name.removeprefix("nnlo/"): steps[name] for name in own}
+
+    def begin(self, params: Mapping[str, Any]) -> None:
+        self._set_params(_mark_as_own(params))
+        self._set_tags(_mark_as_own({"state": "running", "reason": ""}))
+
+    def log(self, points: Sequence[Point]) -> None:
+        data = self._client.get_run(self.id).data
+        taken = {name for name in data.metrics if _AXIS_TAG + name not in data.tags}
+        renamed = []
+        for step, time, metrics in points:
+            renamed.append(Point(step, time, {choose_name(name, taken): value for name, value in metrics.items()}))
+        tags = {_AXIS_TAG + name for point in renamed for name in point.metrics}
+        self._set_tags(dict.fromkeys(tags - data.tags.keys(), self._axis))
+        super().log(renamed)
+
+    def end(self, state: str, notes: Mapping[str, Any], time: float) -> None:
+        self._set_tags(_mark_as_own({**notes, "state": state}))
 
 
 class WandbRun(TrackedRun):
@@ -162,13 +204,9 @@ class WandbRun(TrackedRun):
     """
 
     def __init__(self, description: RunDescription, run_id: str | None, search: TrackedRun | None) -> None:
-        self._is_borrowed = description.borrowed is not None
         self._axis = description.axis
         self._defined = {self._axis}
-        if description.borrowed is None:
-            self._run = self._open(description, run_id, search)
-        else:
-            self._run = pickle.loads(bytes.fromhex(description.borrowed))  # as W&B shares a run between processes
+        self._run = self._open(description, run_id, search)
         self.id = self._run.id
         self.group: str = self._run.group or self._run.name or self.id
         self.location = os.path.dirname(self._run.dir) if self._run.offline else self._run.url
@@ -187,20 +225,22 @@ class WandbRun(TrackedRun):
             run_id = os.environ.get("WANDB_RUN_ID", run_id or os.urandom(8).hex())
         if description.role == "search":
             group = group or f"{name}-{run_id[:8]}"
+        defaults: dict[str, Any] = {"console": "off", "program": sys.argv[0]}
+        if search is not None:
+            defaults["x_disable_stats"] = True
+        settings = {key: value for key, value in defaults.items() if f"WANDB_{key.upper()}" not in os.environ}
         return wandb.init(
             id=run_id,
             name=name,
             group=group,
             job_type=os.environ.get("WANDB_JOB_TYPE", description.role),
-            resume="allow",
+            resume=None if search is None and "WANDB_RESUME" in os.environ else "allow",
             reinit="create_new",
-            settings=wandb.Settings(console="off", program=sys.argv[0], x_disable_stats=search is not None),
+            settings=wandb.Settings(**settings),
         )
 
     def begin(self, params: Mapping[str, Any]) -> None:
-        kept = self._run.config.keys() if self._is_borrowed else ()
-        new = {name: value for name, value in params.items() if name not in kept}
-        self._run.config.update(new, allow_val_change=True)
+        self._run.config.update(params, allow_val_change=True)
         self._run.summary.update({"state": "running", "reason": None})
 
     def log(self, points: Sequence[Point]) -> None:
@@ -215,11 +255,35 @@ class WandbRun(TrackedRun):
 
     def end(self, state: str, notes: Mapping[str, Any], time: float) -> None:
         self._run.summary.update({**notes, "state": state})
-        if self._is_borrowed:
-            return
         if state == "preempted":
             self._run.mark_preempting()
         self._run.finish(exit_code=int(state in ("failed", "killed", "preempted")))
 
 
+class BorrowedWandbRun(WandbRun):
+    """A W&B run of the user's script. Its summary shows the latest values; `HeldCurves` adds the curves."""
+
+    @staticmethod
+    def _open(description: RunDescription, run_id: str | None, search: TrackedRun | None) -> Any:
+        assert description.borrowed is not None
+        return pickle.loads(bytes.fromhex(description.borrowed))  # as W&B shares a run between processes
+
+    def begin(self, params: Mapping[str, Any]) -> None:
+        self._run.config.update(_mark_as_own(params), allow_val_change=True)
+        self._run.summary.update(_mark_as_own({"state": "running", "reason": None}))
+
+    def log(self, points: Sequence[Point]) -> None:
+        latest = {name: value for point in points for name, value in point.metrics.items()}
+        self._run.summary.update(_mark_as_own(latest))
+
+    def end(self, state: str, notes: Mapping[str, Any], time: float) -> None:
+        self._run.summary.update(_mark_as_own({**notes, "state": state}))
+
+
+def _mark_as_own(values: Mapping[str, Any]) -> dict[str, Any]:
+    """The values by names that a script does not use, neither now nor later."""
+    return {f"nnlo.{name}": value for name, value in values.items()}
+
+
 TRACKERS: dict[str, type[MlflowRun | WandbRun]] = {"mlflow": MlflowRun, "wandb": WandbRun}
+BORROWED_RUNS: dict[str, type[MlflowRun | WandbRun]] = {"mlflow": BorrowedMlflowRun, "wandb": BorrowedWandbRun}

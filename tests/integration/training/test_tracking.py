@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import shlex
 import signal
 import socket
 import subprocess
@@ -159,23 +160,55 @@ def test_a_restarted_search_is_one_parent_with_a_run_for_each_trial(read, warnin
     assert not [text for text in warnings if "--track" in text]
 
 
-def test_a_loop_records_in_the_runs_that_its_script_has_opened(read, warnings):
+def test_two_loops_record_in_the_runs_of_their_script_and_leave_it_its_values(read, warnings):
     import mlflow
     import wandb
 
+    expected = []
     with mlflow.start_run(run_name="mine"), wandb.init(name="mine", config={"epochs": "own"}) as own:
-        with loops.running(track=["mlflow", "wandb"]) as run:
-            loops.train(run, loops.network(), loops.batches(8))
-            history = run.finish()
+        mlflow.set_tag("state", "own")
+        own.summary["state"] = "own"
+        for number in range(2):
+            mlflow.log_metric("lr", 7, step=number)
+            own.log({"lr": 7}, step=number)
+            with loops.running(track=["mlflow", "wandb"]) as run:
+                loops.train(run, loops.network(), loops.batches(8))
+                history = run.finish()
+            offset = expected[-1][0] if expected else 0
+            expected += [(offset + entry["samples"], entry["loss"]) for entry in history["epochs"]]
         assert read("mlflow")[0].status == "RUNNING"
-        own.log({"later": 1})
+        mlflow.log_param("epochs", "own")
     wandb.teardown()
-    assert not warnings
+    assert not warnings and not list(Path().glob(".nnlo-*"))
     for tracker in ("mlflow", "wandb"):
         (recorded,) = read(tracker)
-        assert recorded.name == "mine"
-        assert recorded.curves["loss"] == [(entry["samples"], entry["loss"]) for entry in history["epochs"]]
-    assert recorded.params["epochs"] == "own" and "later" in recorded.curves
+        assert (recorded.name, recorded.params["epochs"], recorded.notes["state"]) == ("mine", "own", "own")
+        assert recorded.curves["lr"] == [(0, 7), (1, 7)]
+        assert recorded.curves["loss"] == expected
+        assert float(recorded.params["nnlo.optimizer.lr"]) == recorded.curves["nnlo/lr"][0][1]
+
+
+def test_the_named_command_sends_the_rest_to_a_run_that_stays_closed(read, warnings, monkeypatch):
+    import mlflow
+
+    start = client.start_sender
+
+    def start_and_kill(*arguments):
+        process = start(*arguments)
+        process.kill()
+        return process
+
+    monkeypatch.setattr(client, "start_sender", start_and_kill)
+    experiment = mlflow.create_experiment(os.environ["MLFLOW_EXPERIMENT_NAME"])
+    with mlflow.start_run(experiment_id=experiment):
+        history = fit(track="mlflow", lr=None, optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.03))
+    monkeypatch.delenv("MLFLOW_TRACKING_URI")
+    command = shlex.split(warnings[-1].partition("send the rest with: ")[2])
+    subprocess.run([sys.executable, "-m", *command], check=True, timeout=200)
+    (run,) = read("mlflow")
+    assert (run.status, run.params["nnlo.optimizer.lr"]) == ("FINISHED", "0.03")
+    assert run.curves["loss"] == [(entry["samples"], entry["loss"]) for entry in history["epochs"]]
+    assert "Sequential_t_weights.pt" in run.files and not Path(command[-1]).exists()
 
 
 def test_a_tracker_that_fails_or_hangs_is_reported_once_and_not_waited_for(monkeypatch, warnings):
