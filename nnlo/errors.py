@@ -85,6 +85,12 @@ class RanksLost(TrainingError):
     cause = Cause.LOST
 
 
+class LoaderKilled(TrainingError):
+    """A signal has ended a loader process, as when memory runs out. Drivers exit with 1."""
+
+    cause = Cause.LOST
+
+
 class Superseded(TrainingError):
     """Another job has taken over the checkpoint folder or the names of the results. Drivers exit with 1."""
 

@@ -23,6 +23,7 @@ _ERROR_CLASSES = (
     errors.ProtocolError,
     errors.Stalled,
     errors.RanksLost,
+    errors.LoaderKilled,
     errors.TrainingError,
     errors.PreemptedWithoutCheckpoint,
     errors.Preempted,

@@ -32,7 +32,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from nnlo.data.datasets import transfer
-from nnlo.errors import DataError
+from nnlo.errors import DataError, LoaderKilled
 from nnlo.logs import LOG
 from nnlo.runtime.clock import wait_running
 from nnlo.runtime.launcher import LAUNCHERS
@@ -175,8 +175,10 @@ class _LoaderProcess:
                 return transfer.receive(self._connection)
             self._process.kill()  # its late answer would be taken for the answer to the next call
             raise DataError(f"a loader process has given no batch in {self._timeout} s: raise the DataLoader's timeout")
-        fault = f"a loader process has ended with code {self._process.wait()}"
-        raise DataError(f"{fault}: if memory is short, lower num_workers; with 0, you see the cause")
+        code = self._process.wait() or 0
+        kind = LoaderKilled if code < 0 else DataError
+        fault = f"a loader process has ended with code {code}"
+        raise kind(f"{fault}: if memory is short, lower num_workers; with 0, you see the cause")
 
     def _replace_fork(self) -> bool:
         """Start a new interpreter in place of a fork; False if that is not possible."""
