@@ -9,20 +9,20 @@ search treats them all alike. The last line of a trial is the valid one.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import math
 import os
+import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.optimize.trial import BusyInterval, Status, Trial
-from nnlo.runtime.forks import ParentOnly
+from nnlo.runtime.reservation import Reservation
+from nnlo.runtime.status import supervised_status
 from nnlo.storage.checkpoint.store import write_all
 from nnlo.storage.io.atomic import WriteError, catch_write_errors, fsync_path
 from nnlo.storage.io.history_reader import NUMBER, matches_schema
@@ -30,6 +30,7 @@ from nnlo.storage.io.strict_json import to_json_value
 from nnlo.text.formatting import pluralize
 
 NAME = "trials.jsonl"
+_LOCK_FILE = ".nnlo-trials.lock"
 HEADER = "search"
 NUMBERS = [NUMBER]
 NAMED_NUMBERS = {"*": NUMBER}
@@ -60,16 +61,15 @@ class TrialJournal:
         self._pending = pending
         with catch_write_errors(path):
             path.parent.mkdir(parents=True, exist_ok=True)
-            self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666)
+            self._reservation = _reserve(path)
             try:
-                self._lock()
-                os.ftruncate(self._file, size)
+                path.touch()
+                os.truncate(path, size)
                 self._write()
                 fsync_path(path.parent)
-            except (OSError, OptionsError):
-                os.close(self._file)
+            except OSError:
+                self._reservation.release(remove=True)
                 raise
-        self._parent_only = ParentOnly(partial(os.close, self._file))
 
     @classmethod
     def create(cls, folder: Path, settings: Mapping[str, Any]) -> TrialJournal:
@@ -85,15 +85,18 @@ class TrialJournal:
         return cls(contents.path, contents.size)
 
     def append(self, trial: Trial) -> None:
-        """Write the trial's status to disk. If that fails, a warning is logged and the search continues."""
+        """Write the trial's status to disk. If that fails, a warning is logged and the search continues.
+
+        Raises Superseded if another search has taken over the journal.
+        """
+        self._reservation.verify()
         self._pending += encode_line(trial_to_json(trial))
         self._try_write()
 
     def close(self) -> None:
-        if self._pending:
+        if self._pending and self._reservation.is_held():
             self._try_write()
-        self._parent_only.release()
-        os.close(self._file)
+        self._reservation.release(remove=True)
 
     def _try_write(self) -> None:
         self.write_error = None
@@ -106,20 +109,26 @@ class TrialJournal:
 
     def _write(self) -> None:
         """Write the pending lines after the last complete one, over what a failed attempt may have left there."""
-        os.lseek(self._file, self._size, os.SEEK_SET)
-        write_all(self._file, self._pending)
-        os.fsync(self._file)
+        file = os.open(self.path, os.O_WRONLY)  # each time, since a file that stays open may go stale on NFS
+        try:
+            os.lseek(file, self._size, os.SEEK_SET)
+            write_all(file, self._pending)
+            os.fsync(file)
+        finally:
+            os.close(file)
         self._size += len(self._pending)
         self._pending = b""
 
-    def _lock(self) -> None:
-        """Lock the file until it is closed, if the file system supports locks."""
-        try:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise OptionsError(f"{self.path}: another search is writing it: name another --output") from None
-        except OSError as error:
-            LOG.debug("%s: not locked (%s)", self.path, error.strerror)
+
+def _reserve(path: Path) -> Reservation:
+    """Become the only writer of a journal. Raises OptionsError if it has another."""
+    status = supervised_status()
+    job = status.job if status else uuid.uuid4().hex
+    advice = "name another --output"
+    try:
+        return Reservation(path.with_name(_LOCK_FILE), job, str(path), advice)
+    except OptionsError:
+        raise OptionsError(f"{path}: another search is writing it: {advice}") from None
 
 
 @dataclass(frozen=True)

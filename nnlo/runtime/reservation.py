@@ -1,7 +1,8 @@
 """Reserves a checkpoint folder, or the names of a run's results, for one job at a time.
 
 The holder locks a file, writes its name into it, and rewrites it twice a second. The lock ends with the process. Where
-locks do not work, or do not reach other hosts, the rewriting shows that the holder lives.
+locks do not work, or do not reach other hosts, the rewriting shows that the holder lives. A file server keeps the lock
+of a dead host, so a locked file that is no longer rewritten is replaced.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from nnlo.errors import OptionsError, Superseded
 from nnlo.runtime.clock import running_time
@@ -26,7 +28,7 @@ from nnlo.runtime.status import read_json
 #: The name of that file in a checkpoint folder.
 LOCK_FILE = "lock"
 HEARTBEAT_SECONDS = 0.5
-#: A holder whose file has not changed for this long, and that has no lock, is dead.
+#: A holder whose file has not changed for this long is dead, unless it is a process of this host with the lock.
 LEASE_SECONDS = 5.0
 #: How long to wait for a lock, whose holder may be just ending.
 LOCK_SECONDS = 2.0
@@ -59,16 +61,18 @@ class Reservation:
         self._holder = {"job": job, "host": socket.gethostname(), "pid": os.getpid()}
         self.progress: Callable[[], dict[str, Any]] = dict
         self._released = threading.Event()
+        self._has_broken_lock = False
         if _is_earlier_attempt(read_json(path).get("job", ""), job):
             path.unlink(missing_ok=True)  # its process may live on, cut off, and keep the lock on the old file
-        deadline = running_time() + LOCK_SECONDS
+        first_seen = read_json(path)
+        began = running_time()
         while not self._try_to_take():
-            if running_time() > deadline:
+            if running_time() > began + LOCK_SECONDS and not self._break_stale_lock(first_seen, began):
                 other = read_json(path)
                 where = f" (process {other['pid']} on {other['host']})" if "pid" in other else ""
                 raise OptionsError(f"{subject}: another job is writing there{where}: end it, or {advice}")
             time.sleep(_POLL_SECONDS)
-        self._parent_only = ParentOnly(partial(os.close, self._file))
+        self._parent_only = ParentOnly(self._close)
         self._heartbeat = threading.Thread(target=self._beat, name="heartbeat", daemon=True)
         self._heartbeat.start()
 
@@ -80,7 +84,7 @@ class Reservation:
             if self._is_holder_alive(has_lock):
                 return False
             self._write(0)
-            if not has_lock:
+            if not has_lock or self._has_broken_lock:
                 time.sleep(HEARTBEAT_SECONDS)  # of two jobs that begin together, the last to write stays
             is_taken = read_json(self._path).get("job") == self._holder["job"]
         except BlockingIOError:
@@ -95,18 +99,51 @@ class Reservation:
         other = read_json(self._path)
         if "pid" not in other or (has_lock and other["host"] == self._holder["host"]):
             return False
-        deadline = running_time() + LEASE_SECONDS
-        while running_time() < deadline:
+        latest = self._wait_for_change(other, running_time())
+        return latest != other and "pid" in latest
+
+    def _break_stale_lock(self, other: dict[str, Any], since: float) -> bool:
+        """Remove the file if its holder is dead; returns whether it was. `other` was its content at `since`."""
+        may_be_suspended = other.get("host") == self._holder["host"] and psutil.pid_exists(other["pid"])
+        if may_be_suspended or self._has_broken_lock or self._wait_for_change(other, since) != other:
+            return False
+        self._path.unlink(missing_ok=True)
+        self._has_broken_lock = True
+        return True
+
+    def _wait_for_change(self, record: dict[str, Any], since: float) -> dict[str, Any]:
+        """The file's content, once it differs from `record` or the lease that began at `since` has ended."""
+        while (latest := read_json(self._path)) == record and running_time() < since + LEASE_SECONDS:
             time.sleep(_POLL_SECONDS)
-            if (latest := read_json(self._path)) != other:
-                return "pid" in latest
-        return False
+        return latest
 
     def _write(self, beat: int) -> None:
         self._write_record({**self._holder, "beat": beat, **self.progress()})
 
     def _write_record(self, record: dict[str, Any]) -> None:
-        os.pwrite(self._file, json.dumps(record).ljust(_RECORD_BYTES).encode(), 0)
+        content = json.dumps(record).ljust(_RECORD_BYTES).encode()
+        try:
+            self._send(content)
+        except OSError:
+            self._reopen()
+            if not self.is_held():
+                raise
+            self._send(content)
+
+    def _reopen(self) -> None:
+        """Once NFS has lost a lock, all writes fail until the file is opened again."""
+        fresh = os.open(self._path, os.O_RDWR)
+        with suppress(OSError):
+            fcntl.flock(self._file, fcntl.LOCK_UN)
+        stale = self._file
+        self._file = fresh
+        with suppress(OSError):
+            os.close(stale)
+        with suppress(BlockingIOError):  # a job that has locked it meanwhile gives way when it sees the heartbeat
+            _lock(fresh)
+
+    def _send(self, content: bytes) -> None:
+        os.pwrite(self._file, content, 0)
         os.close(os.dup(self._file))  # on closing, a network file system sends what was written
 
     def _beat(self) -> None:
@@ -132,12 +169,16 @@ class Reservation:
         with suppress(OSError):
             if self.is_held():
                 self._write_record({"job": self._holder["job"], **self.progress()})
-                if remove:
+                if remove and not self._has_broken_lock:  # the lock's holder may have been suspended
                     self._path.unlink()
         with suppress(OSError):
             fcntl.flock(self._file, fcntl.LOCK_UN)  # a child that was just forked may still share the lock
         self._parent_only.release()
-        os.close(self._file)
+        self._close()
+
+    def _close(self) -> None:
+        with suppress(OSError):  # NFS reports failed writes here
+            os.close(self._file)
 
 
 def _lock(file: int) -> bool:

@@ -16,11 +16,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nnlo.errors import DataError, OptionsError
+from nnlo.errors import DataError, OptionsError, Superseded
 from nnlo.logs import LOG
 from nnlo.optimize.journal import JournalContents, TrialJournal, encode_line, parse_trial, read_trial_journal
 from nnlo.optimize.journal import trial_to_json as plain_of
 from nnlo.optimize.trial import Status, Trial
+from nnlo.runtime import reservation
 
 SEARCH = {"space": [{"name": "lr", "low": 1e-5}], "seed": 7, "pruner": None, "block_size": 3}
 PARAMETERS = {
@@ -234,6 +235,11 @@ def test_a_journal_that_cannot_be_read_is_named(tmp_path: Path) -> None:
 # The disk, and other writers.
 
 
+@pytest.fixture(autouse=True)
+def refuse_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reservation, "LOCK_SECONDS", 0.0)
+
+
 def test_a_line_is_on_the_disk_before_anything_else_happens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     record, calls = TrialJournal.create(tmp_path, SEARCH), []
     write, fsync = os.write, os.fsync
@@ -294,6 +300,21 @@ def test_a_search_does_not_begin_on_a_full_disk(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(os, "write", FullDisk(3))
     with pytest.raises(DataError, match=r"trials\.jsonl: cannot write \(No space left on device\): make room"):
         TrialJournal.create(tmp_path, SEARCH)
+
+
+def test_a_search_takes_over_the_journal_of_a_silent_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reservation, "LEASE_SECONDS", 0.1)
+    with monkeypatch.context() as patched:
+        patched.setattr("socket.gethostname", lambda: "elsewhere")
+        patched.setattr(reservation.Reservation, "_beat", lambda self: None)
+        silent = TrialJournal.create(tmp_path, SEARCH)
+    successor = TrialJournal.resume(read(tmp_path))
+    successor.append(TRIALS[0])
+    successor.close()
+    with pytest.raises(Superseded):
+        silent.append(TRIALS[1])
+    silent.close()
+    assert repr(read(tmp_path).trials) == repr(TRIALS[:1])
 
 
 def test_a_journal_has_one_writer(tmp_path: Path) -> None:

@@ -172,7 +172,9 @@ def test_another_search_is_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "best_weights.pt").touch()
     with pytest.raises(OptionsError, match=r"trials.jsonl: there is a search: give --opt-restore .*or --overwrite"):
         began(plan(tmp_path))
-    assert not began(plan(tmp_path, overwrite=True)).trials
+    search = began(plan(tmp_path, overwrite=True))
+    search.close()
+    assert not search.trials
     assert {path.name for path in tmp_path.iterdir()} == {"trials.jsonl", "trial-notes"}
 
 

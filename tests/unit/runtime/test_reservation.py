@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import fcntl
 import json
+import os
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +81,43 @@ def test_a_training_has_the_reservation_while_it_runs(
     first.release()
     assert fit(callbacks=[Intruder()], **options)["outcome"] == "done" and len(refusals) == 1
     assert not list(tmp_path.glob(".*"))
+
+
+def test_a_living_job_of_another_host_keeps_its_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = reserve(tmp_path / "lock", "a")
+    monkeypatch.setattr("socket.gethostname", lambda: "elsewhere")
+    with pytest.raises(OptionsError, match="another job is writing there"):
+        reserve(tmp_path / "lock", "b")
+    first.release()
+
+
+def test_a_suspended_job_of_this_host_keeps_its_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reservation, "HEARTBEAT_SECONDS", 60.0)
+    monkeypatch.setattr(reservation, "LEASE_SECONDS", 0.0)
+    first = reserve(tmp_path / "lock", "a")
+    with pytest.raises(OptionsError, match="another job is writing there"):
+        reserve(tmp_path / "lock", "b")
+    first.release()
+
+
+def test_the_heartbeat_goes_on_after_a_lost_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    holder = reserve(tmp_path / "lock", "a")
+    lost = holder._file
+    has_written = threading.Event()
+    pwrite = os.pwrite
+
+    def write_unless_lost(file: int, content: bytes, offset: int) -> None:
+        if file == lost:
+            raise OSError(errno.EIO, "lost lock")
+        pwrite(file, content, offset)
+        if file == holder._file:
+            has_written.set()
+
+    monkeypatch.setattr(os, "pwrite", write_unless_lost)
+    assert has_written.wait(10)
+    with (tmp_path / "lock").open() as file, pytest.raises(BlockingIOError):
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    holder.release()
 
 
 def test_a_job_that_was_taken_over_commits_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
