@@ -25,6 +25,7 @@ from typing import Any
 from tqdm import tqdm
 
 from nnlo.errors import OptionsError
+from nnlo.text.redaction import redact_message
 
 LOG = logging.getLogger("nnlo")
 #: The start of every line in a log file.
@@ -143,7 +144,8 @@ class _LineFormatter(logging.Formatter):
         rank = getattr(record, "rank", self._rank)
         level = f"{record.levelname.lower()}: " if record.levelno >= logging.WARNING else ""
         seconds = max(0.0, record.created - self._start)
-        return f"{seconds:8.3f} s  {'worker' if rank else 'master'} {rank}  {level}{super().format(record)}"
+        message = redact_message(super().format(record))
+        return f"{seconds:8.3f} s  {'worker' if rank else 'master'} {rank}  {level}{message}"
 
 
 class _ScreenHandler(logging.StreamHandler):  # type: ignore[type-arg]

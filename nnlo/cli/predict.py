@@ -23,7 +23,6 @@ from nnlo.prediction.setup import open_inputs
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.training import Values, choose_dataset, resolve_layers
-from nnlo.storage.provenance import format_params
 from nnlo.training.config.core import DataArguments, ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
@@ -77,7 +76,7 @@ def _prepare(
     used = describe_params(builder)
     about = {
         "model": builder.name,
-        "model_params": format_params(used, list(used)) if used else "",
+        "model_params": ",".join(f"{name}={text}" for name, text in used.items()),
         "weights": _spell_path(builder.origin) if builder.origin else "",
         "features": name,
     }

@@ -18,6 +18,7 @@ from typing import IO
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.runtime.forks import ParentOnly
+from nnlo.text.redaction import redact_message
 
 #: Environment variables that are used where the options are not given.
 _FOLDER_VARIABLE = "DATA_CACHE"
@@ -40,7 +41,9 @@ class CopyCommand:
     def __post_init__(self) -> None:
         problem = self._find_problem()
         if problem:
-            raise OptionsError(f"--copy-command {self.template!r} {problem}: write it as in 'cp {{}} {{}}'")
+            raise OptionsError(
+                f"--copy-command {redact_message(self.template)!r} {problem}: write it as in 'cp {{}} {{}}'"
+            )
 
     def _find_problem(self) -> str:
         try:
@@ -62,10 +65,13 @@ class CopyCommand:
         process = subprocess.run(words, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
         lines = process.stderr.decode(errors="replace").split("\n")
         last = next((line.strip() for line in reversed(lines) if line.strip()), "no error message")
+        last = redact_message(last)
+        arguments = [word if source in word or destination in word else "..." for word in words[1:]]
+        shown = redact_message(shlex.join([words[0], *arguments]))  # any other argument may be a secret
         if process.returncode:
-            raise DataError(f"{source}: `{shlex.join(words)}` failed with {process.returncode} ({last}): {_COPY_FIX}")
+            raise DataError(f"{source}: `{shown}` failed with {process.returncode} ({last}): {_COPY_FIX}")
         if not os.path.isfile(destination):
-            raise DataError(f"{source}: `{shlex.join(words)}` left no file there ({last}): {_COPY_FIX}")
+            raise DataError(f"{source}: `{shown}` left no file there ({last}): {_COPY_FIX}")
 
 
 def _copy_file(source: str, destination: str) -> None:

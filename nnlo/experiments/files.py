@@ -33,6 +33,7 @@ from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
 from nnlo.reporting.plots.style import try_drawing
 from nnlo.storage.io.atomic import atomic_write
+from nnlo.text.redaction import equal_but_for_secrets, redact
 from nnlo.text.yaml_reader import format_yaml
 from nnlo.topology.mixing import Mixing
 from nnlo.training.config.core import ModelArguments
@@ -93,7 +94,7 @@ class ExperimentFiles:
 
     def __init__(self, experiment: Experiment, today: datetime.date | None = None) -> None:
         self._experiment = experiment
-        self._description = experiment.recorded()
+        self._description = redact(experiment.recorded())
         self.title = experiment.options.name or "experiment"
         folder = experiment.options.folder
         name = truncate(re.sub(r"[^\w.=+-]+", "_", self.title))
@@ -114,7 +115,8 @@ class ExperimentFiles:
         except (OSError, ValueError):
             return False
         descriptions = (self._description, _as_released(self._description))
-        return bool(inputs == self._inputs and self._read_description(path) in descriptions)
+        stored = self._read_description(path)
+        return inputs == self._inputs and any(equal_but_for_secrets(stored, one) for one in descriptions)
 
     def _read_description(self, path: Path) -> Any:
         """The description of the experiment whose folder `path` is; None if there is none that can be read."""

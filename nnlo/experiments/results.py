@@ -16,6 +16,7 @@ from nnlo.errors import DataError
 from nnlo.experiments.runs import Run
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.strict_json import to_json_value
+from nnlo.text.redaction import redact, redact_message
 from nnlo.topology import Topology
 from nnlo.training.job import Job
 
@@ -130,7 +131,9 @@ def read_result(path: Path) -> RunResult:
 
 def failure_result(run: Run, error: Exception, virtual: bool) -> RunResult:
     """The result of a training that raised `error`."""
-    return RunResult(run.name, run.recorded(), f"failed: {error}", 0.0, run.workers or 0, [], [], virtual)
+    return RunResult(
+        run.name, redact(run.recorded()), redact_message(f"failed: {error}"), 0.0, run.workers or 0, [], [], virtual
+    )
 
 
 def result_from_history(run: Run, history: Mapping[str, Any], virtual: bool) -> RunResult:
@@ -143,7 +146,7 @@ def result_from_history(run: Run, history: Mapping[str, Any], virtual: bool) -> 
     ]
     return RunResult(
         run.name,
-        run.recorded(),
+        redact(run.recorded()),
         _divergence_outcome(points) or history["outcome"],
         history["seconds"],
         Topology.of_arguments(history["ranks"], history["arguments"]).workers,

@@ -26,6 +26,7 @@ from nnlo.storage.io.atomic import WriteError, atomic_write, try_overwrite
 from nnlo.storage.io.export import ModelExporter, export_inputs
 from nnlo.storage.io.files import OutputFiles
 from nnlo.tensors.placement import on_host
+from nnlo.text.redaction import redact_message
 from nnlo.training.history import PREEMPTED, History
 from nnlo.training.job import Job
 
@@ -115,7 +116,7 @@ def record_failure(
         finally:
             history.setdefault("seconds", coordinator.seconds())
             history.setdefault("stop_reason", None)
-            history["outcome"] = f"failed: {describe_error(cause)}"
+            history["outcome"] = redact_message(f"failed: {describe_error(cause)}")
             if files is not None and guard.is_writer():
                 _write_partial_history(files, history)
         raise

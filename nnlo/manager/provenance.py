@@ -22,7 +22,8 @@ from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.io.weights import set_provenance
-from nnlo.storage.provenance import DataFingerprint, list_layers, spell_value, take_stable_fingerprint
+from nnlo.storage.provenance import DataFingerprint, list_layers, spell_params, spell_value, take_stable_fingerprint
+from nnlo.text.redaction import mask
 from nnlo.training.job import Job
 
 #: The fingerprint of files and arrays is taken at so many places, from about so many bytes at each.
@@ -58,10 +59,10 @@ def with_provenance(job: Job, context: RankContext) -> RankContext:
 
 
 def describe_params(builder: ModelBuilder) -> dict[str, str]:
-    """The arguments that get_model() is called with, and the defaults of its others, as text."""
+    """The arguments that get_model() is called with, and the defaults of its others, as text without secrets."""
     if not isinstance(builder, ModelPytorch):
         return {}
-    return {name: spell_value(value) for name, value in (builder.source.default_params | builder.params).items()}
+    return spell_params(builder.source.default_params, builder.params)
 
 
 def _describe_loss(job: Job) -> str:
@@ -84,7 +85,7 @@ def _describe_loss(job: Job) -> str:
         if isinstance(value, Tensor):
             words.append(f"{name}=<checksum {fingerprint(value)[0]:.5g}>")
         else:
-            words.append(f"{name}={spell_value(value)}")
+            words.append(f"{name}={spell_value(mask(value, name))}")
     return " ".join(words)
 
 

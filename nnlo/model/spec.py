@@ -14,6 +14,7 @@ from nnlo.adapter import as_torch_module
 from nnlo.errors import OptionsError
 from nnlo.model.user_code import user_code
 from nnlo.registry import closest_names
+from nnlo.text.redaction import is_redacted, mask
 
 #: The functions that a `ModelBuilder` takes over.
 HOOKS = ("training_step", "validation_step", "get_optimizer", "get_scheduler")
@@ -85,7 +86,12 @@ class ModelSpec:
 
     def get_model(self, **params: Any) -> nn.Module:
         """A new model. Raises OptionsError for parameters that `build` does not take, and if `build` fails."""
+        mask(self.default_params | params)  # so that the secrets are known if an error quotes them
         for name in params:
+            if isinstance(params[name], str) and is_redacted(params[name]):
+                raise OptionsError(
+                    f"--model-params: {name} is only the mark of a value that was not stored: give the value"
+                )
             if not self.takes_param(name):
                 advice = f"choose among {', '.join(self.parameters)}" if self.parameters else "it has none: drop it"
                 if similar := closest_names(name, self.parameters):

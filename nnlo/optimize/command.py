@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -11,6 +12,7 @@ from nnlo.algos import MODES
 from nnlo.errors import OptionsError
 from nnlo.optimize.trial import Parameters
 from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, unwrap_optional
+from nnlo.text.redaction import redact
 from nnlo.training.config.core import (
     DataArguments,
     ModelArguments,
@@ -24,7 +26,7 @@ MODEL_PARAMS = "model_params"
 
 
 def build_command(parameters: Parameters, arguments: Mapping[str, Any], model_parameter_names: Collection[str]) -> str:
-    """Build the TrainingDriver command line of a trial, quoted for a shell.
+    """Build the TrainingDriver command line of a trial, quoted for a shell, which takes secrets from variables.
 
     Args:
         parameters: The trial's hyperparameters. They take precedence over `arguments`.
@@ -40,7 +42,13 @@ def build_command(parameters: Parameters, arguments: Mapping[str, Any], model_pa
             **(parse_params(model_params) if isinstance(model_params, str) else model_params),
             **model_parameters,
         }
-    return shlex.join([PROG, *(word for name, value in options.items() for word in _option_words(name, value))])
+    options = redact(options, mark=_mark_variable)
+    line = shlex.join([PROG, *(word for name, value in options.items() for word in _option_words(name, value))])
+    return re.sub(r"<secret (\w+)>", r"""'"${\1:?set it to the secret}"'""", line)  # each mark is in single quotes
+
+
+def _mark_variable(name: str, secret: str) -> str:
+    return f"<secret NNLO_{re.sub('[^A-Z0-9]', '_', name.upper())}>"
 
 
 def _option_words(name: str, value: Any) -> list[str]:

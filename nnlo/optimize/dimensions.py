@@ -23,6 +23,7 @@ import numpy as np
 from nnlo.errors import OptionsError
 from nnlo.options import to_python_number
 from nnlo.text.formatting import is_finite_number
+from nnlo.text.redaction import mask
 
 Value: TypeAlias = int | float | str | bool | list[Any] | dict[str, Any] | None
 
@@ -233,11 +234,12 @@ class Categorical(Dimension):
     """One of `choices`, which have no order, and no two of which are equal.
 
     Attributes:
-        values: The choices as points hold them: a tuple is a list, and an object such as a class is its name.
+        values: The choices as points hold them: a tuple is a list, a class or other object its name, a secret a mark.
     """
 
     choices: tuple[Any, ...]
     values: tuple[Value, ...] = field(init=False, repr=False, compare=False)
+    _unmasked: tuple[Value, ...] = field(init=False, repr=False, compare=False)
     kind = "categorical"
 
     def __post_init__(self) -> None:
@@ -256,7 +258,11 @@ class Categorical(Dimension):
                     )
                 value = f"{value} #{index + 1}"  # another object of the same name, such as a second lambda
             values.append(value)
-        object.__setattr__(self, "values", tuple(values))
+        object.__setattr__(self, "_unmasked", tuple(values))
+        masked: list[Value] = []
+        for number, value in enumerate(mask(values, self.name), 1):
+            masked.append(f"{value} #{number}" if value in masked else value)
+        object.__setattr__(self, "values", tuple(masked))
 
     def _to_plain(self, choice: Any) -> Value:
         """The choice in JSON's types, the same in every process."""
@@ -302,6 +308,8 @@ class Categorical(Dimension):
             if choice is value:
                 return plain
         plain = self._to_plain(value)
+        if plain in self._unmasked:
+            return self.values[self._unmasked.index(plain)]
         if plain not in self.values:
             self.check(plain)
         return self.values[self.values.index(plain)]

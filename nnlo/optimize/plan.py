@@ -30,6 +30,7 @@ from nnlo.optimize.trial import Status, Trial
 from nnlo.reporting.tracking.client import TrackerClient
 from nnlo.runtime.status import STATUS_FILE, read_json, report_status
 from nnlo.storage.provenance import Provenance, find_changed_params, has_other_samples
+from nnlo.text.redaction import equal_but_for_secrets, redact
 from nnlo.topology import Blocks, Topology
 from nnlo.training.signals import SignalCatcher
 
@@ -146,7 +147,8 @@ class SearchPlan:
             "space": self.searcher.space.recorded(),
             "figure_of_merit": str(self.objective),
         }
-        self._settings.update(self.settings or {})
+        for name, value in (self.settings or {}).items():
+            self._settings[name] = value if name == "provenance" else redact(value, name)  # see `spell_params`
         self.objective = replace(self.objective, rank_by=self.rank_by or self.objective.rank_by)
         self._limits = self.limits or Limits()
         if self.searcher.first_points:
@@ -192,7 +194,12 @@ class SearchPlan:
         )
         newly_ended = []
         if resumed:
-            newly_ended = search.go_on(list(map(self._mark_if_stalled, resumed.trials)), resumed.busy_intervals)
+            space = self.searcher.space
+            trials = [
+                replace(trial, parameters=space.mask_stored(trial.parameters, resumed.settings["space"]))
+                for trial in resumed.trials
+            ]
+            newly_ended = search.go_on(list(map(self._mark_if_stalled, trials)), resumed.busy_intervals)
         if newly_ended:
             report_status(has_saved=True)  # for a supervisor, this is progress too
         if self.searcher.warning:
@@ -269,6 +276,6 @@ def _describe_changes(current: Mapping[str, Any], previous: Mapping[str, Any]) -
         old = previous.get(name)
         if isinstance(new, Mapping) and isinstance(old, Mapping):
             differences += _describe_changes(new, old)
-        elif new != old:
-            differences.append(f"{name} is {new} (was {old})")
+        elif not equal_but_for_secrets(new, old):
+            differences.append(f"{name} is {new} (was {redact(old, name)})")
     return differences

@@ -17,6 +17,7 @@ from nnlo.optimize.results import cost_of
 from nnlo.optimize.searchers import Candidate, Observation, Searcher
 from nnlo.optimize.trial import BusyInterval, Metrics, Parameters, Status, Trial
 from nnlo.storage.io.atomic import WriteError
+from nnlo.text.redaction import redact_message
 
 MAX_DEATHS = 2
 """A trial whose ranks have died this many times is taken to be the cause, and fails.
@@ -290,7 +291,7 @@ class Search:
         It has failed if its metric value is not finite, and is done, not pruned, if it has reached the target.
         """
         status = outcome.status
-        reason = outcome.reason
+        reason = outcome.reason and redact_message(outcome.reason)
         value = trial.figure if outcome.figure is None and status is not Status.FAILED else outcome.figure
         if status is Status.DONE and (value is None or math.isnan(self.figure.cost(value))):
             status = Status.FAILED
@@ -334,7 +335,7 @@ class Search:
             self.end(number, TrialOutcome(Status.FAILED, reason=f"ranks that trained it died {trial.deaths} times"))
         else:
             del self._assigned[number]
-            self._store(replace(trial, reason=reason or "its ranks died"))
+            self._store(replace(trial, reason=redact_message(reason or "its ranks died")))
             self._interrupted.append(number)
 
     @property

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from nnlo.errors import OptionsError
 from nnlo.optimize.dimensions import Categorical, Dimension, Integer, NumericRange, Real, Value
 from nnlo.optimize.trial import Parameters
+from nnlo.text.redaction import equal_but_for_secrets, is_redacted
 
 __all__ = ["Categorical", "Condition", "Dimension", "Integer", "NumericRange", "Real", "Space", "UnitPoint", "Value"]
 
@@ -165,6 +166,15 @@ class Space:
                 settings["when"] = condition
         return recorded
 
+    def mask_stored(self, params: Parameters, recorded: Sequence[Mapping[str, Any]]) -> dict[str, Value]:
+        """A point of the same space as it was `recorded`, with marks for the secrets that earlier releases stored."""
+        point = dict(params)
+        for dimension, stored in zip(self.dimensions, recorded, strict=True):
+            name = dimension.name
+            if isinstance(dimension, Categorical) and name in point and point[name] in stored["choices"]:
+                point[name] = dimension.values[stored["choices"].index(point[name])]
+        return point
+
     def differences(self, recorded: Sequence[Mapping[str, Any]]) -> list[str]:
         """Describe how this space differs from the one that was `recorded`; an empty list if they are the same."""
         current = {dimension["name"]: dimension for dimension in self.recorded()}
@@ -185,5 +195,7 @@ class Space:
 def _describe_changes(current: Mapping[str, Any], previous: Mapping[str, Any]) -> list[str]:
     """Describe how a dimension has changed; if its type has, only that."""
     keys = ["type"] if current["type"] != previous["type"] else [*{**current, **previous}]
+    masked = [key for key in keys if is_redacted(current.get(key))]
+    keys = [key for key in keys if key not in masked or not equal_but_for_secrets(current[key], previous.get(key))]
     texts = [(key, json.dumps(current.get(key)), json.dumps(previous.get(key))) for key in keys]
     return [f"{current['name']}: {key} is {new} (was {old})" for key, new, old in texts if new != old]

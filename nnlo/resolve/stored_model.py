@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -25,14 +26,22 @@ from nnlo.storage.provenance import (
     Provenance,
     find_changed_layer,
     find_changed_params,
+    find_changed_secrets,
     format_params,
     list_layers,
     read_literals,
 )
 from nnlo.tensors.flat import Layout, StateChanges
+from nnlo.text.redaction import is_redacted, to_snake_case
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.weights import FROM_CHECKPOINT, WeightsArguments
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+
+#: The names of parameters that let code run or turn a check off, such as trust_remote_code.
+_PERMISSION = re.compile(
+    r"(^|_)(trust|trusted|unsafe|insecure|dangerous|pickle|verify|exec|shell|command|cmd"
+    r"|(remote|custom|allow|run)_code|code_revision|weights_only|safe_mode|safe_load|use_safetensors)(_|$)"
+)
 
 
 class StoredModel(ModelPytorch):
@@ -96,10 +105,7 @@ def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], param
         provenance = read_provenance(builder.weights)
     stored = provenance.get("model_params", {})
     if not trains:
-        current = describe_params(builder)
-        wanted = set(find_changed_params(stored, current))
-        wanted |= {name for name in stored if name not in current and source.takes_param(name)}
-        taken = read_literals({name: stored[name] for name in wanted - options.get("model_params", {}).keys()})
+        taken = _take_params(builder, stored, options.get("model_params", {}))
         builder.params |= taken
         if taken and launched_rank() == 0:
             LOG.info("%s: --model-params %s", builder.origin, format_params(stored, sorted(taken)))
@@ -110,6 +116,48 @@ def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], param
     elif not trains and launched_rank() == 0:
         builder.trained_layers = provenance.get("layers", ())
     return builder
+
+
+def _take_params(builder: StoredModel, stored: Mapping[str, str], given: Mapping[str, Any]) -> dict[str, Any]:
+    """The stored arguments that get_model() needs to build the trained model, without those that the user has given.
+
+    Raises:
+        OptionsError: If the model needs a value of which only a digest is stored.
+    """
+    current = describe_params(builder)
+    wanted = set(find_changed_params(stored, current))
+    wanted |= {name for name in stored if name not in current and builder.source.takes_param(name)}
+    left_out = set(find_changed_secrets(stored, current)) - given.keys()
+    taken = {}
+    for name, value in read_literals({name: stored[name] for name in sorted(wanted - given.keys())}).items():
+        if is_redacted(value):
+            raise OptionsError(
+                f"{builder.origin} has only a digest of {name}, which is a secret or was a default of get_model(): "
+                f"add {name} to --model-params"
+            )
+        if _has_permission({name: value}):
+            left_out.add(name)
+        else:
+            taken[name] = value
+    if left_out and launched_rank() == 0:
+        LOG.warning(
+            "%s had another %s, which weights do not set: if the model needs the same, add it to --model-params",
+            builder.origin,
+            ", ".join(sorted(left_out)),
+        )
+    return taken
+
+
+def _has_permission(value: Any) -> bool:
+    """Whether a value has a key such as trust_remote_code, at any depth, in a dict or in a list of pairs."""
+    if isinstance(value, Mapping):
+        return any(map(_has_permission, value.items()))
+    if not isinstance(value, list | tuple | set):
+        return False
+    items = list(value)
+    if len(items) == 2 and isinstance(items[0], str) and _PERMISSION.search(to_snake_case(items[0])):
+        return True
+    return any(map(_has_permission, items))
 
 
 def _find_checkpoint(weights: WeightsArguments, checkpoints: CheckpointArguments) -> SavedCheckpoint | None:

@@ -13,6 +13,7 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
 from nnlo.storage.provenance import check_provenance
 from nnlo.tensors.flat import Arena
+from nnlo.text.redaction import equal_but_for_secrets
 from nnlo.training.job import Job
 from nnlo.training.replay import CHECKPOINT_CODE, LOST_WORKER_CODE, RecordedRun, RecordedRunWriter, read_recorded_run
 
@@ -136,7 +137,8 @@ def open_message_order(job: Job, settings: Mapping[str, Any]) -> MessageOrder:
     source = f"--replay {job.config.replay.replay}"
     recorded = read_recorded_run(job.config.replay.replay)
     for name, value in {**settings, "scale": settings.get("scale")}.items():
-        if name != "provenance" and (before := recorded.job_info.get(name)) != value:
+        before = recorded.job_info.get(name)
+        if name != "provenance" and not equal_but_for_secrets(before, value):
             raise OptionsError(f"{source}: {name} was {before} then and is {value} now: give the same")
     check_provenance(source, recorded.job_info.get("provenance", {}), settings.get("provenance", {}))
     return ReplayOrder(recorded, source)

@@ -16,12 +16,15 @@ from torch import nn
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.options import to_plain_value, to_python_number
+from nnlo.text.redaction import equal_but_for_secrets, redact, redact_default
 
 Provenance: TypeAlias = Mapping[str, Any]
 #: For each of a few samples, a number for each of its parts; None for a part that changes each time it is read.
 DataFingerprint: TypeAlias = list[list[float | None]]
 #: What rounding on another machine may change in such a number.
 _TOLERANCE = 1e-5
+#: The defaults of this process's models by their stored form, so that a message can name a default that is unchanged.
+_DEFAULTS: dict[str, str] = {}
 
 
 def spell_value(value: Any) -> str:
@@ -33,6 +36,20 @@ def spell_value(value: Any) -> str:
         name = text if isinstance(value, float) else getattr(value, "__name__", type(value).__name__)
         return f"<{name}>"
     return text
+
+
+def spell_params(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, str]:
+    """The arguments of get_model() as they are stored: without secrets, and with digests for the texts in defaults."""
+    params = {name: spell_value(value) for name, value in defaults.items()}
+    for name, value in read_literals(params).items():
+        params[name] = spell_value(redact_default(value, name))
+        if isinstance(value, str) and value.isidentifier() and params[name].startswith("'<default"):
+            _DEFAULTS[params[name]] = repr(value)
+    return params | _redact_params({name: spell_value(value) for name, value in given.items()})
+
+
+def _redact_params(params: Mapping[str, str]) -> dict[str, str]:
+    return {**params, **{name: spell_value(value) for name, value in redact(read_literals(params)).items()}}
 
 
 def read_literals(params: Mapping[str, str]) -> dict[str, Any]:
@@ -47,14 +64,23 @@ def read_literals(params: Mapping[str, str]) -> dict[str, Any]:
 
 
 def find_changed_params(saved: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
-    """The names of the parameters that both have, with other values; 1 equals 1.0, and a list equals a tuple."""
+    """The names of the parameters that both have, with other values. Secrets do not count; a list equals a tuple."""
     old = {**saved, **to_plain_value(read_literals(saved))}
     new = {**current, **to_plain_value(read_literals(current))}
-    return [name for name in old if name in new and old[name] != new[name]]
+    return [name for name in old if name in new and not equal_but_for_secrets(old[name], new[name])]
+
+
+def find_changed_secrets(saved: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
+    """The names of the parameters that differ only in secrets, by the digests."""
+    changed = find_changed_params(saved, current)
+    old = _redact_params(saved)
+    names = [name for name in old if name in current and name not in changed]
+    return [name for name in names if "<secret" in old[name] + current[name] and old[name] != current[name]]
 
 
 def format_params(params: Mapping[str, str], names: Sequence[str]) -> str:
     """Some of the parameters, for a message."""
+    params = {name: _DEFAULTS.get(text, text) for name, text in _redact_params(params).items()}
     return ",".join(f"{name}={params[name]}" for name in names if name in params) or f"without {','.join(names)}"
 
 
@@ -133,6 +159,8 @@ def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str,
     old, new = saved["model_params"], current["model_params"]
     if names := find_changed_params(old, new):
         yield f"--model-params {format_params(old, names)}", format_params(new, names), False
+    if names := find_changed_secrets(old, new):
+        yield f"one value of {', '.join(names)}", "another", True
     if saved["model"] == current["model"] and (names := sorted(old.keys() ^ new.keys())):
         yield f"--model-params {format_params(old, names)}", format_params(new, names), True
     layers = [pair for pair in zip_longest(saved["layers"], current["layers"], fillvalue="none") if pair[0] != pair[1]]

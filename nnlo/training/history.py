@@ -16,6 +16,7 @@ import torch
 
 from nnlo.data.lists import FileList
 from nnlo.errors import NnloError, Preempted
+from nnlo.text.redaction import redact, redact_message
 from nnlo.version import __version__
 
 History = dict[str, Any]
@@ -28,7 +29,7 @@ def begin_history(resumed: Mapping[str, Any] | None = None, **details: Any) -> H
         "nnlo": __version__,
         "versions": package_versions(),
         "started": datetime.now(UTC).isoformat(timespec="seconds"),
-        **details,
+        **redact(details),
         "epochs": [],
         "validations": [],
         "lost": [],
@@ -57,7 +58,7 @@ def describe_outcome(failure: NnloError | None, stopped: bool) -> str:
     if isinstance(failure, Preempted):
         return PREEMPTED
     if failure is not None:
-        return f"failed: {failure}"
+        return redact_message(f"failed: {failure}")
     return "stopped" if stopped else "done"
 
 

@@ -19,6 +19,7 @@ from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.options import Options, option, to_plain_value
 from nnlo.storage.io.atomic import catch_write_errors
+from nnlo.text.redaction import redact
 
 _FORMAT_KEY = "nnlo record"
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.
@@ -95,7 +96,7 @@ def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     for name, value in settings.items():
         inner = value if isinstance(value, Mapping) and "name" in value else {"name": value}
         flat |= {name if key == "name" else key: to_plain_value(item) for key, item in inner.items()}
-    return flat
+    return dict(redact(flat))
 
 
 @dataclass(frozen=True)

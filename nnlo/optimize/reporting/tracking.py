@@ -12,6 +12,7 @@ from nnlo.optimize.trial import Status, Trial
 from nnlo.reporting.tracking.client import TrackerClient
 from nnlo.reporting.tracking.sender import MAIN
 from nnlo.runtime.status import describe_ending
+from nnlo.text.redaction import redact_message
 
 #: Settings that serve only to notice changes when a search is resumed.
 _FINGERPRINTS = ("provenance", "--train-data", "--val-data")
@@ -71,7 +72,7 @@ class SearchTracker:
         for trial in search.trials.values():
             if trial.status is Status.RUNNING:
                 self._client.end(str(trial.number), "preempted" if state == "preempted" else "killed", {})
-        notes: dict[str, Any] = {"reason": describe_error(error) if error else search.closing}
+        notes: dict[str, Any] = {"reason": redact_message(describe_error(error)) if error else search.closing}
         if search.best is not None:
             notes |= {"best_trial": search.best.number, "best": search.best.parameters}
         self._client.end(MAIN, state, notes, files)

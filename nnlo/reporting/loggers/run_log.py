@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections.abc import Iterable, Sequence
 from itertools import groupby
@@ -11,6 +10,7 @@ from pathlib import Path
 from nnlo.logs import DETAIL, LOG, OFF_SCREEN, log_off_screen
 from nnlo.reporting.loggers.progress import metric_parts, progress_parts
 from nnlo.runtime.launcher import launched_rank
+from nnlo.text.redaction import redact_command
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History, package_versions
 from nnlo.training.job import Job
@@ -70,7 +70,7 @@ def log_command() -> None:
         packages = ", ".join(
             f"{name} {version}" for name, version in {"nnlo": __version__, **package_versions()}.items()
         )
-        LOG.info("%s (%s)", shlex.join(sys.argv), packages, extra=DETAIL)
+        LOG.info("%s (%s)", redact_command(sys.argv), packages, extra=DETAIL)
 
 
 def _describe_data(files: Sequence[str], samples: int | None) -> str:
