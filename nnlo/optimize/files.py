@@ -26,6 +26,7 @@ from nnlo.storage.io.atomic import (
     try_write,
 )
 from nnlo.storage.io.weights import WeightFiles
+from nnlo.text.redaction import equal_but_for_secrets
 
 COMMAND_FILE = "best_command.sh"
 CHECKPOINT_PATTERN = "trial-[0-9][0-9][0-9][0-9]*"
@@ -140,7 +141,8 @@ class SearchFiles:
         They are not if they could not be written, or if no trial was completed and the best one has since got worse.
         """
         try:
-            return best is not None and json.loads(self.origin.read_text(encoding="utf-8")) == _weights_origin(best)
+            stored = json.loads(self.origin.read_text(encoding="utf-8"))
+            return best is not None and equal_but_for_secrets(stored, _weights_origin(best))
         except (OSError, ValueError):
             return False
 
