@@ -66,7 +66,8 @@ class CopyCommand:
         lines = process.stderr.decode(errors="replace").split("\n")
         last = next((line.strip() for line in reversed(lines) if line.strip()), "no error message")
         last = redact_message(last)
-        arguments = [word if source in word or destination in word else "..." for word in words[1:]]
+        flags = [word for word in words if re.fullmatch(r"-\w|--[a-z-]+", word)]
+        arguments = [word if word in flags or source in word or destination in word else "..." for word in words[1:]]
         shown = redact_message(shlex.join([words[0], *arguments]))  # any other argument may be a secret
         if process.returncode:
             raise DataError(f"{source}: `{shown}` failed with {process.returncode} ({last}): {_COPY_FIX}")

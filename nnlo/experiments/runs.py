@@ -23,6 +23,7 @@ from nnlo.experiments.settings import convert_setting, flags_as_keys, normalized
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.manager import MPIManager
 from nnlo.options import Options, build_options, fields_of, option, to_plain_value
+from nnlo.text.redaction import mask, redact
 from nnlo.text.yaml_reader import KeyPath, convert_untyped, is_null
 from nnlo.topology import Topology
 from nnlo.training.config.applicable import drop_inapplicable, find_unused_options
@@ -49,8 +50,11 @@ def expand_grid(
     runs = [drop_unused({**options, **picked}) for picked in combinations]
     swept_values = [{key: run[key] for key in swept if key in run} for run in runs]
     covered = _find_covered(swept_values)
+    shown = mask(swept_values)
+    if len(set(map(repr, shown))) < len(set(map(repr, swept_values))):  # only digests tell the runs apart
+        shown = redact(swept_values)
     return [
-        (" ".join([name, *(f"{key}={format_value(value)}" for key, value in swept_values[index].items())]), run)
+        (" ".join([name, *(f"{key}={format_value(value)}" for key, value in shown[index].items())]), run)
         for index, run in enumerate(runs)
         if swept_values[index] == combinations[index] or index not in covered
     ]

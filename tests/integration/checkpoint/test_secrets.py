@@ -66,6 +66,7 @@ def test_weights_give_no_permission(caplog):
     assert "another extra, trust_remote_code" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_search_resumes_with_a_rotated_constant():
     tokens = []
 
