@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from nnlo.comm import excepthook
 from nnlo.comm.shutdown import record_exit_codes
 from nnlo.runtime.launcher import launched_size
-from nnlo.runtime.status import supervised_status
+from nnlo.runtime.status import report_start, supervised_status
 from nnlo.version import __version__
 
 if TYPE_CHECKING:
@@ -68,6 +68,7 @@ _MODULES = {
 os.environ.setdefault("KERAS_BACKEND", "torch")  # for a script that imports keras next
 if launched_size() > 1 or supervised_status() is not None:
     excepthook.install()
+report_start()
 record_exit_codes()  # only under `mpirun --with-ft ulfm`
 
 

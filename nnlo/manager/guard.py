@@ -29,9 +29,11 @@ from nnlo.runtime.status import (
     describe_ending,
     read_attempts,
     read_status,
+    report_start,
     report_status,
     supervised_status,
 )
+from nnlo.runtime.supervision import find_supervisor, join_attempt
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, Watchdog
 from nnlo.storage.io.atomic import TEMPORARY_PREFIX, unwritable_folder_error
@@ -59,6 +61,8 @@ class JobGuard:
         self._options = checkpoints
         self._stall_timeout = stall_timeout
         self._signals = signals
+        if launched_rank() == 0:
+            find_supervisor(checkpoints.checkpoint)
         self._supervised = None if TrialScope.current else supervised_status()  # no job resumes a function
         self._job = self._supervised.job if self._supervised else uuid.uuid4().hex
         self._status: StatusFile | None = None
@@ -100,7 +104,10 @@ class JobGuard:
         if transport.rank > 0 and not transport.shares_process:
             self.watchdog.ends_job = ULFM_VARIABLE not in os.environ
         if self._options.checkpoint is not None:
-            job = (await all_gather_object(transport, self._job))[0]
+            job, is_supervised = (await all_gather_object(transport, (self._job, self._is_supervised())))[0]
+            if is_supervised and self._supervised is None:
+                join_attempt(self._options.checkpoint, job)
+                self._supervised = supervised_status()
             self._status = StatusFile.current = StatusFile(self._options.checkpoint, job)
 
     def _reserve(self, files: OutputFiles | None) -> None:
@@ -114,6 +121,8 @@ class JobGuard:
         subject = f"--checkpoint {folder}"
         if self._is_supervised():
             self._check_supervision(subject)
+        else:
+            report_start(saves_elsewhere=True)
         try:
             folder.mkdir(parents=True, exist_ok=True)
             reservation = Reservation(folder / LOCK_FILE, self._job, subject, "name another folder")

@@ -49,6 +49,7 @@ from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status
+from nnlo.runtime.supervision import find_supervisor
 from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.storage.provenance import spell_value
 from nnlo.topology import Topology
@@ -119,6 +120,7 @@ class SearchConfig:
             if name in user_options:
                 advice = "give --opt-restore to go on with a search" if name == "restore" else "drop it"
                 raise OptionsError(f"{flag_of(name)} is for one training: {advice}")
+        find_supervisor(self.checkpoints.checkpoint or self.output.output)
         if supervised_status() and not self.search.opt_restore:
             raise OptionsError("nnlo supervise starts the same command again after a failure: give it --opt-restore")
         if source is None or user_options.keys() & {"log_level", "log_file"}:  # a program may have a log of its own

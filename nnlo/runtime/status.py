@@ -23,8 +23,8 @@ from nnlo.runtime.launcher import launched_rank
 STATUS_FILE = "status.json"
 #: The log of `nnlo supervise`, with a line for each attempt that has ended.
 ATTEMPTS_FILE = "attempts.jsonl"
-#: `nnlo supervise` sets both to "ATTEMPT:FOLDER". Open MPI passes a variable on to other hosts only with its prefix.
-ATTEMPT_VARIABLES = ("NNLO_ATTEMPT", "OMPI_NNLO_ATTEMPT")
+#: `nnlo supervise` sets all to "ATTEMPT:FOLDER". Open MPI, and Slurm with --export=NONE, pass on only their own prefix.
+ATTEMPT_VARIABLES = ("NNLO_ATTEMPT", "OMPI_NNLO_ATTEMPT", "SLURM_NNLO_ATTEMPT")
 #: The states of a job whose results are written.
 COMPLETE = ("done", "stopped")
 
@@ -132,6 +132,18 @@ def supervised_status() -> StatusFile | None:
         if folder:
             return StatusFile(Path(folder), job)
     return None
+
+
+def has_begun(status: dict[str, Any]) -> bool:
+    """Whether a training or a search of the job has taken the folder of this status."""
+    return "stall_timeout" in status
+
+
+def report_start(**fields: Any) -> None:
+    """Tell the supervisor, if there is one, that the launcher has started rank 0, unless the status shows that."""
+    status = supervised_status()
+    if status is not None and launched_rank() == 0 and not has_begun(read_status(status.folder)):
+        status.update(has_started=True, **fields)
 
 
 def report_status(**fields: Any) -> None:

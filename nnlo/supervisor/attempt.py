@@ -18,20 +18,31 @@ from typing import Any
 import psutil
 
 from nnlo.errors import OptionsError
+from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES
 from nnlo.runtime.reservation import LOCK_FILE
 from nnlo.runtime.status import ATTEMPT_VARIABLES, read_json, read_status
+from nnlo.supervisor import slurm
 
 #: Seconds that launchers get to end their ranks and to remove their files, before all processes are killed.
 _GRACE_SECONDS = 0.7
 #: The least time without a heartbeat after which rank 0 has stalled.
 _MIN_STALL_SECONDS = 10.0
+#: Seconds between two checks whether a silent job is suspended.
+_SUSPENSION_CHECK_SECONDS = 5.0
+#: The most that one `wait` adds to the attempt's clock. For the rest, the supervisor was suspended or held up.
+_MAX_TICK_SECONDS = 1.0
+#: A job stands still once it has trained on nothing for this many times as long as it may be expected to.
+_STANDSTILL_FACTOR = 5
 _PR_SET_PDEATHSIG = 1
 
 
 class Attempt:
     """Starts `command` as the attempt named `job` of the training in `folder`.
 
-    All its processes, on every host, have that name in their environment.
+    All its processes, on every host, have that name in their environment, unless a wrapper clears it.
+
+    Attributes:
+        seconds: For how long `wait` has watched the attempt, without suspensions of the supervisor.
 
     Raises:
         OptionsError: If the command cannot be started.
@@ -42,7 +53,12 @@ class Attempt:
         self._folder = folder
         self._mark = f"{job}:{folder.absolute()}"
         self._heartbeat: dict[str, Any] = {}
-        self._heard = time.monotonic()
+        self.seconds = 0.0
+        self._ticked = time.monotonic()
+        self._heard = 0.0
+        self._advanced = 0.0
+        self._longest_standstill = 0.0
+        self._suspension_checked = 0.0
         environment = {"SLURM_KILL_BAD_EXIT": "1", **os.environ, **dict.fromkeys(ATTEMPT_VARIABLES, self._mark)}
         follow_parent = None
         if sys.platform == "linux":  # so that the job ends if the supervisor is killed
@@ -60,6 +76,10 @@ class Attempt:
             return self._launcher.wait(seconds)
         except subprocess.TimeoutExpired:
             return None
+        finally:
+            now = time.monotonic()
+            self.seconds += min(now - self._ticked, _MAX_TICK_SECONDS)
+            self._ticked = now
 
     def read_status(self) -> dict[str, Any]:
         """The job's status; empty if the file is another job's."""
@@ -70,19 +90,56 @@ class Attempt:
         """What rank 0 has last said of its progress."""
         latest = read_json(self._folder / LOCK_FILE)
         if latest.get("job") == self._job and latest != self._heartbeat:
+            if not self._heartbeat or latest.get("samples") != self._heartbeat.get("samples"):
+                if "samples" in self._heartbeat:
+                    self._longest_standstill = max(self._longest_standstill, self.seconds - self._advanced)
+                self._advanced = self.seconds
             self._heartbeat = latest
-            self._heard = time.monotonic()
+            self._heard = self.seconds
         return self._heartbeat
+
+    def holds_folder(self) -> bool:
+        """Whether rank 0 has reserved the folder, and has not released it."""
+        return "beat" in self.read_heartbeat()
+
+    def is_beating(self, timeout: float) -> bool:
+        """Whether rank 0 holds the folder, and was heard or suspended within the last `timeout` seconds."""
+        if not self.holds_folder():
+            return False
+        if self.seconds - max(self._heard, self._suspension_checked) > min(timeout, _SUSPENSION_CHECK_SECONDS):
+            self._suspension_checked = self.seconds
+            if self._is_stopped() or slurm.is_suspended():
+                self._heard = self.seconds
+                self._advanced = self.seconds
+        return self.seconds - self._heard <= timeout
 
     def has_stalled(self, stall_timeout: float) -> bool:
         """Whether rank 0 holds the folder, and has been silent for too long; never if `stall_timeout` is 0."""
-        holds_folder = "beat" in self.read_heartbeat()
-        silence = time.monotonic() - self._heard
-        return holds_folder and stall_timeout > 0 and silence > max(stall_timeout, _MIN_STALL_SECONDS)
+        is_silent = stall_timeout > 0 and not self.is_beating(max(stall_timeout, _MIN_STALL_SECONDS))
+        return self.holds_folder() and is_silent
 
-    def preempt(self) -> None:
-        """Ask the job to save a checkpoint and end. SIGUSR1 is the only signal that all launchers just pass on."""
-        self._launcher.send_signal(signal.SIGUSR1)
+    def stands_still(self, timeout: float) -> bool:
+        """Whether the count of samples has not changed for much longer than `timeout`, and than ever before."""
+        if "samples" not in self.read_heartbeat() and self.read_status().get("state") == "running":
+            return False  # a search, which counts no samples
+        return self.seconds - self._advanced > _STANDSTILL_FACTOR * max(timeout, self._longest_standstill)
+
+    def _is_stopped(self) -> bool:
+        """Whether a signal has stopped a launcher or all ranks. If only some ranks are stopped, the job stalls."""
+        processes = set(self._find_processes())
+        with suppress(psutil.Error):
+            processes.update(psutil.Process(self._launcher.pid).children(recursive=True))
+        ranks = set()
+        for process in processes:
+            with suppress(psutil.Error, OSError):
+                if process.status() != psutil.STATUS_STOPPED:
+                    continue
+                variables = process.environ()
+                ranks.add(tuple(map(variables.get, RANK_VARIABLES)))
+                sizes = (variables.get(known.size_variable, 1) for known in LAUNCHERS if known.mark in variables)
+                if len(ranks) >= int(next(sizes, 1)):
+                    return True
+        return False
 
     def kill(self) -> None:
         """End all its processes on this host. Launchers are asked first, since only they can end a Slurm step."""
@@ -93,8 +150,7 @@ class Attempt:
                 if process.pid == self._launcher.pid or process.name() == "srun":
                     process.terminate()
                     launchers.append(process)
-        if launchers:
-            self.wait(_GRACE_SECONDS)
+        psutil.wait_procs(launchers, _GRACE_SECONDS)
         self._launcher.kill()
         self._launcher.wait()
         for process in {*processes, *self._find_processes()}:
@@ -105,7 +161,8 @@ class Attempt:
         found = []
         for process in psutil.process_iter():
             with suppress(psutil.Error, OSError):
-                if self._mark in map(process.environ().get, ATTEMPT_VARIABLES):
+                is_in_session = os.getsid(process.pid) == self._launcher.pid
+                if is_in_session or self._mark in map(process.environ().get, ATTEMPT_VARIABLES):
                     found.append(process)
         return found
 

@@ -27,24 +27,35 @@ class HostPinger:
     """Pings a host on a thread until `stop`. It is silent once it has not answered for `timeout` seconds."""
 
     def __init__(self, name: str, timeout: float) -> None:
-        self._address = name.rpartition("@")[2]
+        self._name = name.rpartition("@")[2]
+        self._addresses: list[str] = []
         self._timeout = timeout
         self._answered: float | None = None
         self._failed = 0.0
+        self._failures = 0
         self._stopped = threading.Event()
         threading.Thread(target=self._run, name=f"ping {name}", daemon=True).start()
 
     def _run(self) -> None:
         while not self._stopped.is_set():
             began = time.monotonic()
-            try:
-                with suppress(ConnectionRefusedError):
-                    socket.create_connection((self._address, _DISCARD_PORT), _PING_SECONDS).close()
-            except (OSError, UnicodeError):
+            if not self._addresses or self.is_silent:  # a host may come back with another address
+                self._resolve()
+            answering = next(filter(_ping, self._addresses), None)
+            if answering is None:
+                self._failures += 1
                 self._failed = time.monotonic()
             else:
+                self._addresses = [answering]
+                self._failures = 0
                 self._answered = began
             self._stopped.wait(began + _PING_SECONDS - time.monotonic())
+
+    def _resolve(self) -> None:
+        """Look up the host's addresses; the known ones stay if the name server fails."""
+        with suppress(OSError, UnicodeError):
+            found = socket.getaddrinfo(self._name, _DISCARD_PORT, type=socket.SOCK_STREAM)
+            self._addresses = [str(address[0]) for *_, address in found]
 
     def stop(self) -> None:
         self._stopped.set()
@@ -56,7 +67,7 @@ class HostPinger:
     @property
     def is_silent(self) -> bool:
         """Only failed pings count, not the time for which this process was suspended."""
-        return self._answered is not None and self._failed - self._answered > self._timeout - _PING_SECONDS / 2
+        return self._answered is not None and self._failures * _PING_SECONDS >= self._timeout
 
     def wait_for_verdict(self, since: float) -> None:
         """Wait until the host has answered after the time `since`, is silent, or turns out not to take pings."""
@@ -135,6 +146,14 @@ class HostProbes:
     def close(self) -> None:
         self.watch(())
         self._end_commands()
+
+
+def _ping(address: str) -> bool:
+    try:
+        socket.create_connection((address, _DISCARD_PORT), _PING_SECONDS).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return True
 
 
 def _wait_for_command(process: subprocess.Popen[bytes], pinger: HostPinger, deadline: float) -> str | None:

@@ -17,8 +17,9 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from nnlo.errors import Cause, OptionsError, Preempted, StorageError, TrainingError
-from nnlo.runtime.reservation import LOCK_FILE, Reservation
-from nnlo.runtime.status import ATTEMPTS_FILE, COMPLETE, StatusFile, read_attempts, read_status
+from nnlo.runtime.reservation import LEASE_SECONDS, LOCK_FILE, Reservation
+from nnlo.runtime.status import ATTEMPTS_FILE, COMPLETE, StatusFile, has_begun, read_attempts, read_status
+from nnlo.runtime.supervision import SUPERVISOR_FILE
 from nnlo.supervisor import slurm
 from nnlo.supervisor.attempt import Attempt, cleanup_command
 from nnlo.supervisor.hostfile import HostList, fill_command, find_placeholders, read_hosts
@@ -28,14 +29,18 @@ from nnlo.supervisor.probes import HostProbes
 PROG = "nnlo supervise"
 #: Endings of an attempt besides the states and causes of status.json.
 HOST_LOST = "host lost"
+NOT_LAUNCHED = "not launched"
 RESIZED = "resized"
 PREEMPTED = "preempted"
 #: The endings that are no fault of the job, so that another attempt may succeed.
-_RESTARTED = (Cause.LOST, Cause.STALL, HOST_LOST, RESIZED, PREEMPTED)
+_RESTARTED = (Cause.LOST, Cause.STALL, HOST_LOST, NOT_LAUNCHED, RESIZED, PREEMPTED)
 _SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _POLL_SECONDS = 0.2
-#: Seconds that a job gets to end by itself once it has reported a lost rank or a stall.
+#: Seconds that a job gets to end by itself once it has reported a lost rank or a stall, or has nothing to save.
 _EXIT_SECONDS = 2.0
+#: The pause after a failed launch, which doubles with each further one in a row.
+_FIRST_PAUSE_SECONDS = 2.0
+_MAX_PAUSE_SECONDS = 300.0
 #: Signals that arrive within this time count as one: `timeout` and batch systems send them to several processes.
 _REPEAT_SECONDS = 1.0
 #: MPICH's mpirun exits with the number of the signal that has killed a rank, and other launchers with 128 more.
@@ -59,6 +64,7 @@ class Supervisor:
         self._command = command
         self._name = uuid.uuid4().hex
         self._attempts = 0
+        self._request: dict[str, Any] = {}
         self._signal: signal.Signals | None = None
         self._signalled_at = 0.0
         self._is_urgent = False
@@ -89,11 +95,13 @@ class Supervisor:
                 if signal.getsignal(number) is not signal.SIG_IGN:
                     stack.callback(signal.signal, number, signal.signal(number, self._on_signal))
             stack.callback(self._probes.close)
-            stack.callback(self._reserve("supervisor.lock", self._name).release, remove=True)
-            code = self._run_attempts()
-            if code == Preempted.exit_code and self._options.requeue and self._signal is not signal.SIGINT:
+            reservation = self._reserve(SUPERVISOR_FILE, self._name)
+            stack.callback(reservation.release, remove=True)
+            reservation.progress = lambda: self._request
+            ending = self._run_attempts()
+            if ending.cause == PREEMPTED and self._options.requeue and self._signal is not signal.SIGINT:
                 _say("the job is requeued" if slurm.requeue() else "Slurm has ended the job, so it is not requeued")
-            return code
+            return ending.exit_code
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
         if self._signal is None:
@@ -110,22 +118,50 @@ class Supervisor:
         except OSError as error:
             raise StorageError(f"{subject}: cannot write there ({error.strerror}): name another folder") from None
 
-    def _run_attempts(self) -> int:
-        fruitless = 0
+    def _run_attempts(self) -> Ending:
+        restarts = 0  # in a row, without a newer checkpoint
+        pause = _FIRST_PAUSE_SECONDS
         hosts = self._find_hosts()
+        ending = _preempted_outside_training(read_status(self._folder))
         while self._signal is None:
             if self._hosts.ranks and not hosts:
-                raise TrainingError("no host is left")
-            ending, hosts = self._run_attempt(hosts)
-            if ending.cause not in _RESTARTED or (ending.cause == PREEMPTED and self._options.requeue):
-                return ending.exit_code
-            fruitless += 1
-            if self._attempts == 1 or read_status(self._folder).get("has_saved"):
-                fruitless = 0
-            limit = self._options.max_restarts
-            if fruitless >= limit and ending.cause != RESIZED and self._signal is None:
-                raise TrainingError(f"giving up after {fruitless} restarts without a newer checkpoint (--max-restarts)")
-        return Preempted.exit_code
+                if restarts >= self._options.max_restarts:
+                    raise TrainingError("no host is left")
+                status = {}
+            else:
+                ending, hosts = self._run_attempt(hosts)
+                if ending.cause not in _RESTARTED or (ending.cause == PREEMPTED and self._options.requeue):
+                    return ending
+                status = read_status(self._folder)
+            if self._signal is not None:
+                break
+            if status.get("has_saved"):
+                restarts = 0
+            if restarts >= self._options.max_restarts and ending.cause != RESIZED:
+                message = f"giving up after {restarts} restarts without a newer checkpoint (--max-restarts)"
+                if ending.cause != NOT_LAUNCHED:
+                    raise TrainingError(message)
+                _say(message)
+                return ending  # with the command's own exit code
+            restarts += 1
+            if has_begun(status):
+                pause = _FIRST_PAUSE_SECONDS
+            else:
+                self._pause(pause)
+                pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+                hosts = self._find_hosts()
+        if ending.exit_code == Preempted.exit_code:
+            return _preempted()
+        _say(f"stopped by {self._signal.name} without a new checkpoint")
+        return Ending(PREEMPTED)
+
+    def _pause(self, seconds: float) -> None:
+        """Wait before the next attempt, unless a signal arrives."""
+        _say(f"trying again in {seconds:g} s")
+        deadline = time.monotonic() + seconds
+        while self._signal is None and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+            self._follow_hosts_file()
 
     def _find_hosts(self) -> dict[str, int]:
         """End what earlier attempts have left on the hosts; returns the ranks of those that answer."""
@@ -135,6 +171,7 @@ class Supervisor:
         complaints = self._probes.complaints
         if ranks and self._options.hosts is None:
             complaints |= dict.fromkeys(slurm.find_dead_nodes(list(ranks)), "Slurm has given it up")
+            complaints |= dict.fromkeys(slurm.find_removed_nodes(list(ranks)), "Slurm has taken it from the job")
         for name in ranks.keys() & complaints.keys():
             _say(f"{name} is left out: {complaints[name]}")
         return {name: count for name, count in ranks.items() if name in alive and name not in complaints}
@@ -143,6 +180,7 @@ class Supervisor:
         """Run an attempt on these hosts, and log it; returns how it has ended, and the hosts for the next."""
         self._attempts += 1
         job = f"{self._name}-{self._attempts}"
+        self._request = {"attempt": job, "save": False}
         status_file = StatusFile(self._folder, job)
         reservation = self._reserve(LOCK_FILE, job)  # from here on, an earlier attempt can commit nothing
         status_file.begin()
@@ -174,28 +212,48 @@ class Supervisor:
     def _watch(self, attempt: Attempt, hosts: dict[str, int]) -> tuple[Ending | None, int | None]:
         """Wait until the attempt ends or must be ended; returns what only the supervisor knows, and the exit code."""
         observed = None
-        is_preempting = False
+        needed_until = 0.0
         deadline = math.inf
         launched = self._hosts.ranks
-        while (code := attempt.wait(_POLL_SECONDS)) is None and time.monotonic() < deadline:
+        while (code := attempt.wait(_POLL_SECONDS)) is None and attempt.seconds < deadline:
             status = attempt.read_status()
             if self._is_urgent:
                 return Ending(Cause.INTERRUPTED, "a second signal has ended it at once"), None
-            if silent := self._probes.find_silent(hosts):
+            if silent := self._find_lost_hosts(attempt, hosts):
                 return Ending(HOST_LOST, f"no answer from {', '.join(silent)}"), None
             if attempt.has_stalled(status.get("stall_timeout", 0.0)):
                 return Ending(Cause.STALL, "rank 0 has stopped its heartbeat (--stall-timeout)"), None
             if status.get("cause") in (Cause.LOST, Cause.STALL):
-                deadline = min(deadline, time.monotonic() + _EXIT_SECONDS)
+                deadline = min(deadline, attempt.seconds + _EXIT_SECONDS)
             self._follow_hosts_file()
-            if is_preempting:
-                continue
             if self._signal is None and self._hosts.ranks != launched and status.get("state") == "running":
-                observed = Ending(RESIZED, f"{self._options.hosts} has changed")
+                observed = Ending(RESIZED, f"{self._options.hosts} has changed", Preempted.exit_code)
             if self._signal is not None or observed is not None:
-                attempt.preempt()
-                is_preempting = True
+                self._request["save"] = True
+            may_save = status.get("state") in ("running", PREEMPTED) or status.get("saves_elsewhere")
+            if self._signal is None or may_save or attempt.holds_folder():
+                needed_until = attempt.seconds
+            elif attempt.seconds > needed_until + _EXIT_SECONDS:
+                break
+        if code is not None and self._signal is not None:
+            self._wait_for_save(attempt)
         return observed, code
+
+    def _wait_for_save(self, attempt: Attempt) -> None:
+        """Let ranks save that have outlived the command: a signal to all processes of a job kills a shell script."""
+        self._request["save"] = True
+        while not self._is_urgent and attempt.read_status().get("cause") is None and attempt.is_beating(LEASE_SECONDS):
+            time.sleep(_POLL_SECONDS)
+            attempt.wait(0)
+
+    def _find_lost_hosts(self, attempt: Attempt, hosts: dict[str, int]) -> list[str]:
+        """The hosts that do not answer, unless the job's heartbeat shows that the job goes on."""
+        silent = self._probes.find_silent(hosts)
+        timeout = self._options.host_timeout
+        if not silent or not attempt.is_beating(timeout):
+            return silent
+        are_probes_wrong = len(silent) == len(hosts) or attempt.read_heartbeat().get("host") in silent
+        return silent if attempt.stands_still(timeout) and not are_probes_wrong else []
 
     def _follow_hosts_file(self) -> None:
         """Take over a change once the file has been read twice alike, since an editor may be writing it."""
@@ -219,7 +277,7 @@ class Supervisor:
         if state in COMPLETE and code == 0:
             return Ending(state, exit_code=0)
         if state == PREEMPTED and cause is None:
-            return Ending(RESIZED, observed.detail) if observed and observed.cause == RESIZED else _preempted()
+            return observed if observed and observed.cause == RESIZED else _preempted()
         if observed is not None and observed.cause != RESIZED:
             return observed
         if dead:
@@ -229,10 +287,17 @@ class Supervisor:
         if not status:
             return Ending(Cause.USAGE, f"another job has taken over {self._folder}", OptionsError.exit_code)
         if state != "running" and (self._signal is not None or code == Preempted.exit_code):
-            return _preempted()
-        has_begun = "stall_timeout" in status and state not in COMPLETE  # which rank 0 adds when it begins
-        if has_begun or code is None or code < 0 or code > 128 or code in _KILL_CODES:
+            return _preempted_outside_training(status)
+        if (
+            (has_begun(status) and state not in COMPLETE)
+            or code is None
+            or code < 0
+            or code > 128
+            or code in _KILL_CODES
+        ):
             return Ending(Cause.LOST, f"a process has died, and the launcher's exit code is {code}")
+        if code != 0 and state == "starting" and not status.get("has_started"):
+            return Ending(NOT_LAUNCHED, f"the command has ended with exit code {code} before a rank reported", code)
         if code != 0:
             return Ending(Cause.EXCEPTION, f"the command has ended with exit code {code} outside of a training", code)
         if self._attempts > 1:  # Open MPI exits with 0 when its daemon on a host dies
@@ -251,6 +316,11 @@ class Supervisor:
 
 def _preempted() -> Ending:
     return Ending(PREEMPTED, exit_code=Preempted.exit_code)
+
+
+def _preempted_outside_training(status: dict[str, Any]) -> Ending:
+    """Nothing is lost, but exit code 85 promises a checkpoint."""
+    return _preempted() if status.get("checkpoint") else Ending(PREEMPTED, "there is no checkpoint yet")
 
 
 def _count_lost_work(heartbeat: dict[str, Any], status: dict[str, Any]) -> dict[str, Any]:

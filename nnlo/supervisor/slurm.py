@@ -37,15 +37,40 @@ def find_dead_nodes(names: list[str]) -> set[str]:
     return {name for name, _, state in states if any(word in state for word in _DEAD_STATES)}
 
 
+def find_removed_nodes(names: list[str]) -> set[str]:
+    """The nodes among `names` that Slurm has taken from the job, even if they are up again; none if it does not say."""
+    try:
+        nodes = ",".join(_describe_job("%N").split())
+        current = _ask("scontrol", "show", "hostnames", nodes).split() if nodes else names
+    except TrainingError:
+        return set()
+    return set(names).difference(current)
+
+
+def is_suspended() -> bool:
+    """Whether this process belongs to a Slurm job, and Slurm says that the job is suspended."""
+    try:
+        return is_in_allocation() and _describe_job("%T") in ("SUSPENDED", "STOPPED")
+    except TrainingError:
+        return False
+
+
 def requeue() -> bool:
     """Requeue this job; returns False instead if it was cancelled, or Slurm is requeueing it already."""
-    job = os.environ["SLURM_JOB_ID"]
-    if "SLURM_ARRAY_TASK_ID" in os.environ:  # the last task has the number of the whole array
-        job = f"{os.environ['SLURM_ARRAY_JOB_ID']}_{os.environ['SLURM_ARRAY_TASK_ID']}"
-    if _ask("squeue", "--noheader", f"--jobs={job}", "--format=%T").strip() != "RUNNING":
+    if _describe_job("%T") != "RUNNING":
         return False
-    _ask("scontrol", "requeue", job)
+    _ask("scontrol", "requeue", _job_id())
     return True
+
+
+def _job_id() -> str:
+    if "SLURM_ARRAY_TASK_ID" in os.environ:  # the last task has the number of the whole array
+        return f"{os.environ['SLURM_ARRAY_JOB_ID']}_{os.environ['SLURM_ARRAY_TASK_ID']}"
+    return os.environ["SLURM_JOB_ID"]
+
+
+def _describe_job(field: str) -> str:
+    return _ask("squeue", "--noheader", f"--jobs={_job_id()}", f"--format={field}").strip()
 
 
 def _ask(*command: str) -> str:

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import sys
 import threading
+import time
 from types import FrameType, TracebackType
 from typing import Any
 
 from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.status import supervised_status
+from nnlo.runtime.supervision import is_save_requested
 
 PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
+#: Seconds between two looks for a request of the supervisor.
+_POLL_SECONDS = 0.5
 
 
 class SignalCatcher:
     """A context that catches the first such signal and keeps its name as `caught`; a second one has its default effect.
 
     Signals that the process ignores stay ignored. Outside the main thread, where Python cannot handle signals, none are
-    caught.
+    caught. A request of `nnlo supervise` to save counts as a signal, on any thread.
 
     Args:
         parent: An enclosing context, which catches the signals for both.
@@ -30,9 +35,14 @@ class SignalCatcher:
         self._parent = parent
         self._previous_handlers: dict[signal.Signals, Any] = {}
         self._parent_only: ParentOnly | None = None
+        self._next_poll = math.inf
 
     @property
     def caught(self) -> str | None:
+        if self._caught is None and time.monotonic() >= self._next_poll:
+            self._next_poll = time.monotonic() + _POLL_SECONDS
+            if is_save_requested():
+                self._caught = "nnlo supervise"
         return self._caught or (self._parent.caught if self._parent else None)
 
     @caught.setter
@@ -41,6 +51,7 @@ class SignalCatcher:
 
     def __enter__(self) -> SignalCatcher:
         self.caught = None
+        self._next_poll = -math.inf
         if self._parent is None and threading.current_thread() is threading.main_thread():
             watched = [number for number in PREEMPTION_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
             self._previous_handlers = {number: signal.signal(number, self._handle) for number in watched}
@@ -48,6 +59,7 @@ class SignalCatcher:
         return self
 
     def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
+        self._next_poll = math.inf
         if self._parent_only is not None:
             self._parent_only.release()
         for number, handler in self._previous_handlers.items():
@@ -61,10 +73,10 @@ class SignalCatcher:
             signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
     def _handle(self, number: int, _: FrameType | None) -> None:
-        if self.caught is None:
+        if self._caught is None:
             self.caught = signal.Signals(number).name
             return
-        if supervised_status() is not None:  # Slurm signals the ranks, and so does their supervisor
+        if supervised_status() is not None:  # Slurm signals the ranks, which their supervisor may have asked already
             return
         if number == signal.SIGINT and hasattr(sys, "ps1"):  # a notebook's kernel is to live on
             raise KeyboardInterrupt

@@ -30,6 +30,7 @@ from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import training_sections
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.status import supervised_status
+from nnlo.runtime.supervision import find_supervisor
 from nnlo.topology import Blocks
 from nnlo.training.config.core import OutputArguments, option_names
 from nnlo.training.config.tracking import TrackingArguments
@@ -82,6 +83,7 @@ class FunctionSearchConfig:
             self.folder = Path(options.get("checkpoint") or output.output / self.name).resolve()
         if search.opt_restore and self.folder is None:
             raise OptionsError("opt_restore needs the folder of the search: give checkpoint= or output=")
+        find_supervisor(self.folder)
         if supervised_status() and not search.opt_restore:
             raise OptionsError("nnlo supervise starts the same command again after a failure: give opt_restore=True")
         if "epochs" in options and "pruner" not in options and launched_rank() == 0:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
+import time
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
 
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.runtime.status import read_attempts, read_status
-from nnlo.supervisor import attempt, probes
+from nnlo.supervisor import attempt, probes, restarts
 from nnlo.supervisor.command import supervise
 from nnlo.supervisor.hostfile import fill_command, read_hosts
 
@@ -19,6 +22,8 @@ from nnlo.supervisor.hostfile import fill_command, read_hosts
 PRELUDE = """
 job=${NNLO_ATTEMPT%%:*}; n=${job#*-}
 say() { echo '{"job": "'$job'", "stall_timeout": 0.1, "state": "'$1'"'"$2"'}' > new; mv new cp/status.json; }
+await_request() { until grep -q $job'", "save": true' cp/supervisor.lock; do sleep 0.05; done; }
+beat() { echo '{"job": "'$job'", "beat": '$1', "samples": '$2'}' > new; mv new cp/lock; }
 """
 
 
@@ -32,6 +37,9 @@ def alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     monkeypatch.setattr(probes.socket, "create_connection", connect)
+    monkeypatch.setattr(probes.socket, "getaddrinfo", lambda name, port, **_: [((name, port),)])
+    monkeypatch.setattr(restarts, "_FIRST_PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(restarts, "_POLL_SECONDS", 0.02)
 
 
 def run(script: str, *flags: str) -> int:
@@ -54,7 +62,8 @@ def causes() -> list[str]:
         ("""say failed ', "cause": "exception", "exit_code": 1'; exit 137""", 1, ["exception"]),
         ("""say failed ', "cause": "usage", "exit_code": 2'; exit 0""", 2, ["usage"]),
         ("""say preempted ', "cause": "storage", "exit_code": 1'; exit 1""", 1, ["storage"]),
-        ("exit 3", 3, ["exception"]),
+        ("exit 3", 0, ["not launched", "done"]),
+        (f"{sys.executable} -c 'import nnlo; exit(3)'", 3, ["exception"]),
         ("exit 0", 2, ["usage"]),
     ],
 )
@@ -75,15 +84,83 @@ def test_it_gives_up_without_newer_checkpoints_and_leaves_no_process() -> None:
     assert len(orphans) == 5 and not any(process.info["environ"] for process in running)
 
 
+def test_a_failing_launcher_is_tried_again_with_growing_pauses(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run("exit 3") == 3
+    assert causes() == ["not launched"] * 4
+    assert re.findall("trying again in (.*) s", capsys.readouterr().err) == ["0.01", "0.02", "0.04"]
+
+
+@pytest.mark.parametrize(
+    ("script", "code"),
+    [
+        pytest.param("say running; kill $PPID; await_request; say preempted", 85, id="saves"),
+        pytest.param("say running; kill $PPID; await_request; exit 137", 1, id="dies"),
+        pytest.param("kill $PPID; sleep 60", 1, id="has not begun"),
+        pytest.param(
+            """say running; beat 1 1; (await_request; say preempted; echo '{"job": "'$job'"}' > cp/lock) &
+            kill $PPID $$""",
+            85,
+            id="outlives its shell",
+        ),
+    ],
+)
+def test_exit_code_85_means_a_checkpoint(script: str, code: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restarts, "_EXIT_SECONDS", 0.1)
+    assert run(script) == code
+
+
+@pytest.mark.parametrize(
+    ("silent", "stands_still", "expected"),
+    [(["b"], False, ["done"]), (["a", "b"], True, ["done"]), (["b"], True, ["host lost", "done"])],
+)
+def test_the_heartbeat_outranks_pings(
+    silent: list[str], stands_still: bool, expected: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def find_silent(*_: object) -> list[str]:
+        if not Path("cut").exists():
+            return []
+        Path("cut").unlink()
+        return silent
+
+    monkeypatch.setattr(probes.HostProbes, "find_silent", find_silent)
+    monkeypatch.setattr(attempt.Attempt, "stands_still", lambda *_: stands_still)
+    monkeypatch.setattr(probes, "_PING_SECONDS", 0.02)
+    Path("hosts").write_text("a 1\nb 1\n")
+    cut = "touch cut; while [ -e cut ]; do sleep 0.02; done"
+    script = f"if [ $n = 1 ]; then say running; beat 1 1; {cut}; fi; say done # {{hosts}}"
+    assert run(script, "--hosts", "hosts", "--ssh", "true") == 0
+    assert causes() == expected
+
+
+def test_a_name_is_resolved_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(probes, "_PING_SECONDS", 0.01)
+    with mock.patch.object(probes.socket, "getaddrinfo", return_value=[(("a", 9),)]) as resolve:
+        pinger = probes.HostPinger("a", timeout=1)
+        pinger.wait_for_verdict(time.monotonic() + 0.05)
+        pinger.stop()
+    assert pinger.has_answered and resolve.call_count == 1
+
+
+def test_a_node_that_slurm_has_taken_stays_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    def ask(*command: str) -> str:
+        return {"scontrol": command[-1].replace(",", " "), "squeue": "a,c", "sinfo": "b idle"}[command[0]]
+
+    monkeypatch.setattr(restarts.slurm, "_ask", ask)
+    monkeypatch.setattr(probes, "_PING_SECONDS", 0.02)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "a,b,c")
+    assert run("echo {hosts} > seen; say done") == 0
+    assert Path("seen").read_text() == "a,c\n"
+
+
 @pytest.mark.slow
 def test_it_follows_the_hosts() -> None:
     Path("hosts").write_text("a 2\nb 1\nrefusing 1\n")
     script = """
     echo {hosts} {ranks} $(cat {hostfile}) >> seen
-    trap 'say preempted; exit 85' USR1
     say running
     case $n in 1) touch b.down;; 2) echo 'c' >> hosts;; 3) say done; exit;; esac
-    sleep 60 & wait
+    await_request; say preempted; exit 85
     """
     assert run(script, "--hosts", "hosts", "--host-timeout", "1", "--ssh", "sh -c 'test $0 != refusing'") == 0
     assert Path("seen").read_text().splitlines() == ["a,b 3 a a b", "a 2 a a", "a,c 3 a a c"]
