@@ -33,7 +33,7 @@ from nnlo.runtime.status import (
     report_status,
     supervised_status,
 )
-from nnlo.runtime.supervision import find_supervisor, join_attempt
+from nnlo.runtime.supervision import find_supervisor, join_attempt, start_host_heartbeat
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, Watchdog
 from nnlo.storage.io.atomic import TEMPORARY_PREFIX, unwritable_folder_error
@@ -108,6 +108,7 @@ class JobGuard:
             if is_supervised and self._supervised is None:
                 join_attempt(self._options.checkpoint, job)
                 self._supervised = supervised_status()
+            start_host_heartbeat()
             self._status = StatusFile.current = StatusFile(self._options.checkpoint, job)
 
     def _reserve(self, files: OutputFiles | None) -> None:

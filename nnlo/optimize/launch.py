@@ -24,6 +24,7 @@ from nnlo.optimize.training.cross_validation import FoldTrainer, TopologyFactory
 from nnlo.optimize.training.trainer import ManagerFactory, ManagerTrainer, TrainingRunner
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import supervised_status
+from nnlo.runtime.supervision import start_host_heartbeat
 from nnlo.topology import Blocks
 from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.signals import SignalCatcher
@@ -95,6 +96,7 @@ def launch_search(
 @contextmanager
 def report_to_supervisor(rank: int, stall_timeout: float) -> Iterator[None]:
     """Within the body, rank 0 tells `nnlo supervise`, if that has started the job, that the search is alive."""
+    start_host_heartbeat()
     status = supervised_status()
     if rank != 0 or status is None:
         yield

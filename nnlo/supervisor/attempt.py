@@ -5,10 +5,10 @@ from __future__ import annotations
 import ctypes
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,9 +18,11 @@ from typing import Any
 import psutil
 
 from nnlo.errors import OptionsError
+from nnlo.runtime.clock import running_time
 from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES
 from nnlo.runtime.reservation import LOCK_FILE
 from nnlo.runtime.status import ATTEMPT_VARIABLES, read_json, read_status
+from nnlo.runtime.supervision import HEARTBEATS_FOLDER
 from nnlo.supervisor import slurm
 
 #: Seconds that launchers get to end their ranks and to remove their files, before all processes are killed.
@@ -29,10 +31,8 @@ _GRACE_SECONDS = 0.7
 _MIN_STALL_SECONDS = 10.0
 #: Seconds between two checks whether a silent job is suspended.
 _SUSPENSION_CHECK_SECONDS = 5.0
-#: The most that one `wait` adds to the attempt's clock. For the rest, the supervisor was suspended or held up.
-_MAX_TICK_SECONDS = 1.0
-#: A job stands still once it has trained on nothing for this many times as long as it may be expected to.
-_STANDSTILL_FACTOR = 5
+#: How many times longer a job may train on nothing if the ranks on all its hosts are alive.
+_STANDSTILL_FACTOR = 10
 _PR_SET_PDEATHSIG = 1
 
 
@@ -40,9 +40,6 @@ class Attempt:
     """Starts `command` as the attempt named `job` of the training in `folder`.
 
     All its processes, on every host, have that name in their environment, unless a wrapper clears it.
-
-    Attributes:
-        seconds: For how long `wait` has watched the attempt, without suspensions of the supervisor.
 
     Raises:
         OptionsError: If the command cannot be started.
@@ -53,12 +50,14 @@ class Attempt:
         self._folder = folder
         self._mark = f"{job}:{folder.absolute()}"
         self._heartbeat: dict[str, Any] = {}
-        self.seconds = 0.0
-        self._ticked = time.monotonic()
         self._heard = 0.0
         self._advanced = 0.0
         self._longest_standstill = 0.0
         self._suspension_checked = 0.0
+        self._host_beats: dict[str, bytes] = {}
+        self._hosts_heard: dict[str, float] = {}
+        with suppress(OSError):  # the job reports a full disk
+            (folder / HEARTBEATS_FOLDER / job).mkdir(parents=True)
         environment = {"SLURM_KILL_BAD_EXIT": "1", **os.environ, **dict.fromkeys(ATTEMPT_VARIABLES, self._mark)}
         follow_parent = None
         if sys.platform == "linux":  # so that the job ends if the supervisor is killed
@@ -76,10 +75,6 @@ class Attempt:
             return self._launcher.wait(seconds)
         except subprocess.TimeoutExpired:
             return None
-        finally:
-            now = time.monotonic()
-            self.seconds += min(now - self._ticked, _MAX_TICK_SECONDS)
-            self._ticked = now
 
     def read_status(self) -> dict[str, Any]:
         """The job's status; empty if the file is another job's."""
@@ -92,10 +87,10 @@ class Attempt:
         if latest.get("job") == self._job and latest != self._heartbeat:
             if not self._heartbeat or latest.get("samples") != self._heartbeat.get("samples"):
                 if "samples" in self._heartbeat:
-                    self._longest_standstill = max(self._longest_standstill, self.seconds - self._advanced)
-                self._advanced = self.seconds
+                    self._longest_standstill = max(self._longest_standstill, running_time() - self._advanced)
+                self._advanced = running_time()
             self._heartbeat = latest
-            self._heard = self.seconds
+            self._heard = running_time()
         return self._heartbeat
 
     def holds_folder(self) -> bool:
@@ -106,23 +101,38 @@ class Attempt:
         """Whether rank 0 holds the folder, and was heard or suspended within the last `timeout` seconds."""
         if not self.holds_folder():
             return False
-        if self.seconds - max(self._heard, self._suspension_checked) > min(timeout, _SUSPENSION_CHECK_SECONDS):
-            self._suspension_checked = self.seconds
+        if running_time() - max(self._heard, self._suspension_checked) > min(timeout, _SUSPENSION_CHECK_SECONDS):
+            self._suspension_checked = running_time()
             if self._is_stopped() or slurm.is_suspended():
-                self._heard = self.seconds
-                self._advanced = self.seconds
-        return self.seconds - self._heard <= timeout
+                self._heard = running_time()
+                self._advanced = running_time()
+        return running_time() - self._heard <= timeout
 
     def has_stalled(self, stall_timeout: float) -> bool:
         """Whether rank 0 holds the folder, and has been silent for too long; never if `stall_timeout` is 0."""
         is_silent = stall_timeout > 0 and not self.is_beating(max(stall_timeout, _MIN_STALL_SECONDS))
         return self.holds_folder() and is_silent
 
+    def read_host_heartbeats(self) -> None:
+        """Note on which hosts ranks are alive; `stands_still` needs calls of this throughout its timeout."""
+        with suppress(OSError):
+            for path in (self._folder / HEARTBEATS_FOLDER / self._job).iterdir():
+                beat = path.read_bytes()
+                if beat != self._host_beats.get(path.name):
+                    self._host_beats[path.name] = beat
+                    self._hosts_heard[path.name] = running_time()
+
     def stands_still(self, timeout: float) -> bool:
-        """Whether the count of samples has not changed for much longer than `timeout`, and than ever before."""
-        if "samples" not in self.read_heartbeat() and self.read_status().get("state") == "running":
-            return False  # a search, which counts no samples
-        return self.seconds - self._advanced > _STANDSTILL_FACTOR * max(timeout, self._longest_standstill)
+        """Whether the count of samples has not changed for longer than `timeout`, and than ever before.
+
+        Ranks that are all alive get much more time. They may still be cut off from each other, but not from the disk.
+        """
+        counts_samples = "samples" in self.read_heartbeat()  # not in a search, nor before the training
+        now = running_time()
+        limit = max(timeout, self._longest_standstill)
+        if any(now - heard > timeout for heard in self._hosts_heard.values()):
+            return now - self._advanced > limit
+        return counts_samples and now - self._advanced > _STANDSTILL_FACTOR * limit
 
     def _is_stopped(self) -> bool:
         """Whether a signal has stopped a launcher or all ranks. If only some ranks are stopped, the job stalls."""
@@ -156,6 +166,7 @@ class Attempt:
         for process in {*processes, *self._find_processes()}:
             with suppress(psutil.Error):
                 process.kill()
+        shutil.rmtree(self._folder / HEARTBEATS_FOLDER, ignore_errors=True)
 
     def _find_processes(self) -> list[psutil.Process]:
         found = []

@@ -15,6 +15,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from nnlo.errors import OptionsError
+from nnlo.runtime.clock import running_time
 
 _DISCARD_PORT = 9
 _PING_SECONDS = 0.5
@@ -65,6 +66,10 @@ class HostPinger:
         return self._answered is not None
 
     @property
+    def is_failing(self) -> bool:
+        return self.has_answered and self._failures > 0
+
+    @property
     def is_silent(self) -> bool:
         """Only failed pings count, not the time for which this process was suspended."""
         return self._answered is not None and self._failures * _PING_SECONDS >= self._timeout
@@ -101,12 +106,17 @@ class HostProbes:
         for name in names - self._pingers.keys():
             self._pingers[name] = HostPinger(name, self._timeout)
 
+    def is_any_failing(self, names: Collection[str]) -> bool:
+        """Whether the last ping has failed for one of these hosts that has answered before."""
+        return any(self._pingers[name].is_failing for name in names)
+
     def find_silent(self, names: Collection[str]) -> list[str]:
         return [name for name in names if self._pingers[name].is_silent]
 
     def find_alive(self, cleanup: str) -> list[str]:
         """Run the shell command `cleanup` on all hosts; returns those that answer."""
         began = time.monotonic()
+        deadline = running_time() + _SSH_TIMEOUT
         self._end_commands()
         commands = {}
         if self._ssh:
@@ -115,7 +125,7 @@ class HostProbes:
             pinger.wait_for_verdict(began)
         faults = {}
         for name, command in commands.items():
-            faults[name] = _wait_for_command(command, self._pingers[name], began + _SSH_TIMEOUT)
+            faults[name] = _wait_for_command(command, self._pingers[name], deadline)
         self._has_ssh_worked |= None in faults.values()
         self.complaints = {}
         for name, pinger in self._pingers.items():
@@ -164,7 +174,7 @@ def _wait_for_command(process: subprocess.Popen[bytes], pinger: HostPinger, dead
         except subprocess.TimeoutExpired:
             if process.poll() == 0:  # a master connection of ssh may keep the pipe open
                 return None
-            if pinger.is_silent or time.monotonic() > deadline:
+            if pinger.is_silent or running_time() > deadline:
                 return "--ssh does not reach it"
         else:
             lines = said.decode(errors="replace").strip().splitlines() or [f"exit code {process.returncode}"]

@@ -17,6 +17,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from nnlo.errors import Cause, OptionsError, Preempted, StorageError, TrainingError
+from nnlo.runtime.clock import running_time
 from nnlo.runtime.reservation import LEASE_SECONDS, LOCK_FILE, Reservation
 from nnlo.runtime.status import ATTEMPTS_FILE, COMPLETE, StatusFile, has_begun, read_attempts, read_status
 from nnlo.runtime.supervision import SUPERVISOR_FILE
@@ -212,11 +213,12 @@ class Supervisor:
     def _watch(self, attempt: Attempt, hosts: dict[str, int]) -> tuple[Ending | None, int | None]:
         """Wait until the attempt ends or must be ended; returns what only the supervisor knows, and the exit code."""
         observed = None
-        needed_until = 0.0
+        needed_until = running_time()
         deadline = math.inf
         launched = self._hosts.ranks
-        while (code := attempt.wait(_POLL_SECONDS)) is None and attempt.seconds < deadline:
+        while (code := attempt.wait(_POLL_SECONDS)) is None and running_time() < deadline:
             status = attempt.read_status()
+            attempt.read_heartbeat()
             if self._is_urgent:
                 return Ending(Cause.INTERRUPTED, "a second signal has ended it at once"), None
             if silent := self._find_lost_hosts(attempt, hosts):
@@ -224,7 +226,7 @@ class Supervisor:
             if attempt.has_stalled(status.get("stall_timeout", 0.0)):
                 return Ending(Cause.STALL, "rank 0 has stopped its heartbeat (--stall-timeout)"), None
             if status.get("cause") in (Cause.LOST, Cause.STALL):
-                deadline = min(deadline, attempt.seconds + _EXIT_SECONDS)
+                deadline = min(deadline, running_time() + _EXIT_SECONDS)
             self._follow_hosts_file()
             if self._signal is None and self._hosts.ranks != launched and status.get("state") == "running":
                 observed = Ending(RESIZED, f"{self._options.hosts} has changed", Preempted.exit_code)
@@ -232,8 +234,8 @@ class Supervisor:
                 self._request["save"] = True
             may_save = status.get("state") in ("running", PREEMPTED) or status.get("saves_elsewhere")
             if self._signal is None or may_save or attempt.holds_folder():
-                needed_until = attempt.seconds
-            elif attempt.seconds > needed_until + _EXIT_SECONDS:
+                needed_until = running_time()
+            elif running_time() > needed_until + _EXIT_SECONDS:
                 break
         if code is not None and self._signal is not None:
             self._wait_for_save(attempt)
@@ -244,10 +246,11 @@ class Supervisor:
         self._request["save"] = True
         while not self._is_urgent and attempt.read_status().get("cause") is None and attempt.is_beating(LEASE_SECONDS):
             time.sleep(_POLL_SECONDS)
-            attempt.wait(0)
 
     def _find_lost_hosts(self, attempt: Attempt, hosts: dict[str, int]) -> list[str]:
         """The hosts that do not answer, unless the job's heartbeat shows that the job goes on."""
+        if self._probes.is_any_failing(hosts):
+            attempt.read_host_heartbeats()
         silent = self._probes.find_silent(hosts)
         timeout = self._options.host_timeout
         if not silent or not attempt.is_beating(timeout):
