@@ -120,9 +120,6 @@ class SearchConfig:
             if name in user_options:
                 advice = "give --opt-restore to go on with a search" if name == "restore" else "drop it"
                 raise OptionsError(f"{flag_of(name)} is for one training: {advice}")
-        find_supervisor(self.checkpoints.checkpoint or self.output.output)
-        if supervised_status() and not self.search.opt_restore:
-            raise OptionsError("nnlo supervise starts the same command again after a failure: give it --opt-restore")
         if source is None or user_options.keys() & {"log_level", "log_file"}:  # a program may have a log of its own
             configure_logging(self.output.level, self.output.log_file, launched_rank())
         self._trackers = build_options(TrackingArguments, user_options).track
@@ -131,6 +128,9 @@ class SearchConfig:
             LOG.warning("log_every has no effect in a search, which records its trials by epoch: drop it")
         self.resolved = self._resolve_shared(source)
         self.source = self.resolved.source
+        find_supervisor(self.folder)
+        if supervised_status() and not self.search.opt_restore:
+            raise OptionsError("nnlo supervise starts the same command again after a failure: give it --opt-restore")
         if "model_params" in self.source.defaults:
             self._options = {"model_params": self.source.defaults["model_params"], **self._options}
         self.blocks = divide_ranks(comm, self.search.block_size)
