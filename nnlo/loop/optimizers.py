@@ -87,12 +87,14 @@ class OptimizerLink:
     Attributes:
         stand_in: Takes their place in an algorithm.
         settings: Reads those of the first.
+        initial_rate: The first optimizer's learning rate before any scheduler; NaN if it has none.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self.first = optimizers[0] if optimizers else torch.optim.SGD([torch.zeros(1)], lr=math.nan)
         self.stand_in = LoopOptimizer(optimizers or [self.first])
         self.settings = GroupSettings(self.first)
+        self.initial_rate = float(self.first.param_groups[0].get("initial_lr") or read_rate(self.first))
         self._last_rate: Any = read_rate(self.first)
 
     def note_step(self, optimizer: Optimizer) -> None:

@@ -11,6 +11,7 @@ from typing import Protocol
 import torch
 from torch import nn
 
+from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import DataError, TrainingError
@@ -90,7 +91,7 @@ async def run_rank_zero(
     """
     with ExitStack() as stack:
         if job.config.tracking.track:
-            rate = job.base_rate(context.layout, context.optimized)
+            rate = _find_initial_rate(job, context)
             tracking = TrackingCallback(job, history, context.provenance, reporting.files, rate)
             stack.enter_context(closing(tracking))
             reporting = replace(reporting, callbacks=[*reporting.callbacks, tracking])
@@ -173,6 +174,15 @@ def _warn_of_hazards(job: Job, context: RankContext, history: History) -> None:
         vector = torch.empty(context.layout.numel, dtype=context.layout.dtype)
         group = job.optimizer.build(vector, context.optimized).optimizer.param_groups[0]
         warn_of_stale_momentum(job, group, is_resumed=restored is not None)
+
+
+def _find_initial_rate(job: Job, context: RankContext) -> float:
+    """The learning rate that the user has set, wherever that was; NaN if there is none."""
+    if job.loop:
+        return job.loop.initial_rate
+    if schedule := adapter_of(context.module).find_rate_schedule(job):
+        return schedule(0)
+    return job.base_rate(context.layout, context.optimized)
 
 
 def _restore_callbacks(restored: RestoredCheckpoint, callbacks: Sequence[Callback], state: RunState) -> None:

@@ -114,6 +114,7 @@ class LoopRoles(OwnLoop):
 
     def __post_init__(self) -> None:
         self.monitored = LoggedNames()
+        self.initial_rate = self.optimizers.initial_rate
         self.has_several_optimizers = len(self.state.objects.optimizers) > 1
         self.has_shards = self.state.objects.distributed.mesh is not None
         self.sends_settings = self.handover.stepping is Stepping.SENT

@@ -278,6 +278,8 @@ class BorrowedWandbRun(WandbRun):
 
     def end(self, state: str, notes: Mapping[str, Any], time: float) -> None:
         self._run.summary.update(_mark_as_own({**notes, "state": state}))
+        if state == "killed":  # the error keeps the outbox
+            raise ProcessLookupError("the script has died before its run got the curves")
 
 
 def _mark_as_own(values: Mapping[str, Any]) -> dict[str, Any]:

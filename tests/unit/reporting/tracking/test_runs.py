@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import sys
+from unittest.mock import Mock
 
 import pytest
+import torch
 
 import nnlo
 from nnlo.errors import OptionsError
-from nnlo.reporting.tracking import client
+from nnlo.reporting.tracking import callback, client
+from nnlo.reporting.tracking.command import send_rest
+from nnlo.reporting.tracking.outbox import Outbox
+from nnlo.reporting.tracking.trackers import RunDescription, WandbRun
 from tests.support import loops
 from tests.support.trackers import read_wandb
 
@@ -31,6 +36,45 @@ def test_a_fresh_job_in_the_folder_of_an_earlier_job_gets_a_run_of_its_own(tmp_p
         history = fit(track="wandb", lr=lr, checkpoint="saved", overwrite=True)
         expected[lr] = [(entry["samples"], entry["loss"]) for entry in history["epochs"]]
     assert {run.params["optimizer.lr"]: run.curves["loss"] for run in read_wandb(tmp_path)} == expected
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "local"])
+def test_the_rate_of_a_loop_is_recorded_without_its_warmup(monkeypatch, mode):
+    tracker = Mock()
+    monkeypatch.setattr(callback, "TrackerClient", Mock(return_value=tracker))
+    model = loops.network()
+    optimizer = torch.optim.SGD(model.parameters(), 0.03)
+    torch.optim.lr_scheduler.LinearLR(optimizer, 0.1)
+    with loops.running(track="wandb", mode=mode) as run:
+        model, optimizer, loader = run.prepare(model, optimizer, loops.batches(8))
+        for _ in run.epochs(1):
+            for batch in loader:
+                optimizer.zero_grad()
+                run.backward(loops.classify(model, batch))
+                optimizer.step()
+        run.finish()
+    assert tracker.open.call_args.args[-1]["optimizer"]["lr"] == 0.03
+
+
+def test_no_setting_overrides_a_variable_of_wandb(monkeypatch):
+    wandb = Mock()
+    wandb.init.return_value.offline = False
+    monkeypatch.setitem(sys.modules, "wandb", wandb)
+    for name, value in {"WANDB_CONSOLE": "wrap", "WANDB_PROGRAM": "own.py", "WANDB_RESUME": "never"}.items():
+        monkeypatch.setenv(name, value)
+    WandbRun(RunDescription("name", {}, "samples", 0.0, "training", None), None, None)
+    wandb.Settings.assert_called_once_with()
+    assert wandb.init.call_args.kwargs["resume"] is None
+
+
+def test_an_address_with_credentials_is_not_stored_but_asked_for(monkeypatch):
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", "file://me:hunter2@/store")
+    outbox = Outbox.create("mlflow", None)
+    outbox.messages.touch()
+    monkeypatch.delenv("MLFLOW_TRACKING_URI")
+    assert "hunter2" not in str(outbox.read_job())
+    with pytest.raises(OptionsError, match="MLFLOW_TRACKING_URI was not stored"):
+        send_rest([str(outbox.folder)])
 
 
 def test_an_unknown_tracker_is_refused():
