@@ -51,7 +51,7 @@ from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import find_supervisor
 from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
-from nnlo.storage.provenance import spell_value
+from nnlo.storage.provenance import spell_params
 from nnlo.topology import Topology
 from nnlo.training.config.applicable import drop_inapplicable
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -503,7 +503,7 @@ class SearchConfig:
         for name in trial.parameters:
             option, _ = self._find_setting(name) or (name, "")
             if name in self.source.parameters:
-                parameters[name] = trial.parameters[name]
+                parameters[name] = to_plain_value(self.space.decode(trial.parameters)[name])
             elif option in used:
                 parameters[option] = to_plain_value(used[option])
         if self._keeps_mode and self.blocks:
@@ -584,7 +584,9 @@ class SearchConfig:
         if self.rank != 0 or self.folder is None:
             return {}
         chosen = {*space.names, *self._options.get("model_params", {})}
-        params = {name: spell_value(value) for name, value in self.source.default_params.items() if name not in chosen}
+        params = spell_params(
+            {name: value for name, value in self.source.default_params.items() if name not in chosen}, {}
+        )
         fingerprints = {}
         for name, dataset in {"training": self.resolved.train_set, "validation": self.resolved.val_set}.items():
             if dataset is not None:
