@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 import threading
 import traceback
 import uuid
@@ -23,6 +24,8 @@ from nnlo.runtime.launcher import launched_rank
 STATUS_FILE = "status.json"
 #: The log of `nnlo supervise`, with a line for each attempt that has ended.
 ATTEMPTS_FILE = "attempts.jsonl"
+#: torch has no class for the error of a loader process that has died.
+_KILLED_LOADER = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)")
 #: `nnlo supervise` sets all to "ATTEMPT:FOLDER". Open MPI, and Slurm with --export=NONE, pass on only their own prefix.
 ATTEMPT_VARIABLES = ("NNLO_ATTEMPT", "OMPI_NNLO_ATTEMPT", "SLURM_NNLO_ATTEMPT")
 #: The states of a job whose results are written.
@@ -182,6 +185,8 @@ def _find_cause(error: BaseException) -> Cause:
     """The cause of an exception that is not nnlo's. Libraries that communicate raise theirs when a peer has died."""
     if isinstance(error, KeyboardInterrupt):
         return Cause.INTERRUPTED
+    if isinstance(error, RuntimeError) and _KILLED_LOADER.match(str(error)):
+        return Cause.LOST
     modules = [type(error).__module__]
     if isinstance(error, (RuntimeError, OSError)):
         modules += [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)][-1:]
