@@ -33,6 +33,7 @@ from nnlo.errors import NnloError, describe_error
 from nnlo.reporting.tracking.outbox import Outbox
 from nnlo.reporting.tracking.points import AcceptedNames, Point, drop_repeats, shift_steps
 from nnlo.reporting.tracking.trackers import BORROWED_RUNS, TRACKERS, RunDescription, TrackedRun
+from nnlo.runtime.clock import running_time
 from nnlo.runtime.status import read_json
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.training.signals import PREEMPTION_SIGNALS
@@ -103,7 +104,7 @@ class Sender:
             while time.monotonic() < due and not self._is_over:
                 time.sleep(_POLL_SECONDS)
                 self._read()
-        self._deadline = time.monotonic() + _PATIENCE_SECONDS  # for the library's handlers at exit
+        self._deadline = running_time() + _PATIENCE_SECONDS  # for the library's handlers at exit
 
     def _remove_outbox(self) -> None:
         self._outbox.messages.unlink(missing_ok=True)
@@ -245,7 +246,7 @@ class Sender:
 
     @contextmanager
     def _expect_answer(self, file_bytes: int = 0) -> Iterator[None]:
-        self._deadline = time.monotonic() + _PATIENCE_SECONDS + file_bytes / _BYTES_PER_SECOND
+        self._deadline = running_time() + _PATIENCE_SECONDS + file_bytes / _BYTES_PER_SECOND
         try:
             yield
         finally:
@@ -259,7 +260,7 @@ class Sender:
             time.sleep(1.0)
             if time.process_time() - computed > 0.02:
                 self._deadline += 1.0
-            late = time.monotonic() - self._deadline
+            late = running_time() - self._deadline
             if self._is_over or os.getppid() != self._job:
                 seconds_alone += 1
                 if late > _LINGER_SECONDS or seconds_alone > _MAX_LINGER_SECONDS:
