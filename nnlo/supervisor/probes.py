@@ -89,6 +89,7 @@ class HostProbes:
 
     Attributes:
         complaints: Why hosts were left out by the last `find_alive`, by name.
+        ssh_flags: Further flags of ssh for some hosts.
     """
 
     def __init__(self, timeout: float, ssh: Sequence[str] | None) -> None:
@@ -98,6 +99,7 @@ class HostProbes:
         self._pingers: dict[str, HostPinger] = {}
         self._running: list[subprocess.Popen[bytes]] = []
         self.complaints: dict[str, str] = {}
+        self.ssh_flags: dict[str, list[str]] = {}
 
     def watch(self, names: Collection[str]) -> None:
         """Ping these hosts from now on, and no others."""
@@ -118,9 +120,7 @@ class HostProbes:
         began = time.monotonic()
         deadline = running_time() + _SSH_TIMEOUT
         self._end_commands()
-        commands = {}
-        if self._ssh:
-            commands = {name: self._start(self._ssh, name, cleanup) for name in self._pingers if not _is_local(name)}
+        commands = {name: self._start(login, cleanup) for name in self._pingers if (login := self.login_of(name))}
         for pinger in self._pingers.values():  # meanwhile, a silent host may come back
             pinger.wait_for_verdict(began)
         faults = {}
@@ -136,11 +136,15 @@ class HostProbes:
                 self.complaints[name] = fault
         return [name for name in self._pingers if name not in self.complaints]
 
-    def _start(self, ssh: Sequence[str], name: str, line: str) -> subprocess.Popen[bytes]:
+    def login_of(self, name: str) -> list[str]:
+        """The command that runs a further word on a host; empty for this host, and without ssh."""
+        return [*self._ssh, *self.ssh_flags.get(name, ()), name] if self._ssh and not _is_local(name) else []
+
+    def _start(self, ssh: Sequence[str], line: str) -> subprocess.Popen[bytes]:
         nothing = subprocess.DEVNULL
         try:
             process = subprocess.Popen(
-                [*ssh, name, line], stdin=nothing, stdout=nothing, stderr=subprocess.PIPE, start_new_session=True
+                [*ssh, line], stdin=nothing, stdout=nothing, stderr=subprocess.PIPE, start_new_session=True
             )
         except OSError as error:
             raise OptionsError(f"--ssh {ssh[0]}: {error.strerror}: name a command that reaches the hosts") from None

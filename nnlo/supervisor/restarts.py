@@ -23,7 +23,14 @@ from nnlo.runtime.status import ATTEMPTS_FILE, COMPLETE, StatusFile, has_begun, 
 from nnlo.runtime.supervision import SUPERVISOR_FILE
 from nnlo.supervisor import slurm
 from nnlo.supervisor.attempt import Attempt, cleanup_command
-from nnlo.supervisor.hostfile import HostList, fill_command, find_placeholders, read_hosts
+from nnlo.supervisor.cores import count_cores
+from nnlo.supervisor.hostfile import (
+    HostList,
+    fill_command,
+    find_hosts_with_rank_per_core,
+    find_placeholders,
+    read_hosts,
+)
 from nnlo.supervisor.options import SuperviseOptions
 from nnlo.supervisor.probes import HostProbes
 
@@ -167,6 +174,7 @@ class Supervisor:
     def _find_hosts(self) -> dict[str, int]:
         """End what earlier attempts have left on the hosts; returns the ranks of those that answer."""
         ranks = self._hosts.ranks
+        self._probes.ssh_flags |= self._hosts.list_ssh_flags()
         self._probes.watch(ranks.keys() | self._used_hosts)
         alive = set(self._probes.find_alive(cleanup_command(self._name, self._attempts)))
         complaints = self._probes.complaints
@@ -177,8 +185,18 @@ class Supervisor:
             _say(f"{name} is left out: {complaints[name]}")
         return {name: count for name, count in ranks.items() if name in alive and name not in complaints}
 
+    def _count_cores(self, hosts: dict[str, int]) -> dict[str, int]:
+        """The ranks of the hosts on which the launcher starts a rank for each core."""
+        names = find_hosts_with_rank_per_core(self._command, self._hosts)
+        cores = count_cores({name: self._probes.login_of(name) for name in names if name in hosts})
+        for name, count in cores.items():
+            if not count:
+                _say(f"{name} does not tell its cores, so it counts as one rank: write '{name} slots=N' in --hosts")
+        return {name: count or 1 for name, count in cores.items()}
+
     def _run_attempt(self, hosts: dict[str, int]) -> tuple[Ending, dict[str, int]]:
         """Run an attempt on these hosts, and log it; returns how it has ended, and the hosts for the next."""
+        hosts = hosts | self._count_cores(hosts)
         self._attempts += 1
         job = f"{self._name}-{self._attempts}"
         self._request = {"attempt": job, "save": False}
