@@ -20,6 +20,7 @@ from typing import Any
 from nnlo.errors import Cause, Finished, NnloError, Preempted, describe_with_location
 from nnlo.runtime.forks import reset_in_children
 from nnlo.runtime.launcher import launched_rank
+from nnlo.text.redaction import redact_message
 
 STATUS_FILE = "status.json"
 #: The log of `nnlo supervise`, with a line for each attempt that has ended.
@@ -64,6 +65,8 @@ class StatusFile:
         """Replace the file at once."""
         path = self.folder / STATUS_FILE
         temporary = self.folder / f".nnlo-{uuid.uuid4().hex}"
+        if status.get("error"):
+            status = status | {"error": redact_message(status["error"])}
         text = json.dumps(status, indent=1)
         try:
             temporary.write_text(text, encoding="utf-8")

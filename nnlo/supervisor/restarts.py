@@ -33,6 +33,7 @@ from nnlo.supervisor.hostfile import (
 )
 from nnlo.supervisor.options import SuperviseOptions
 from nnlo.supervisor.probes import HostProbes
+from nnlo.text.redaction import redact_command
 
 PROG = "nnlo supervise"
 #: Endings of an attempt besides the states and causes of status.json.
@@ -207,7 +208,7 @@ class Supervisor:
         command = fill_command(self._command, self._hosts._replace(ranks=hosts), self._folder / "hostfile")
         number = len(read_attempts(self._folder)) + 1
         started = datetime.now(UTC).isoformat(timespec="seconds")
-        _say(f"attempt {number}: {shlex.join(command)}")
+        _say(f"attempt {number}: {redact_command(command)}")
         self._used_hosts = set(hosts)
         attempt = Attempt(command, job, self._folder)
         try:
