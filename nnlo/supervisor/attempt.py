@@ -20,7 +20,7 @@ import psutil
 from nnlo.errors import OptionsError
 from nnlo.runtime.clock import running_time
 from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES
-from nnlo.runtime.reservation import LOCK_FILE
+from nnlo.runtime.reservation import HEARTBEAT_SECONDS, LOCK_FILE
 from nnlo.runtime.status import ATTEMPT_VARIABLES, read_json, read_status
 from nnlo.runtime.supervision import HEARTBEATS_FOLDER
 from nnlo.supervisor import slurm
@@ -33,6 +33,8 @@ _MIN_STALL_SECONDS = 10.0
 _SUSPENSION_CHECK_SECONDS = 5.0
 #: How many times longer a job may train on nothing if the ranks on all its hosts are alive.
 _STANDSTILL_FACTOR = 10
+#: Seconds from a host's death to the first failed ping, after which the hosts' heartbeats are read.
+_NOTICE_SECONDS = 1.0
 _PR_SET_PDEATHSIG = 1
 
 
@@ -130,7 +132,8 @@ class Attempt:
         counts_samples = "samples" in self.read_heartbeat()  # not in a search, nor before the training
         now = running_time()
         limit = max(timeout, self._longest_standstill)
-        if any(now - heard > timeout for heard in self._hosts_heard.values()):
+        silence = max(timeout - _NOTICE_SECONDS, 2 * HEARTBEAT_SECONDS)
+        if any(now - heard > silence for heard in self._hosts_heard.values()):
             return now - self._advanced > limit
         return counts_samples and now - self._advanced > _STANDSTILL_FACTOR * limit
 
