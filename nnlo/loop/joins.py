@@ -93,10 +93,14 @@ class Joins:
         joined = self.fetcher.find_reading() or self.meetings.unjoined
         if joined and not joined.source.trains and joined.deal.place.workers > self.driver.place.workers:
             self.meetings.warn(f"an evaluation in step {self.state.step} lacks samples that a lost worker had")
+        self.note_join()
+        return answers
+
+    def note_join(self) -> None:
+        """The workers have joined the results of the pass that they are reading, or have read last."""
         self.meetings.unjoined = None
         if one := self.fetcher.find_reading():
             one.note_join()
-        return answers
 
     def tell_servers(self, call: str, value: Tree = None) -> Tree:
         """Before the training, pass a call from the first worker's script to the servers'; returns its value there."""

@@ -161,6 +161,9 @@ class Run:
         self._preparation = Preparation(driver, state.objects, seeding, course, fetcher, steps, joins, adoption)
         course.before_start = adoption.check_at_start
         steps.mean = joins.mean
+        if self._world.outlives_errors:  # the function of a trial may join its results by trial.comm
+            comm.call.on_join.append(joins.note_join)
+            driver.at_close.callback(comm.call.on_join.remove, joins.note_join)
         course.on_start.append(self._check_schedulers)
         self.device = driver.device
         _open_runs.append(self)

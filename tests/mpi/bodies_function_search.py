@@ -192,6 +192,17 @@ def body_results_that_do_not_count_are_named(comm):
         assert (text in "".join(warnings)) == (comm.rank == 1)
 
 
+def body_the_trials_communicator_joins_a_validation(comm):
+    def objective(trial):
+        run = nnlo.init(verbose=False)
+        train(run, network(), batches(5), epochs=1)
+        return trial.comm.allreduce(sum(len(batch[0]) for batch in run.prepare(batches(4))))
+
+    with warnings_of_nnlo() as warnings:
+        assert search(comm, objective, 1).best_value == 45
+    assert warnings == []
+
+
 def body_blocks_have_one_rank_by_default(comm):
     result = nnlo.search(lambda trial: trial.comm.size, {"x": (0.0, 1.0)}, comm=comm, trials=4, verbose=False)
     assert column(result, "value") == [1] * 4

@@ -30,17 +30,23 @@ def read_figures(given: Any, name: str, subject: str) -> Figures:
         if value is None:
             raise OptionsError(f"{subject} {given!r:.60}: give one number, or a dict of numbers")
         return Figures(value, {})
-    metrics = {}
+    metrics = select_numbers(given, subject)
+    if name not in metrics:
+        lacks = "" if name == UNNAMED else f", but not {name}"
+        raise OptionsError(f"{subject} the numbers {list(metrics)}{lacks}: name one of them with figure_of_merit=")
+    return Figures(metrics[name], metrics)
+
+
+def select_numbers(given: Mapping[Any, Any], subject: str) -> dict[str, float]:
+    """The items that are numbers. A warning that begins with `subject` names each other item."""
+    numbers = {}
     for key, item in given.items():
         number = _as_number(item)
         if number is None:
             warn_once(f"{subject} {key!r}, which is no number, and is not kept: save it in trial.folder")
         else:
-            metrics[str(key)] = number
-    if name not in metrics:
-        lacks = "" if name == UNNAMED else f", but not {name}"
-        raise OptionsError(f"{subject} the numbers {list(metrics)}{lacks}: name one of them with figure_of_merit=")
-    return Figures(metrics[name], metrics)
+            numbers[str(key)] = number
+    return numbers
 
 
 def _as_number(value: Any) -> float | None:

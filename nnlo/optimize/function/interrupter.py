@@ -52,7 +52,7 @@ class Interrupter:
 
     def call(self, function: Callable[[], Any]) -> Any:
         """The result of the function. Outside the main thread, only `raise_if_due` interrupts it."""
-        with self._watch():
+        with _keep_ctrl_c(), self._watch():
             return _enter_function(function)
 
     def raise_if_due(self) -> None:
@@ -101,6 +101,28 @@ class Interrupter:
         LOG.error("%s: the job ends, and opt_restore=True goes on without that trial", problem)
         report_status(state="failed", exit_code=1, cause=Cause.STALL, error=problem)
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+@contextmanager
+def _keep_ctrl_c() -> Iterator[None]:
+    """An exception after Ctrl-C counts as KeyboardInterrupt, which Python drops while a loader forks its processes."""
+    is_pressed = False
+
+    def note(*_: object) -> None:
+        nonlocal is_pressed
+        is_pressed = True
+        raise KeyboardInterrupt
+
+    with ExitStack() as stack:
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if is_main_thread and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, note))
+        try:
+            yield
+        except Exception as error:
+            if is_pressed:
+                raise KeyboardInterrupt from error
+            raise
 
 
 def _enter_function(function: Callable[[], Any]) -> Any:

@@ -23,6 +23,7 @@ class Ending:
     Attributes:
         returned: What it has returned, unless that is None.
         reported: The values that it has reported.
+        attributes: The numbers that it has given to `set_user_attr`.
         signal: The signal that has interrupted it.
         is_timed_out: Whether its time limit has interrupted it.
         pruning: The reason, if it has raised TrialPruned.
@@ -33,6 +34,7 @@ class Ending:
 
     returned: Figures | None = None
     reported: list[float] = field(default_factory=list)
+    attributes: dict[str, float] = field(default_factory=dict)
     signal: str | None = None
     is_timed_out: bool = False
     pruning: str | None = None

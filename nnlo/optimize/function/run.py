@@ -13,6 +13,7 @@ from typing import Any
 from nnlo.comm import excepthook
 from nnlo.comm.agreement import run_and_broadcast, run_everywhere, run_on_all
 from nnlo.comm.base import Transport
+from nnlo.logs import announce
 from nnlo.manager.devices import log_assignment, take_devices
 from nnlo.optimize.function.config import FunctionSearchConfig
 from nnlo.optimize.function.trainer import FunctionTrainer
@@ -74,6 +75,8 @@ def run_function_search(
 
     result = run_to_result(world, trainer.plan, launch, function_files=trainer.folder)
     if rank == 0:
+        if result.best_folder is not None:
+            announce(f"files of the best trial: {result.best_folder}", verbose)
         report_success()
     return result
 

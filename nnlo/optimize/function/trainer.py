@@ -18,7 +18,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import LauncherLost, NnloError, Preempted, TrialAborted, TrialPruned, describe_with_location
 from nnlo.logs import log_fatal_error
 from nnlo.optimize.files import function_folder
-from nnlo.optimize.function.figures import read_figures
+from nnlo.optimize.function.figures import read_figures, select_numbers
 from nnlo.optimize.function.interrupter import Interrupter, TrialInterrupted
 from nnlo.optimize.function.outcome import Ending, conclude
 from nnlo.optimize.function.reports import Reports
@@ -81,7 +81,7 @@ class FunctionTrainer(TrialTrainer):
         outcome = conclude(endings, link.verdict, replace(self.plan.objective, rank_by=assignment.rank_by))
         if outcome.status is not Status.RUNNING:
             report_status(has_saved=True)  # for a supervisor, this is progress
-        return outcome, None
+        return replace(outcome, metrics={**endings[0].attributes, **outcome.metrics}), None
 
     def _call(
         self, assignment: TrialAssignment, link: DispatcherLink | None, call: BlockCall | None, scope: TrialScope
@@ -91,7 +91,7 @@ class FunctionTrainer(TrialTrainer):
         may_end_job = self.plan.folder is not None and not hasattr(sys, "ps1")
         interrupter = Interrupter(assignment.seconds, self.signals, may_end_job)
         reports = Reports(name, link, call, interrupter.raise_if_due)
-        trial = Trial(assignment.number, self.plan.searcher.space.decode(assignment.parameters), scope, reports)
+        trial = Trial(assignment.number, assignment.parameters, self.plan.searcher.space, scope, reports)
         ending = Ending()
         if call is not None:
             call.on_wait.append(interrupter.raise_if_due)
@@ -113,6 +113,7 @@ class FunctionTrainer(TrialTrainer):
         if interrupter.has_interrupted:
             ending = Ending(signal=self.signals.caught, is_timed_out=True)
         ending.reported = [figures.value for figures in reports.figures]
+        ending.attributes = select_numbers(trial.user_attrs, "trial.set_user_attr() has got")
         ending.has_met = call is not None and call.has_met
         return ending
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, SupportsFloat
+from typing import Any, NoReturn, SupportsFloat
 
 import torch
 
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from nnlo.optimize.function.reports import Reports
+from nnlo.optimize.space import Integer, Real, Space
+from nnlo.optimize.trial import Parameters
 from nnlo.runtime.trial_scope import TrialScope
 
 
@@ -20,6 +24,7 @@ class Trial:
         number: The number of the trial, from 0.
         params: The hyperparameters by name, without those whose conditions do not hold.
         device: What this rank is to compute on. `nnlo.init` and `nnlo.fit` use it by default.
+        user_attrs: What `set_user_attr` has got.
 
     Example:
         >>> def objective(trial):
@@ -28,15 +33,20 @@ class Trial:
         {'x': 2}
     """
 
-    def __init__(self, number: int, params: dict[str, Any], scope: TrialScope, reports: Reports) -> None:
+    def __init__(self, number: int, point: Parameters, space: Space, scope: TrialScope, reports: Reports) -> None:
         self.number = number
-        self.params = params
+        self.params = space.decode(point)
+        self.user_attrs: dict[str, Any] = {}
+        self._space = space
         self.device = torch.device(scope.device)
         self._scope = scope
         self._reports = reports
 
     def __repr__(self) -> str:
         return f"Trial(number={self.number}, params={self.params})"
+
+    def __getitem__(self, name: object) -> NoReturn:
+        raise OptionsError(f"the function gets a trial, and no dict: read trial.params[{name!r}]")
 
     @property
     def comm(self) -> Any:
@@ -70,22 +80,47 @@ class Trial:
         """Whether `report` has raised TrialPruned."""
         return self._reports.is_stopped
 
+    def set_user_attr(self, key: str, value: Any) -> None:
+        """Add a number to this trial's figures."""
+        self.user_attrs[key] = value
+
     def suggest_float(self, name: str, low: float, high: float, *, step: float | None = None, log: bool = False) -> Any:
-        """`params[name]`. The space decides how it is drawn. Raises OptionsError unless it lies in the range."""
-        return self._read_number(name, float(low), float(high), "log" if log else step)
+        """`params[name]`. Warns if the space has another range, and raises OptionsError for a value outside this."""
+        return self._read_number(name, float(low), float(high), step, log)
+
+    def suggest_uniform(self, name: str, low: float, high: float) -> Any:
+        """An older name of `suggest_float`."""
+        return self.suggest_float(name, low, high)
+
+    def suggest_loguniform(self, name: str, low: float, high: float) -> Any:
+        """An older name of `suggest_float` with `log`."""
+        return self.suggest_float(name, low, high, log=True)
 
     def suggest_int(self, name: str, low: int, high: int, step: int = 1, log: bool = False) -> Any:
         """Like `suggest_float`, for a whole number."""
-        return self._read_number(name, int(low), int(high), "log" if log else None if step == 1 else step)
+        return self._read_number(name, int(low), int(high), None if step == 1 else step, log)
 
     def suggest_categorical(self, name: str, choices: Sequence[Any]) -> Any:
         """`params[name]`. Raises OptionsError unless it is among the choices."""
         return self._read(name, list(choices), name in self.params and self.params[name] in choices)
 
-    def _read_number(self, name: str, low: float, high: float, scale: object) -> Any:
+    def _read_number(self, name: str, low: float, high: float, step: float | None, log: bool) -> Any:
+        scale = "log" if log else step
+        entry = (low, high) if scale is None else (low, high, scale)
         value = self.params.get(name)
-        fits = isinstance(value, int | type(low)) and low <= value <= high
-        return self._read(name, (low, high) if scale is None else (low, high, scale), fits)
+        dimension = self._space.by_name.get(name)
+        fits = False
+        if isinstance(value, int | type(low)) and low <= value <= high:
+            fits = step is None or abs(math.remainder(value - low, step)) < 1e-6 * step
+        if isinstance(dimension, Integer) and isinstance(low, float) and step is None:
+            raise OptionsError(f"the space has only whole numbers for {name}: write {name!r}: {entry!r} there")
+        if (
+            fits
+            and isinstance(dimension, Integer | Real)
+            and (dimension.low, dimension.high, dimension.log) != (low, high, log)
+        ):
+            warn_once(f"{name} is drawn as the space says, and not as the function suggests: give both the same range")
+        return self._read(name, entry, fits)
 
     def _read(self, name: str, entry: object, fits: bool) -> Any:
         if not fits:

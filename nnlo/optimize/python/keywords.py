@@ -8,6 +8,7 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.arguments import SearchArguments
+from nnlo.optimize.pruners import PRUNERS
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
 from nnlo.options import build_options
@@ -35,6 +36,8 @@ def translate_keywords(keywords: Mapping[str, Any], trials: int | None, default_
     for name in ("timeout", "trial_timeout"):
         if isinstance(options.get(name), int | float):
             options[name] = f"{options[name]:f}s"
+    if not isinstance(options.get("pruner"), str | None):
+        raise OptionsError(f"pruner takes a name, not an object: give one of {', '.join(PRUNERS)}")
     if (direction := options.pop("direction", None)) is not None:
         options["figure_of_merit"] = _add_direction(str(options.get("figure_of_merit") or default_figure), direction)
     if trials is None:

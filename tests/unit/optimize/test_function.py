@@ -84,6 +84,7 @@ def test_a_function_for_optuna_runs_as_it_is():
 
     def objective(trial):
         x = trial.suggest_int("x", 0, 2)
+        trial.set_user_attr("twice", 2 * x)
         trial.report(x, 0)
         if trial.should_prune() or x == 0:
             raise optuna.TrialPruned
@@ -91,6 +92,30 @@ def test_a_function_for_optuna_runs_as_it_is():
 
     result = search(objective)
     assert (column(result, "status"), result.best_value) == (["pruned", "done", "done"], 2)
+    assert column(result, "twice") == [0, 2, 4]
+
+
+def test_a_suggestion_that_differs_from_the_space_is_named(caplog):
+    options = {"trials": 1, "hyper_opt": "random", "verbose": False}
+    nnlo.search(lambda trial: trial.suggest_loguniform("rate", 0.1, 1), {"rate": (0.1, 1.0)}, **options)
+    assert "rate is drawn as the space says" in caplog.text
+    with pytest.raises(TrainingError, match=r"write 'p': \(0.0, 1.0\)"):
+        nnlo.search(lambda trial: trial.suggest_uniform("p", 0, 1), {"p": (0, 1)}, **options)
+
+
+def test_an_error_after_a_lost_ctrl_c_ends_the_search():
+    def objective(trial):
+        if trial.number == 1:
+            with suppress(KeyboardInterrupt):
+                signal.raise_signal(signal.SIGINT)
+            raise RuntimeError("DataLoader worker exited unexpectedly")
+        return 7
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    with pytest.raises(KeyboardInterrupt) as caught:
+        search(objective)
+    assert signal.signal(signal.SIGINT, previous) is signal.default_int_handler
+    assert caught.value.result.best_value == 7
 
 
 def test_a_function_that_prunes_every_trial_ends():
@@ -163,6 +188,8 @@ def test_a_search_that_cannot_work_is_refused(objective, options, message):
     ("objective", "message"),
     [
         (lambda trial: None, "return a number"),
+        (lambda config: config["x"], r"read trial.params\['x'\]"),
+        (lambda trial: trial.suggest_int("x", -1, 7, step=4), r"\(-1, 7, 4\)"),
         (lambda trial: (1, 2), "give one number"),
         (lambda trial: float("nan"), "not finite"),
         (lambda trial: {"a": 1}, "figure_of_merit="),

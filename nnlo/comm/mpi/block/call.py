@@ -34,6 +34,7 @@ class BlockCall:
         error: The first exception with which this rank has left a training or the function.
         notes: By subject, the largest number that other ranks have posted.
         on_wait: Called whenever this rank looks for alarms; they may raise.
+        on_join: Called when the function reduces or gathers values by a communicator.
         gates: The gates that are open.
         transports: The transports of the trainings that are open, each with its gate.
         user_comms: The communicators that the function has.
@@ -49,6 +50,7 @@ class BlockCall:
         self.error: BaseException | None = None
         self.notes: dict[str, float] = {}
         self.on_wait: list[Callable[[], None]] = []
+        self.on_join: list[Callable[[], None]] = []
         self.gates: list[Gate] = []
         self.transports: dict[MpiTransport, Gate] = {}
         self.user_comms: list[MPI.Intracomm] = []

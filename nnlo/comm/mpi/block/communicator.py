@@ -70,9 +70,13 @@ class BlockComm(MPI.Intracomm):
 
 
 def _put_behind_gate(collective: Callable[..., Any]) -> Callable[..., Any]:
+    joins = any(word in collective.__name__.lower() for word in ("reduce", "gather"))
+
     @wraps(collective)
     def call(comm: BlockComm, *arguments: Any, **keywords: Any) -> Any:
         comm.call.pass_gate(comm.gate)
+        for on_join in comm.call.on_join if joins else ():
+            on_join()
         result = collective(MPI.Intracomm(comm), *arguments, **keywords)
         return BlockComm.adopt(result, comm.call) if isinstance(result, MPI.Intracomm) and result else result
 
