@@ -55,6 +55,7 @@ LAUNCHERS = {
     "--batch",
     "--mca",
     "--no-kill",
+    "--export",
     "--overlap",
     "--pty",
     "--gpus-per-task",
