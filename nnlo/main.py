@@ -30,7 +30,7 @@ def _run_landscape(words: Sequence[str]) -> NoReturn:
 
 
 def _run_send(words: Sequence[str]) -> NoReturn:
-    from nnlo.reporting.tracking.command import send_rest
+    from nnlo.cli.send import send_rest
 
     run(f"{PROG} send", lambda: send_rest(words))
 

@@ -24,7 +24,12 @@ from nnlo.options import default_of, flag_of
 from nnlo.training.config.core import option_names
 
 #: The modules of commands that are not drivers.
-_COMMANDS = {"doctor": "nnlo.doctor.command", "landscape": "nnlo.cli.landscape", "supervise": "nnlo.supervisor.command"}
+_COMMANDS = {
+    "doctor": "nnlo.doctor.command",
+    "landscape": "nnlo.cli.landscape",
+    "supervise": "nnlo.supervisor.command",
+    "send": "nnlo.cli.send",
+}
 _MARKED = re.compile(r"(<!-- options (\w+)(?: (\w+))? -->\n).*?(<!-- /options -->)", re.DOTALL)
 
 

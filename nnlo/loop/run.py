@@ -108,6 +108,11 @@ def init(
         configure_logging(output.level, output.log_file, launched_rank())
     for earlier in list(_open_runs):
         if read_script_seed() is None:
+            if earlier._driver.handover.stage in (Stage.TRAINING, Stage.SYNC_POINT):
+                earlier._meetings.warn(
+                    "the last run was not finished, so random numbers since then differ between workers, and may "
+                    "repeat from run to run: call run.finish() after a break, or write `with nnlo.init() as run`"
+                )
             earlier.finish()  # which gives the script its random state back
         with keep_random_state():  # the script may have seeded torch for this run
             earlier._disconnect()

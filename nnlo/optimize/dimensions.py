@@ -103,7 +103,8 @@ class NumericRange(Dimension):
         if not isinstance(self.log, bool):
             raise OptionsError(f"{self.name}: log must be true or false, not {self.log!r}")
         if not self.low < self.high:
-            raise OptionsError(f"{self.name}: low must be below high, but {self.low} is not below {self.high}")
+            problem = f"low must be below high, but {self.low} is not below {self.high}"
+            raise OptionsError(f"{self.name}: {problem}: give a range, or one number as a constant")
         if self.log and self.low <= 0:
             raise OptionsError(f"{self.name}: log needs a low above 0, not {self.low}: raise it, or drop log")
         if self.step == 1 and isinstance(self, Integer):  # which Optuna gives to all whole numbers

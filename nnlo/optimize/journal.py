@@ -13,7 +13,7 @@ import json
 import math
 import os
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
@@ -54,8 +54,8 @@ class TrialJournal:
 
     write_error: WriteError | None = None
 
-    def __init__(self, path: Path, size: int, pending: bytes = b"") -> None:
-        """Truncate the file to its first `size` bytes, and append the lines in `pending`."""
+    def __init__(self, path: Path, size: int, pending: bytes = b"", clear: Callable[[], None] | None = None) -> None:
+        """Truncate the file to its first `size` bytes, and append the lines in `pending`; see `create` for `clear`."""
         self.path = path
         self._size = size
         self._pending = pending
@@ -63,6 +63,8 @@ class TrialJournal:
             path.parent.mkdir(parents=True, exist_ok=True)
             self._reservation = _reserve(path)
             try:
+                if clear is not None:
+                    clear()
                 path.touch()
                 os.truncate(path, size)
                 self._write()
@@ -72,12 +74,13 @@ class TrialJournal:
                 raise
 
     @classmethod
-    def create(cls, folder: Path, settings: Mapping[str, Any]) -> TrialJournal:
+    def create(cls, folder: Path, settings: Mapping[str, Any], clear: Callable[[], None] | None = None) -> TrialJournal:
         """Start the journal of a new search with these settings; it replaces any other journal in `folder`.
 
+        `clear` deletes the other files of the search that is replaced, once that is known not to be running.
         Raises OptionsError if another search is writing to the file, and DataError if it cannot be written.
         """
-        return cls(folder / NAME, 0, encode_line({HEADER: settings}))
+        return cls(folder / NAME, 0, encode_line({HEADER: settings}), clear)
 
     @classmethod
     def resume(cls, contents: JournalContents) -> TrialJournal:

@@ -236,10 +236,9 @@ class SearchPlan:
             return TrialJournal.resume(stored)
         if stored is not None and not self.overwrite:
             raise OptionsError(f"{stored.path}: there is a search: give --opt-restore to go on, or --overwrite")
-        if stored is not None and self.files is not None:
-            self.files.clear()
+        clear = self.files.clear if stored is not None and self.files is not None else None
         ranking = {"rank_by": BEST} if self.objective.rank_by == BEST else {}
-        return TrialJournal.create(self.folder, self._settings | ranking)
+        return TrialJournal.create(self.folder, self._settings | ranking, clear)
 
     def _check_same_settings(self, stored: JournalContents) -> None:
         """Raises OptionsError, which lists the differences, if the journal is that of a search with other settings."""

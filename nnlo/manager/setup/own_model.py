@@ -70,7 +70,7 @@ async def borrow_model(transport: Transport, job: Job, loan: ExitStack) -> nn.Mo
     module = await run_on_all(transport, build)  # `built` refers to it only weakly
     module = await run_on_all(transport, partial(_copy_if_taken, job, rank))
     loan.callback(BorrowedModel(module).give_back)
-    enter_training_mode(module, warns=rank == 0)
+    enter_training_mode(module, warns=rank == 0 and job.loop is None)  # a loop sets the modes itself
     return module
 
 

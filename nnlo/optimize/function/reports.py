@@ -7,6 +7,7 @@ verdict on the first rank's report of the same number, so that all stop after th
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,12 @@ _LAST = "last"
 _AWAITED = "awaited"
 #: The seconds for which the first rank may wait for another that waits for a verdict. Then no rank waits for any again.
 _DEADLOCK_SECONDS = 2.0
+
+
+def _choose_pruned_class() -> type[TrialPruned]:
+    """In a script that has imported Optuna, `except optuna.TrialPruned` catches the exception too."""
+    of_optuna = getattr(sys.modules.get("optuna"), "TrialPruned", TrialPruned)
+    return TrialPruned if of_optuna is TrialPruned else type("TrialPruned", (TrialPruned, of_optuna), {})
 
 
 class Reports:
@@ -68,7 +75,7 @@ class Reports:
                 self._steps.add(int(step))
             self.is_stopped = self._ask_dispatcher(self._link) if self._link else self._await_verdict()
         if self.is_stopped:
-            raise TrialPruned(f"the trial is stopped after report {len(self.figures)}")
+            raise _choose_pruned_class()(f"the trial is stopped after report {len(self.figures)}")
         self._after_report()
 
     def _ask_dispatcher(self, link: DispatcherLink) -> bool:

@@ -97,7 +97,7 @@ class PythonSearchConfig(SearchConfig):
         is_option = {name: bool(option_set.field(name)) or name in OBJECT_KEYWORDS for name in keywords}
         fixed = {name: value for name, value in keywords.items() if name in named and not is_option[name]}
         if twice := [name for name in self._given_space.names if keywords.get(name) is not None]:
-            raise OptionsError(f"{twice[0]} is both in the space and a keyword: drop one")
+            raise OptionsError(f"{twice[0]} is both in the space and a keyword: drop one, or rename the parameter")
         self._build = partial(build, **fixed)
         source = self._make_source(keywords)
         self._shared = SharedObjects([self._build, *map(keywords.get, ("step", "validation_step", "loss"))])

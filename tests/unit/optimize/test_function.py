@@ -6,7 +6,7 @@ import os
 import queue
 import signal
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import numpy as np
 import pytest
@@ -14,6 +14,7 @@ import torch
 
 import nnlo
 from nnlo.errors import OptionsError, Preempted, TrainingError
+from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from tests.support.loops import Alone, batches, classify, dataset, network, train
 
 POINTS = [{"x": x} for x in range(3)]
@@ -93,6 +94,44 @@ def test_a_function_for_optuna_runs_as_it_is():
     result = search(objective)
     assert (column(result, "status"), result.best_value) == (["pruned", "done", "done"], 2)
     assert column(result, "twice") == [0, 2, 4]
+
+
+def test_a_pruning_is_optunas_exception_too():
+    optuna = pytest.importorskip("optuna")
+    caught = []
+
+    def objective(trial):
+        try:
+            trial.report(trial.number)
+        except optuna.TrialPruned:
+            caught.append(trial.number)
+            raise
+
+    search(objective, pruner="asha")
+    assert caught == [1, 2]
+
+
+def test_a_fold_that_does_not_finish_its_run_is_named(caplog):
+    def objective(trial):
+        run = nnlo.init()
+        model = network(torch.nn.Dropout().eval())
+        run.prepare(model, torch.optim.SGD(model.parameters()))
+        next(run.epochs(2))
+        return nnlo.init().num_workers
+
+    search(objective)
+    assert "call run.finish() after a break" in caplog.text
+    assert "eval mode" not in caplog.text
+
+
+def test_the_files_of_a_running_search_are_not_overwritten(tmp_path):
+    result = search(lambda trial: len(os.listdir(trial.folder)), checkpoint=tmp_path)
+    with (
+        closing(TrialJournal.resume(read_trial_journal(tmp_path))),
+        pytest.raises(OptionsError, match="another search"),
+    ):
+        search(lambda trial: 0, checkpoint=tmp_path, overwrite=True)
+    assert result.best_folder.is_dir()
 
 
 def test_a_suggestion_that_differs_from_the_space_is_named(caplog):

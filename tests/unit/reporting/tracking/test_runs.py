@@ -9,9 +9,9 @@ import pytest
 import torch
 
 import nnlo
+from nnlo.cli.send import send_rest
 from nnlo.errors import OptionsError
 from nnlo.reporting.tracking import callback, client
-from nnlo.reporting.tracking.command import send_rest
 from nnlo.reporting.tracking.outbox import Outbox
 from nnlo.reporting.tracking.trackers import RunDescription, WandbRun
 from tests.support import loops

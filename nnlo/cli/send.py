@@ -2,23 +2,38 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
+from nnlo.cli.command import Command
 from nnlo.errors import NnloError, OptionsError
+from nnlo.options import Options, build_options, option
 from nnlo.reporting.tracking.client import start_sender
 from nnlo.reporting.tracking.outbox import Outbox
+from nnlo.version import __version__
+
+
+@dataclass(frozen=True, kw_only=True)
+class SendOptions(Options):
+    """What to send"""
+
+    folder: Path | None = option(None, help="the folder that the job has named", metavar="FOLDER", positional=True)
+
+
+def command() -> Command:
+    return Command("nnlo send", "Send a tracker what a job has left unsent.", [SendOptions], version=__version__)
 
 
 def send_rest(words: Sequence[str]) -> None:
     """Deliver the outbox that a command line names. Raises NnloError if anything remains unsent."""
-    parser = argparse.ArgumentParser("nnlo send", description="Send a tracker what a job has left unsent.")
-    parser.add_argument("folder", type=Path, help="the folder .nnlo-mlflow-... or .nnlo-wandb-... that the job named")
-    outbox = Outbox(parser.parse_args(words).folder.absolute())
+    folder = build_options(SendOptions, command().parse(words)).folder
+    if folder is None:
+        raise OptionsError("name the folder .nnlo-mlflow-... or .nnlo-wandb-... that the job has left")
+    outbox = Outbox(folder.absolute())
     job = outbox.read_job()
     if "tracker" not in job or not outbox.messages.is_file():
         raise OptionsError(f"{outbox.folder} has nothing to send: all has arrived, or the job named another folder")
