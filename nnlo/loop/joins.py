@@ -291,6 +291,11 @@ class Joins:
             return
         self._published = values
         announce("  ".join(metric_parts(values)), self.verbose)
+        if self.options.get("track"):
+            self.meetings.warn(
+                f"the tracker's record has ended with the training, and lacks {', '.join(values)}: log within the "
+                "last epoch, or to a run that your script has opened"
+            )
         if driver.history and driver.files and driver.files.history.exists():
             driver.files.write_history(driver.history)
             if driver.files.report.exists():

@@ -40,6 +40,7 @@ from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
 from nnlo.options import build_options
+from nnlo.reporting.tracking.client import find_open_run
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import make_algo, training_options
@@ -169,7 +170,7 @@ class Run:
         if self._world.outlives_errors:  # the function of a trial may join its results by trial.comm
             comm.call.on_join.append(joins.note_join)
             driver.at_close.callback(comm.call.on_join.remove, joins.note_join)
-        course.on_start.append(self._check_schedulers)
+        course.on_start += [self._check_schedulers, self._check_trackers]
         self.device = driver.device
         _open_runs.append(self)
 
@@ -187,6 +188,14 @@ class Run:
             batches = -(-roles.batches // self.num_workers)
             check = check_schedulers(self._state, length, batches, self.num_workers, is_paced=roles.claims is None)
             self._driver.at_end.enter_context(check)
+
+    def _check_trackers(self, length: Length) -> None:
+        for tracker in self._options.get("track", ()):
+            if self._driver.has_remote_server and find_open_run(tracker):
+                self._meetings.warn(
+                    f"track='{tracker}' records on the parameter server, and so not in the run that this worker has "
+                    "opened: for one run, drop track, or choose a mode without a server"
+                )
 
     @property
     def worker(self) -> int:

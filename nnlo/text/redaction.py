@@ -147,7 +147,7 @@ def redact_command(words: Sequence[str]) -> str:
             flag, sign, value = word.partition("=")
             shown.append(flag + sign + _redact_argument(flag, value))
         else:
-            follows_flag = previous.startswith("--") and "=" not in previous
+            follows_flag = re.fullmatch(r"-[\w.-]+|[A-Z0-9_]+", previous)  # or a variable, as in MPICH's -genv
             shown.append(_redact_argument(previous if follows_flag else "", word))
     return shlex.join(shown)
 
@@ -156,9 +156,15 @@ def _redact_argument(flag: str, text: str) -> str:
     if _is_secret_name(flag) or flag.startswith("--cop"):  # --copy-command may be abbreviated
         return str(mask(text, "secret"))
     with suppress(OptionsError):
-        params = parse_params(text)
-        if mask(params) != params:
-            text = json.dumps(mask(params), default=str)
+        if flag.startswith("--") and mask(params := parse_params(text)) != params:
+            return redact_message(json.dumps(mask(params), default=str))
+    name, sign, value = text.partition("=")
+    if name.isidentifier() and _is_secret_name(name):
+        return f"{name}{sign}{mask(value, name)}"
+    with suppress(ValueError):
+        words = shlex.split(text)  # of a command for a shell
+        if len(words) > 1 and (shown := redact_command(words)) != shlex.join(words):
+            return shown
     return redact_message(text)
 
 

@@ -9,6 +9,7 @@ import random
 import signal
 import threading
 import time
+from unittest import mock
 
 import pytest
 import torch
@@ -516,3 +517,18 @@ def body_the_bytes_include_buffers(comm, mode):
             take_step(run, model, optimizer, draw_batch())
         (entry,) = run.finish()["epochs"]
     assert entry["bytes_up"] == entry["bytes_down"] == 2 * (comm.size - 1) * 4 * (21 + 300)
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "downpour"])
+def body_what_a_tracker_does_not_get_is_named(comm, mode):
+    with (
+        mock.patch("nnlo.reporting.tracking.callback.TrackerClient"),
+        mock.patch("nnlo.loop.run.find_open_run", return_value="a run"),
+        warnings_of_nnlo() as warnings,
+        running(comm, mode=mode, track="mlflow") as run,
+    ):
+        train(run, network(), batches(5), epochs=1)
+        run.log(test_acc=0.5)
+        run.finish()
+        assert ("lacks test_acc" in "".join(warnings)) == run.is_main
+        assert ("track='mlflow' records on the" in "".join(warnings)) == (run.is_main and mode == "downpour")

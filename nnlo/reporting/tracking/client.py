@@ -60,7 +60,7 @@ class SenderProcess:
 
     def __init__(self, tracker: str, ledger: Path | None) -> None:
         self.tracker = tracker
-        self.borrowed = _find_open_run(tracker)
+        self.borrowed = find_open_run(tracker)
         self._is_in_trouble = False
         self._has_warned = False
         self._is_warning_current = False
@@ -184,7 +184,7 @@ def flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     return flat
 
 
-def _find_open_run(tracker: str) -> str | None:
+def find_open_run(tracker: str) -> str | None:
     """What gives the sender the run that the user's script has opened, if it has."""
     library = sys.modules.get(tracker)
     if library is None:

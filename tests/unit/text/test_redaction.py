@@ -33,7 +33,16 @@ def test_the_rest_of_a_url_is_compared():
 
 
 @pytest.mark.parametrize(
-    "words", [["--copy-command", "get madeup {} {}"], ["--api-key=madeup"], ["--model-params", "n=1,token=a madeup"]]
+    "words",
+    [
+        ["--copy-command", "get madeup {} {}"],
+        ["--api-key=madeup"],
+        ["--model-params", "n=1,token=a madeup"],
+        ["-genv", "HF_TOKEN", "madeup"],
+        ["-c", "python x.py --hf_token madeup"],
+        ["-c", "A=1 TOKEN='a madeup' x"],
+        ["PASSWORD=a madeup"],
+    ],
 )
 def test_a_command_line_loses_only_its_secrets(words):
     line = redact_command(["train", *words, "--epochs", "2"])
