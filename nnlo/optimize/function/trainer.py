@@ -16,7 +16,7 @@ from nnlo.comm import outside_job
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import LauncherLost, NnloError, Preempted, TrialAborted, TrialPruned, describe_with_location
-from nnlo.logs import log_fatal_error
+from nnlo.logs import log_fatal_error, warn_once
 from nnlo.optimize.files import function_folder
 from nnlo.optimize.function.figures import read_figures, select_numbers
 from nnlo.optimize.function.interrupter import Interrupter, TrialInterrupted
@@ -26,6 +26,7 @@ from nnlo.optimize.function.trial import Trial
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer
+from nnlo.optimize.training.shared_objects import find_modules, warn_if_trained
 from nnlo.optimize.trial import Status
 from nnlo.runtime.status import report_status
 from nnlo.runtime.trial_scope import TrialScope
@@ -60,6 +61,9 @@ class FunctionTrainer(TrialTrainer):
     seed: int
     signals: SignalCatcher
 
+    def __post_init__(self) -> None:
+        self._outside_modules = find_modules([self.function])
+
     async def train(
         self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, None]:
@@ -78,6 +82,8 @@ class FunctionTrainer(TrialTrainer):
             endings = call.close(self._call(assignment, link, call, scope))
         if link is None:
             return None, None
+        if len(endings[0].reported) > self.plan.pruner.epochs:
+            warn_once("a trial has made more reports than epochs= says, which ends no function: make the two agree")
         outcome = conclude(endings, link.verdict, replace(self.plan.objective, rank_by=assignment.rank_by))
         if outcome.status is not Status.RUNNING:
             report_status(has_saved=True)  # for a supervisor, this is progress
@@ -95,9 +101,10 @@ class FunctionTrainer(TrialTrainer):
         ending = Ending()
         if call is not None:
             call.on_wait.append(interrupter.raise_if_due)
+        shared = self._outside_modules if link else []
         seed_everything(self.seed)
         try:
-            with scope, outside_job(), chdir(Path.cwd()), self.end_runs():
+            with warn_if_trained(shared), scope, outside_job(), chdir(Path.cwd()), self.end_runs():
                 returned = interrupter.call(partial(self.function, trial))
                 reports.release()
             if returned is not None:

@@ -61,18 +61,25 @@ class Trial:
         self._scope.folder.mkdir(parents=True, exist_ok=True)
         return self._scope.folder
 
-    def report(self, value: SupportsFloat | Mapping[str, Any], step: int | None = None) -> None:
+    def report(
+        self, value: SupportsFloat | Mapping[str, Any] | None = None, step: int | None = None, **figures: Any
+    ) -> None:
         """Report the result of an epoch. Call this on all ranks of the block, or on the first, whose value counts.
 
         Args:
             value: The figure of merit, or a dict of numbers of which `figure_of_merit` names one.
             step: If this step has been reported before, the call is skipped, as in Optuna. Pruners compare trials
                 after the same number of reports, whatever their steps.
+            **figures: The numbers of such a dict as keywords, in the place of `value`.
 
         Raises:
             TrialPruned: If the trial is to stop. Let this leave the function.
         """
-        self._reports.add(value, step)
+        if figures and value is not None:
+            raise OptionsError(
+                f"trial.report() has got {min(figures)}= beside its value: give only one dict of numbers"
+            )
+        self._reports.add(figures or value, step)
 
     # For functions that were written for Optuna.
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import queue
 import signal
 import time
 from contextlib import closing, suppress
+from functools import partial
 
 import numpy as np
 import pytest
@@ -14,6 +16,7 @@ import torch
 
 import nnlo
 from nnlo.errors import OptionsError, Preempted, TrainingError
+from nnlo.logs import warn_once
 from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from tests.support.loops import Alone, batches, classify, dataset, network, train
 
@@ -132,6 +135,27 @@ def test_the_files_of_a_running_search_are_not_overwritten(tmp_path):
     ):
         search(lambda trial: 0, checkpoint=tmp_path, overwrite=True)
     assert result.best_folder.is_dir()
+
+
+@pytest.mark.parametrize("is_copied", [True, False])
+def test_a_model_that_trials_train_in_turn_is_named(is_copied, caplog):
+    def objective(trial, data):
+        train(Alone(), copy.deepcopy(data[0]) if is_copied else data[0], batches(45))
+        return 0
+
+    warn_once.cache_clear()
+    search(partial(objective, data=[network()]))
+    assert ("Sequential from outside the function" in caplog.text) != is_copied
+
+
+def test_reports_may_be_keywords_and_too_many_are_named(caplog):
+    def objective(trial):
+        for epoch in range(3):
+            trial.report(loss=-epoch, size=7)
+
+    result = search(objective, figure_of_merit="loss", pruner="asha", epochs=2)
+    assert (result.best_value, column(result, "size")) == (-2, [7, 7, 7])
+    assert "more reports than epochs=" in caplog.text
 
 
 def test_a_suggestion_that_differs_from_the_space_is_named(caplog):
