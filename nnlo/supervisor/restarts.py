@@ -226,7 +226,9 @@ class Supervisor:
         elif status.get("state") == "starting":
             status_file.update(state="failed", exit_code=ending.exit_code, cause=ending.cause, error=ending.detail)
         record = {"attempt": number, "started": started, "hosts": hosts, "cause": ending.cause, "detail": ending.detail}
-        self._log(record | _count_lost_work(attempt.read_heartbeat(), attempt.read_status()))
+        heartbeat = attempt.read_heartbeat()
+        knows_work = "samples" in heartbeat and status.get("state") not in COMPLETE  # of the folder's own training
+        self._log(record | _count_lost_work(heartbeat, attempt.read_status()), knows_work)
         return ending, next_hosts
 
     def _watch(self, attempt: Attempt, hosts: dict[str, int]) -> tuple[Ending | None, int | None]:
@@ -327,9 +329,9 @@ class Supervisor:
         advice = f"give it --checkpoint {self._folder} too, on a disk that all hosts share"
         return Ending(Cause.USAGE, f"the command has ended without a training: {advice}", OptionsError.exit_code)
 
-    def _log(self, record: dict[str, Any]) -> None:
+    def _log(self, record: dict[str, Any], knows_work: bool) -> None:
         text = ": ".join(filter(None, (f"attempt {record['attempt']}", record["cause"], record["detail"])))
-        if record["cause"] not in COMPLETE:
+        if knows_work:
             text += f"; {record['lost_samples']:,} samples and {record['lost_seconds']:.1f} s of training are lost"
         _say(text)
         with suppress(OSError), open(self._folder / ATTEMPTS_FILE, "a", encoding="utf-8") as file:

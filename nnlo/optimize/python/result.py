@@ -130,7 +130,8 @@ def _read_weights(plan: SearchPlan, best: Trial) -> bytes:
             return read_packed_state(weights)
     if plan.files is not None and (weights := plan.files.read_weights(best)):
         return weights
-    LOG.warning("the weights of trial %d are lost, so best_model is None: train best_params again", best.number)
+    if best.status is not Status.RUNNING:  # an interrupted trial has not sent any yet
+        LOG.warning("the weights of trial %d are lost, so best_model is None: train it again", best.number)
     return b""
 
 

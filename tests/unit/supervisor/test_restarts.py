@@ -84,6 +84,13 @@ def test_it_gives_up_without_newer_checkpoints_and_leaves_no_process() -> None:
     assert len(orphans) == 5 and not any(process.info["environ"] for process in running)
 
 
+@pytest.mark.parametrize("state", ["running", "done"])
+def test_lost_work_is_told_only_of_the_watched_training(state: str, capsys: pytest.CaptureFixture[str]) -> None:
+    dies = f"""say {state}; echo '{{"job": "'$job'", "samples": 7}}' > cp/lock; exit 137"""
+    assert run(f"if [ $n = 1 ]; then {dies}; else say done; fi") == 0
+    assert re.findall(r"(\d+) samples", capsys.readouterr().err) == ["7"] * (state == "running")
+
+
 def test_a_failing_launcher_is_tried_again_with_growing_pauses(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("exit 3") == 3
     assert causes() == ["not launched"] * 4
