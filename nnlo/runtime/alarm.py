@@ -50,7 +50,10 @@ def _start_process() -> int:
     environment = {name: os.environ[name] for name in _VARIABLES if name in os.environ}
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # inherited: signals are for the rank
     try:
-        subprocess.run(command, stdin=reader, stdout=subprocess.DEVNULL, env=environment, check=True)
+        nothing = subprocess.DEVNULL  # Open MPI's launcher may hang if a rank's output outlives the rank
+        subprocess.run(
+            command, stdin=reader, stdout=nothing, stderr=nothing, env=environment, check=True, start_new_session=True
+        )
     except (OSError, subprocess.CalledProcessError) as error:
         LOG.warning("--stall-timeout will not notice native code that hangs and keeps the GIL: %s", error)
     finally:

@@ -7,6 +7,7 @@ import os
 import select
 import signal
 import sys
+from contextlib import suppress
 
 _STDIN = 0
 _POLL_SECONDS = 0.25
@@ -31,10 +32,11 @@ def _watch(pid: int, traceback_signal: int) -> None:
             if not state:
                 return
             waited = 0.0 if state in "Tt" else waited + _POLL_SECONDS
-    try:
-        print(f"nnlo: Timeout ({limit:g} s): process {pid} hangs in native code; it ends here:", file=sys.stderr)
-    finally:
-        os.kill(pid, traceback_signal)
+    with suppress(OSError):
+        errors = os.open(f"/proc/{pid}/fd/2", os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY)
+        os.write(errors, f"nnlo: Timeout ({limit:g} s): process {pid} hangs in native code; it ends here:\n".encode())
+        os.close(errors)
+    os.kill(pid, traceback_signal)
     if not select.select([_STDIN], [], [], _TRACEBACK_SECONDS)[0]:  # the script may handle that signal
         os.kill(pid, signal.SIGKILL)
 

@@ -174,7 +174,7 @@ def test_results_name_their_origin_and_are_no_inputs(model):
     with h5py.File("out/a_predictions.h5") as file:
         assert dict(file.attrs) == {
             "model": "net",
-            "model_params": "kind='linear'",
+            "model_params": "kind='<default 095ebc51>'",
             "weights": str(Path("w.pt").absolute()),
             "input": str(Path("out/a.h5").absolute()),
             "features": "features",
