@@ -58,6 +58,7 @@ def test_a_rank_spins_only_while_nothing_else_needs_its_core(
         engine.wait([], engine.clock() + 400e-6, spin=False)
         return done
 
+    monkeypatch.setattr("nnlo.comm.mpi.progress.running_time", lambda: clock[0])
     engine, validation = ProgressEngine(None, SimpleNamespace(rank=0, Iprobe=probe)), Future()
     assert short_wait() == {"sleeps"}
     engine.has_own_core = True
