@@ -85,6 +85,8 @@ def running(comm=None, **options):
             yield run
     finally:
         end_process_group()
+        if comm is None:  # the cache holds the ended group, whose destructor hangs in the fork of a later test
+            torch._C._clear_DTensor_sharding_propagator_cache()
 
 
 def prepare(run, kind, samples=37):
