@@ -21,8 +21,8 @@ import resource, sys, torch
 from nnlo.runtime.memory import keep_freed_memory
 if sys.argv[1] == "kept":
     assert keep_freed_memory({})
-for turn in range(20):
-    if turn == 10:
+for turn in range(60):
+    if turn == 50:  # the heap takes some turns to settle
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
     pieces = [torch.zeros(2**20) for _ in range(8)]
     del pieces
