@@ -85,9 +85,10 @@ class RanksLost(TrainingError):
     cause = Cause.LOST
 
 
-class LoaderKilled(TrainingError):
+class LoaderKilled(DataError):
     """A signal has ended a loader process, as when memory runs out. Drivers exit with 1."""
 
+    exit_code = 1
     cause = Cause.LOST
 
 

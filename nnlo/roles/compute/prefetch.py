@@ -10,7 +10,7 @@ from typing import Any
 from nnlo.comm.base import Task, Transport
 from nnlo.data.loader import Batch, BatchLoader, PendingBatch
 from nnlo.data.scheduler import BatchSpan
-from nnlo.errors import DataError
+from nnlo.errors import DataError, LoaderKilled
 from nnlo.logs import LOG
 
 #: The number of batches to read ahead; those of a user's own generator are all held in memory.
@@ -134,7 +134,7 @@ class Prefetcher:
         try:
             return pending.batch
         except (DataError, OSError) as error:
-            if not self._skips_bad_batches:
+            if not self._skips_bad_batches or isinstance(error, LoaderKilled):
                 raise
             placeholder = self.loader.make_placeholder(epoch, index, str(error))
             if placeholder is None:

@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 import nnlo
-from nnlo.errors import LoaderKilled
+from nnlo.errors import DataError
 from nnlo.runtime.status import describe_ending
 
 
@@ -30,7 +30,7 @@ class Faulty(Dataset):
 
 
 def test_a_killed_process_of_fit_is_a_loss():
-    with pytest.raises(LoaderKilled) as raised:
+    with pytest.raises(DataError) as raised:
         nnlo.fit(torch.nn.Linear(2, 2), DataLoader(Faulty(True), 10, num_workers=1), epochs=1, verbose=False)
     assert describe_ending(raised.value)["cause"] == "lost"
 
