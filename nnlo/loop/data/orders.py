@@ -23,6 +23,7 @@ from torch.utils.data import (
 )
 
 from nnlo.data.arrays.rows import Rows
+from nnlo.data.cut import cut_batch
 from nnlo.data.datasets.samplers import digest_batches, without_shards
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
@@ -255,8 +256,4 @@ def cut_batches(sizes: Sequence[int], workers: int, least: float) -> list[tuple[
         if sizes[largest] // (counts[largest] + 1) < least:
             break
         counts[largest] += 1
-    return [
-        (index, slice(-(-size * part // count), -(-size * (part + 1) // count)))
-        for index, (size, count) in enumerate(zip(sizes, counts, strict=True))
-        for part in range(count)
-    ]
+    return [(index, rows) for index, size in enumerate(sizes) for rows in cut_batch(size, [1] * counts[index], 1)]
