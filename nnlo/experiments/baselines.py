@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.experiments.runs import GRAPH_CHOICES, Run, RunFactory, format_value
+from nnlo.experiments.runs import GRAPH_CHOICES, RunFactory, RunSpec, format_value
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.training.config.core import DataArguments, ModelArguments, option_names
 from nnlo.training.config.ranks import RanksArguments
@@ -25,11 +25,11 @@ SINGLE_PROCESS = {"mode": "allreduce"}
 
 def create_baselines(
     document: YamlDocument,
-    runs: Sequence[Run],
+    runs: Sequence[RunSpec],
     solo_options: Mapping[str, Any],
     factory: RunFactory,
     has_data: bool = False,
-) -> tuple[Run, ...]:
+) -> tuple[RunSpec, ...]:
     """Create a pair of baselines for each set of runs with the same CONDITIONS.
 
     A baseline has the options of the first run of its set, without its mode, masters, teams and delays.
@@ -58,7 +58,7 @@ def create_baselines(
 
 
 def _baseline_options(
-    document: YamlDocument, run: Run, solo_options: Mapping[str, Any], factory: RunFactory, has_data: bool
+    document: YamlDocument, run: RunSpec, solo_options: Mapping[str, Any], factory: RunFactory, has_data: bool
 ) -> dict[str, Any]:
     try:
         common = factory.mode_independent_options(run.options, has_data)
@@ -69,8 +69,8 @@ def _baseline_options(
 
 
 def _distinct_runs(
-    name: str, runs: Sequence[Run], options: Sequence[Mapping[str, Any]], mode: Mapping[str, Any]
-) -> list[Run]:
+    name: str, runs: Sequence[RunSpec], options: Sequence[Mapping[str, Any]], mode: Mapping[str, Any]
+) -> list[RunSpec]:
     """One run for each set of conditions in `options`; if there are several, the names tell in what they differ."""
     condition_sets: list[dict[str, Any]] = []
     first_runs = []
@@ -88,5 +88,5 @@ def _distinct_runs(
         words = [f"{key}={format_value(conditions[key])}" for key in differing if conditions.get(key) is not None]
         own = {**run_options, **mode}
         workers = own.pop("workers")
-        baselines.append(Run(" ".join([name, *words]), own, run.place, workers))
+        baselines.append(RunSpec(" ".join([name, *words]), own, run.place, workers))
     return baselines

@@ -14,7 +14,7 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.baselines import create_baselines
 from nnlo.experiments.mapping import check_runs, parse_lidar
 from nnlo.experiments.minima import MinimaOptions, parse_landscape
-from nnlo.experiments.runs import Run, RunFactory, check_names, check_setting, parse_runs
+from nnlo.experiments.runs import RunFactory, RunSpec, check_names, check_setting, parse_runs
 from nnlo.experiments.settings import normalized_entries
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import LidarOptions
@@ -76,15 +76,15 @@ class Experiment:
     """
 
     options: ExperimentOptions
-    runs: tuple[Run, ...]
+    runs: tuple[RunSpec, ...]
     costs: Costs = field(default_factory=Costs)
-    baselines: tuple[Run, ...] = ()
+    baselines: tuple[RunSpec, ...] = ()
     solo_options: Mapping[str, Any] = field(default_factory=dict)
     landscape: MinimaOptions | None = None
     lidar: LidarOptions | None = None
 
     @property
-    def all_runs(self) -> tuple[Run, ...]:
+    def all_runs(self) -> tuple[RunSpec, ...]:
         """The runs, followed by the baselines."""
         return (*self.runs, *self.baselines)
 
@@ -118,7 +118,7 @@ class Experiment:
         """A copy with some of the experiment's own options replaced."""
         return replace(self, options=replace(self.options, **options))
 
-    def with_workers(self, workers: Callable[[Run], int]) -> Experiment:
+    def with_workers(self, workers: Callable[[RunSpec], int]) -> Experiment:
         """A copy in which `workers` tells the number of workers of each run that does not set it."""
         runs = tuple(replace(run, workers=run.workers or workers(run)) for run in self.runs)
         baselines = tuple(replace(run, workers=run.workers or workers(run)) for run in self.baselines)

@@ -27,7 +27,7 @@ from nnlo.experiments.mapping import MAPS_FILE, draw_survey
 from nnlo.experiments.minima import draw_minima
 from nnlo.experiments.plots.figures import draw_all, draw_graph
 from nnlo.experiments.results import RunResult, read_result
-from nnlo.experiments.runs import Run
+from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.summary import format_csv
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
@@ -45,7 +45,7 @@ FILE_LIST_OPTIONS = ("train_data", "val_data")
 INPUT_OPTIONS = ("model", "weights", "graph_file", *FILE_LIST_OPTIONS)
 
 
-def fingerprint_inputs(runs: Sequence[Run], lidar: LidarOptions | None = None) -> dict[str, str]:
+def fingerprint_inputs(runs: Sequence[RunSpec], lidar: LidarOptions | None = None) -> dict[str, str]:
     """Fingerprint the inputs: a hash for each file that the runs name, and the ready-made data sets that they use."""
     options = [(name, run.options.get(name)) for run in runs for name in INPUT_OPTIONS]
     options += [("lidar", path) for path in (lidar.plan, *lidar.waypoint_files)] if lidar else []
@@ -141,7 +141,7 @@ class ExperimentFiles:
         with atomic_write(self.path / name) as scratch:
             scratch.write_text(text, encoding="utf-8")
 
-    def _result_path(self, run: Run) -> Path:
+    def _result_path(self, run: RunSpec) -> Path:
         """The file of the run's result: the one without a hash in its name, if the folder has that for this run."""
         unhashed = self.path / "runs" / run.file_name
         path = unhashed.with_name(f"{self._stems[run.name]}.json")
@@ -149,7 +149,7 @@ class ExperimentFiles:
             return unhashed
         return path
 
-    def load_result(self, run: Run) -> RunResult | None:
+    def load_result(self, run: RunSpec) -> RunResult | None:
         """The result of the run; None if it is not complete."""
         path = self._result_path(run)
         if not path.exists():
@@ -157,7 +157,7 @@ class ExperimentFiles:
         result = read_result(path)
         return result if result.is_complete else None
 
-    def save_result(self, run: Run, result: RunResult, update_log: UpdateLog | None) -> None:
+    def save_result(self, run: RunSpec, result: RunResult, update_log: UpdateLog | None) -> None:
         """Write the result of the run, and before that its further files and its log of updates."""
         path = self._result_path(run)
         for name, content in result.files.items():

@@ -13,7 +13,7 @@ import torch
 
 from nnlo.experiments.file_names import file_stems
 from nnlo.experiments.results import RunResult
-from nnlo.experiments.runs import Run
+from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.settings import parse_section
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import LidarOptions, Survey
@@ -35,7 +35,7 @@ def parse_lidar(document: YamlDocument, settings: Any, workers: Any) -> LidarOpt
     return options and replace(options, robots=options.robots or robots or options.robot_count)
 
 
-def check_runs(document: YamlDocument, runs: Sequence[Run], has_lidar: bool) -> None:
+def check_runs(document: YamlDocument, runs: Sequence[RunSpec], has_lidar: bool) -> None:
     """Raises OptionsError, with the line, for runs that name other data than the scans, or need robots without any."""
     for run in runs:
         refused: tuple[str, ...] = ("radio_range",)

@@ -13,7 +13,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.file_names import file_stems
 from nnlo.experiments.results import RunResult
-from nnlo.experiments.runs import Run
+from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.settings import parse_section, without_flags
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.landscape.analysis import Analysis
@@ -73,7 +73,7 @@ class MinimumProbe:
             trainer.callbacks.append(self._snapshots)
             trainer.job = replace(trainer.job, snapshots_per_epoch=options.snapshots_per_epoch)
 
-    def add_to(self, result: RunResult | None, run: Run, reader: MPIManager) -> RunResult | None:
+    def add_to(self, result: RunResult | None, run: RunSpec, reader: MPIManager) -> RunResult | None:
         """The result with its landscape, or as failed if that cannot be measured; all ranks of the run call this.
 
         Args:

@@ -19,7 +19,7 @@ from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.fiedler import disk_graph
 from nnlo.experiments.results import expected_metrics
-from nnlo.experiments.runs import GRAPH_CHOICES, Run, RunFactory
+from nnlo.experiments.runs import GRAPH_CHOICES, RunFactory, RunSpec
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import Drive, Survey
 from nnlo.manager import MPIManager
@@ -72,7 +72,7 @@ class ExperimentPlanner:
         """The scans of the experiment's robots; None without `lidar`. Raises OptionsError and DataError."""
         return Survey(self.experiment.lidar) if self.experiment.lidar else None
 
-    def _default_workers(self, runs: Sequence[Run]) -> Callable[[Run], int]:
+    def _default_workers(self, runs: Sequence[RunSpec]) -> Callable[[RunSpec], int]:
         """Return a function that gives the number of workers of a run that does not set it."""
         largest = max(runs, key=lambda run: run.ranks)
         has_unset = any(run.workers is None for run in runs)
@@ -91,14 +91,14 @@ class ExperimentPlanner:
             self._document.fail(next(filter(self._document.has, places)), fix)
         return lambda run: run.max_workers(world_size)
 
-    def _call_for_run(self, run: Run, work: Callable[[Run], T]) -> T:
+    def _call_for_run(self, run: RunSpec, work: Callable[[RunSpec], T]) -> T:
         """Call `work`; its errors are raised with the line and the name of the run."""
         try:
             return work(run)
         except NnloError as error:
             self._document.fail(run.place, f"run '{run.name}': {error}")
 
-    def _check_run(self, run: Run) -> MPIManager:
+    def _check_run(self, run: RunSpec) -> MPIManager:
         """Build a manager of the run on a virtual world, and check that it can train."""
         assert run.workers is not None
         run.delay.check_workers(run.workers)
@@ -115,7 +115,7 @@ class ExperimentPlanner:
             ResultsOptions(**results).check_job(job, self.survey is not None, _has_validation(manager))
         return manager
 
-    def _metric_names(self, run: Run) -> set[str]:
+    def _metric_names(self, run: RunSpec) -> set[str]:
         """The names of the metrics that the run will have."""
         manager = self._check_run(run)
         job = manager.job
@@ -123,7 +123,7 @@ class ExperimentPlanner:
             return set(self.experiment.options.show)
         return expected_metrics(job, _has_validation(manager))
 
-    def _check_and_add_graph(self, run: Run) -> None:
+    def _check_and_add_graph(self, run: RunSpec) -> None:
         """Check the run, and add its graph to `graphs`, with its size in the name if one of another size has that."""
         job = self._check_run(run).job
         workers = run.workers or 0
@@ -139,7 +139,7 @@ class ExperimentPlanner:
         if algorithm.graph.graph != "none":
             self.graphs |= zip(names, mixings, strict=True)
 
-    def _check_shown_metrics(self, runs: Iterable[Run]) -> None:
+    def _check_shown_metrics(self, runs: Iterable[RunSpec]) -> None:
         """Check `show` against all runs, selected or not: other commands may train the others."""
         if not self.experiment.options.show:
             return
@@ -153,14 +153,14 @@ class ExperimentPlanner:
         for run in self.runs:
             self._call_for_run(run, self._check_run_data)
 
-    def _check_run_data(self, run: Run) -> None:
+    def _check_run_data(self, run: RunSpec) -> None:
         manager = self.build_manager(run, VirtualWorld(run.ranks))
         manager.close()
         manager.job.builder.build_model()
         job = replace(manager.job, train_files=resolve_files(manager.train_list, "--train-data"))
         VirtualWorld(1).run(partial(plan_training_data, job=job))
 
-    def create_world(self, run: Run) -> Any:
+    def create_world(self, run: RunSpec) -> Any:
         """The communicator of the run, or a virtual one; None on a rank that takes no part in it."""
         ranks = run.ranks
         if self.virtual:
@@ -172,7 +172,7 @@ class ExperimentPlanner:
         sub_comm = comm.Split(int(comm.rank >= ranks), comm.rank)
         return sub_comm if comm.rank < ranks else None
 
-    def build_reader(self, run: Run, comm: Any, batch: int) -> MPIManager:
+    def build_reader(self, run: RunSpec, comm: Any, batch: int) -> MPIManager:
         """Build a manager for the run's own training and validation data, in batches of that size."""
         return self._build({**run.training_options, "batch": batch}, comm)
 
@@ -180,7 +180,7 @@ class ExperimentPlanner:
         datasets = (self.survey.train, self.survey.validation) if self.survey else None
         return self._factory.build_manager(options, comm, datasets, output=None, report=False, **changes)
 
-    def _graph_option(self, run: Run) -> dict[str, Any]:
+    def _graph_option(self, run: RunSpec) -> dict[str, Any]:
         """The option `graph` that `radio_range` or `fiedler` stands for; empty without them."""
         settings = run.settings
         if len(chosen := [name for name in GRAPH_CHOICES if run.options.get(name) is not None]) > 1:
@@ -197,7 +197,7 @@ class ExperimentPlanner:
         manager.close()
         return {"graph": partial(Drive(self.survey, manager.job).links, settings.radio_range)}
 
-    def build_manager(self, run: Run, comm: Any) -> MPIManager:
+    def build_manager(self, run: RunSpec, comm: Any) -> MPIManager:
         """Build the manager of the run on `comm`, with its delays and the experiment's validation settings."""
         options = self.experiment.options
         delay = None
@@ -228,5 +228,5 @@ def _has_validation(manager: MPIManager) -> bool:
     return manager.val_list is not None or job.config.train_split is not None or job.val_data is not job.data
 
 
-def _seed_of(run: Run) -> int:
+def _seed_of(run: RunSpec) -> int:
     return int(run.options.get("seed", 0))

@@ -18,7 +18,7 @@ import torch
 from nnlo.errors import TrainingError
 from nnlo.experiments.batches import UpdateLog
 from nnlo.experiments.results import RunResult, failure_result
-from nnlo.experiments.runs import Run
+from nnlo.experiments.runs import RunSpec
 
 RunOutput: TypeAlias = "tuple[RunResult, UpdateLog | None]"
 
@@ -31,7 +31,7 @@ KILLED_MESSAGE = "its process has ended too early, perhaps killed for want of me
 SPAWN_CONTEXT = multiprocessing.get_context("spawn")
 
 
-def take_runs(pending: deque[Run]) -> Iterator[Run]:
+def take_runs(pending: deque[RunSpec]) -> Iterator[RunSpec]:
     """Take runs from `pending` until none is left; several threads may do so."""
     while pending:
         try:
@@ -53,7 +53,7 @@ class RunPool:
     """
 
     def __init__(
-        self, count: int, pending: deque[Run], train: Callable[[str], RunOutput], on_result: Callable[..., None]
+        self, count: int, pending: deque[RunSpec], train: Callable[[str], RunOutput], on_result: Callable[..., None]
     ) -> None:
         self._pending = pending
         self._train = train

@@ -13,7 +13,7 @@ import numpy as np
 
 from nnlo.algos import Pattern
 from nnlo.errors import DataError
-from nnlo.experiments.runs import Run
+from nnlo.experiments.runs import RunSpec
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.strict_json import to_json_value
 from nnlo.text.redaction import redact, redact_message
@@ -129,14 +129,14 @@ def read_result(path: Path) -> RunResult:
         raise DataError(f"{path}: is no result of a run: {str(error).splitlines()[0]}") from None
 
 
-def failure_result(run: Run, error: Exception, virtual: bool) -> RunResult:
+def failure_result(run: RunSpec, error: Exception, virtual: bool) -> RunResult:
     """The result of a training that raised `error`."""
     return RunResult(
         run.name, redact(run.recorded()), redact_message(f"failed: {error}"), 0.0, run.workers or 0, [], [], virtual
     )
 
 
-def result_from_history(run: Run, history: Mapping[str, Any], virtual: bool) -> RunResult:
+def result_from_history(run: RunSpec, history: Mapping[str, Any], virtual: bool) -> RunResult:
     """The result of a training, from its history."""
     epochs = [{key: value for key, value in entry.items() if key != "ranks"} for entry in history["epochs"]]
     samples = history["train_samples"]

@@ -23,7 +23,7 @@ from nnlo.experiments.minima import MinimumProbe
 from nnlo.experiments.planner import ExperimentPlanner
 from nnlo.experiments.pool import RunOutput, RunPool, take_runs
 from nnlo.experiments.results import RunResult, failure_result, metric_value, result_from_history
-from nnlo.experiments.runs import Run
+from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.summary import format_table
 from nnlo.lidar.maps import MapRecorder
 from nnlo.runtime.threads import allowed_cores
@@ -60,10 +60,10 @@ class _ResultRecorder:
         print(f"{where}: {len(selected)} run{'s' * (len(selected) != 1)}{note}", flush=True)
         return complete
 
-    def _load_result(self, run: Run) -> RunResult | None:
+    def _load_result(self, run: RunSpec) -> RunResult | None:
         return self.files.load_result(run) if self.files else None
 
-    def add_result(self, run: Run, result: RunResult, update_log: UpdateLog | None) -> None:
+    def add_result(self, run: RunSpec, result: RunResult, update_log: UpdateLog | None) -> None:
         """Record a result; several threads may do so."""
         with self._lock:
             self.results[run.name] = replace(result, files={})
@@ -115,7 +115,7 @@ def train_all_runs(
     on_rank_zero(recorder.end)
 
 
-def train_run(planner: ExperimentPlanner, run: Run) -> RunOutput | None:
+def train_run(planner: ExperimentPlanner, run: RunSpec) -> RunOutput | None:
     """Train one run on its ranks; None on all but rank 0. A failure, such as divergence, is a result too."""
     world = planner.create_world(run)
     if world is None:

@@ -88,7 +88,7 @@ MAX_RUNS = 10_000
 
 
 @dataclass(frozen=True)
-class Run:
+class RunSpec:
     """One training of an experiment.
 
     Attributes:
@@ -233,7 +233,7 @@ def check_setting(document: YamlDocument, factory: RunFactory, name: str, value:
 
 def parse_runs(
     document: YamlDocument, run_entries: Any, common: Mapping[str, Any], factory: RunFactory
-) -> tuple[Run, ...]:
+) -> tuple[RunSpec, ...]:
     """All runs of the file. Raises OptionsError with the line.
 
     common: options for all runs; those that have no effect in a run are left out there.
@@ -271,7 +271,7 @@ def _check_run_count(
 
 def _parse_entry(
     document: YamlDocument, entry: Any, place: KeyPath, common: Mapping[str, Any], factory: RunFactory
-) -> tuple[list[Run], list[tuple[str, str]]]:
+) -> tuple[list[RunSpec], list[tuple[str, str]]]:
     """The runs of one entry, and a pair (option, message) for whatever in `common` has no effect in any of them."""
     title = _entry_name(document, entry, place)
     settings = list(normalized_entries(document, {key: value for key, value in entry.items() if key != "name"}, place))
@@ -316,13 +316,13 @@ def _drop_graph_settings(options: RunOptions) -> RunOptions:
     return {name: value for name, value in options.items() if name not in ("radio_range", "fiedler", "results")}
 
 
-def _make_run(name: str, options: dict[str, Any], place: KeyPath) -> Run:
+def _make_run(name: str, options: dict[str, Any], place: KeyPath) -> RunSpec:
     workers = options.pop("workers", None)
     delay = options.pop("delays", BatchDelay())
-    return Run(name, options, place, workers, delay)
+    return RunSpec(name, options, place, workers, delay)
 
 
-def check_names(document: YamlDocument, runs: Sequence[Run], baselines: Sequence[Run] = ()) -> None:
+def check_names(document: YamlDocument, runs: Sequence[RunSpec], baselines: Sequence[RunSpec] = ()) -> None:
     """Raises OptionsError if two runs have the same name, or a run has that of a baseline."""
     seen = set[str]()
     baseline_names = {run.name for run in baselines}

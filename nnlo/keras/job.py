@@ -20,7 +20,7 @@ from nnlo.keras.optimizer import CompiledOptimizer, ConstrainedSpec
 from nnlo.keras.step import KerasStep, find_ignored_class
 from nnlo.logs import LOG
 from nnlo.model import LOSSES, METRICS, Loss, Metric, get_metrics
-from nnlo.model.batch_step import Step, StepResult
+from nnlo.model.batch_step import BatchStep, StepResult
 from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.label_weights import BALANCED, Weighting
@@ -85,7 +85,7 @@ def make_keras_step(job: Job, module: KerasModule, sample: ProbeBatch) -> KerasS
     """The step that reads batches as Keras does, still without metrics; it can create the model's weights."""
     optimizer = getattr(module.shared_model, "optimizer", None)
     scale = 1.0 if optimizer is None else float(optimizer.scale_loss(1.0))
-    step = KerasStep(**{name: getattr(job.loss.step, name) for name in Step.__dataclass_fields__})
+    step = KerasStep(**{name: getattr(job.loss.step, name) for name in BatchStep.__dataclass_fields__})
     return replace(
         step,
         is_compiled=uses_compiled_loss(job, module),

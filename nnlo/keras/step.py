@@ -15,7 +15,7 @@ from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras
 from nnlo.keras.metrics import KerasMetrics
 from nnlo.keras.module import KerasModule, call_model, name_outputs
-from nnlo.model.batch_step import BatchWeight, Step, StepResult
+from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
 from nnlo.model.inputs import split_labels
 from nnlo.model.label_weights import Weighting
 
@@ -28,7 +28,7 @@ _probability_outputs: WeakKeyDictionary[KerasModule, list[bool]] = WeakKeyDictio
 
 
 @dataclass(frozen=True)
-class KerasStep(Step):
+class KerasStep(BatchStep):
     """Runs a `KerasModule` on a batch.
 
     Attributes:
@@ -76,7 +76,7 @@ class KerasStep(Step):
             return result
         return result._replace(output=output, labels=y)
 
-    def adapted_to(self, module: nn.Module, result: StepResult, samples: int) -> Step:
+    def adapted_to(self, module: nn.Module, result: StepResult, samples: int) -> BatchStep:
         if self.training:
             return super().adapted_to(module, result, samples)
         return replace(self, names=(), weight=BatchWeight.SAMPLES if result.weight is None else BatchWeight.GIVEN)

@@ -25,7 +25,7 @@ from nnlo.landscape import curvature, sections
 from nnlo.landscape.objective import Objective
 from nnlo.landscape.options import LandscapeOptions
 from nnlo.landscape.points import Point, read_point
-from nnlo.landscape.samples import Samples, read_samples
+from nnlo.landscape.samples import LoadedBatches, read_samples
 from nnlo.manager import MPIManager
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import assign_devices
@@ -180,7 +180,7 @@ def _load_point(module: nn.Module, weights: Weights, like: Point | None) -> Poin
     return read_point(module, like)
 
 
-async def _require_agreement(transport: Transport, minima: Sequence[Point], samples: Samples) -> None:
+async def _require_agreement(transport: Transport, minima: Sequence[Point], samples: LoadedBatches) -> None:
     """Raises OptionsError on all ranks unless they have the same weights and the same samples."""
     if transport.size == 1:
         return
@@ -195,7 +195,7 @@ async def _require_agreement(transport: Transport, minima: Sequence[Point], samp
         await raise_on_all(transport, fault if differ else None)
 
 
-async def _summarize(objective: Objective, samples: Samples, name: str, point: Point) -> dict[str, Any]:
+async def _summarize(objective: Objective, samples: LoadedBatches, name: str, point: Point) -> dict[str, Any]:
     """Loss and metrics of a minimum, and the gap to validation. Raises DataError if its loss is not finite."""
     (loss,) = await objective.losses(1, lambda _: point)
     fault = DataError(f"{name}: the loss is {loss}: give the weights of a training that did not diverge")
@@ -214,7 +214,7 @@ async def _summarize(objective: Objective, samples: Samples, name: str, point: P
     return dict((await all_gather_object(objective.transport, own))[0])
 
 
-def _make_objective(transport: Transport, module: nn.Module, samples: Samples, device: torch.device) -> Objective:
+def _make_objective(transport: Transport, module: nn.Module, samples: LoadedBatches, device: torch.device) -> Objective:
     """The objective, with the module moved to `device`. Raises OptionsError if it does not work there."""
     job = samples.job
     if device != HOST:

@@ -25,7 +25,7 @@ from nnlo.training.job import Job
 
 
 @dataclass(frozen=True)
-class Samples:
+class LoadedBatches:
     """Batches in memory, and the job with its weighted loss and its adapted step."""
 
     job: Job
@@ -33,7 +33,7 @@ class Samples:
     validation: Sequence[Batch]
 
 
-def read_samples(job: Job, module: nn.Module, limit: int) -> Samples:
+def read_samples(job: Job, module: nn.Module, limit: int) -> LoadedBatches:
     """Read the same samples as any other rank does, and try the model on them.
 
     Args:
@@ -61,7 +61,7 @@ def read_samples(job: Job, module: nn.Module, limit: int) -> Samples:
         sample = train_plan.sample or ProbeBatch(train[0].x, train[0].y, batch=train[0])
         job = adapter_of(module).adapt_job(job, sample)
         job = adapt_job(job, probe_validation(job, module, sample))
-    return Samples(job, train, validation)
+    return LoadedBatches(job, train, validation)
 
 
 def _read_batches(loader: BatchLoader, samples: int | None, limit: int) -> list[Batch]:

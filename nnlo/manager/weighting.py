@@ -24,7 +24,7 @@ from nnlo.logs import LOG
 from nnlo.manager.data_probe import add_data_hint, read_first_batch, read_first_rows
 from nnlo.manager.data_setup import index_training_data, require_samples, unsharded_copy
 from nnlo.model import Loss
-from nnlo.model.batch_step import Step, StepResult
+from nnlo.model.batch_step import BatchStep, StepResult
 from nnlo.model.checks import check_result, run_step, with_input_names
 from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.state import preserve_state
@@ -142,7 +142,7 @@ def _inspect_labels(
 
     def try_batch() -> StepResult:
         with preserve_state(module), eval_mode(module):
-            if job.loss.step.prefers_model_loss and type(loss.step) is Step:
+            if job.loss.step.prefers_model_loss and type(loss.step) is BatchStep:
                 _check_own_loss(module, x, y, loss, warns)
             result = run_step(module, x, y, loss, validates=True)
             metrics = () if job.has_default_metrics else job.metrics

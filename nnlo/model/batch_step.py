@@ -68,7 +68,7 @@ class StepResult(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Step:
+class BatchStep:
     """How a model is run on a batch, in training, in validation and in the checks before them.
 
     Attributes:
@@ -165,7 +165,7 @@ class Step:
             weight = int(((tokens if self.weight is BatchWeight.TOKENS else tokens[..., 1:]) != IGNORED_LABEL).sum())
         return StepResult(output, labels, None if loss is None else _as_loss(loss, "the model's output"), weight)
 
-    def adapted_to(self, module: nn.Module, result: StepResult, samples: int) -> Step:
+    def adapted_to(self, module: nn.Module, result: StepResult, samples: int) -> BatchStep:
         """The step with the names and the kind of weight that its `result` for a first batch of `samples` shows.
 
         That of a model's own loss is left to `nnlo.model.own_loss`.

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from nnlo.adapter import is_keras
 from nnlo.errors import DataError, OptionsError
-from nnlo.model.batch_step import BatchWeight, Step, StepResult
+from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
 from nnlo.model.labels import (
     ClassLabels,
     DefaultLossLabels,
@@ -35,11 +35,11 @@ from nnlo.model.user_code import load_function, user_code
 from nnlo.registry import Registry, closest_names
 
 
-class _DefaultName(str):
+class _DefaultLossName(str):
     """A name that the user has not given, so that the loss of a model or of a step may take its place."""
 
 
-DEFAULT_LOSS: str = _DefaultName("categorical_crossentropy")
+DEFAULT_LOSS: str = _DefaultLossName("categorical_crossentropy")
 _EPSILON = 1e-7
 # By default torch leaves samples of class -100 out of the mean; no label has this value, so all samples count.
 _IGNORE_NONE = torch.iinfo(torch.int64).min
@@ -66,7 +66,7 @@ class Loss:
     classifies: bool = False
     threshold: float = 0.0
     unreduced: Callable[..., Tensor] | None = None
-    step: Step = field(default_factory=Step)
+    step: BatchStep = field(default_factory=BatchStep)
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         if self.labels is None:
@@ -93,7 +93,7 @@ class Loss:
         value = self(result.loss_input, result.labels) if result.loss is None else result.loss
         return value if result.penalty is None else value + result.penalty
 
-    def with_step(self, step: Step) -> Self:
+    def with_step(self, step: BatchStep) -> Self:
         """The same loss with another step."""
         changed = copy.copy(self)
         object.__setattr__(changed, "step", step)  # `replace` cannot construct the subclasses
@@ -284,8 +284,8 @@ def get_loss(spec: str | Callable[..., Any] | None) -> Loss:
     """
     if isinstance(spec, Loss):
         return spec
-    if spec is None or isinstance(spec, _DefaultName):
-        return replace(LOSSES[DEFAULT_LOSS], labels=_DEFAULT_CLASSES, step=Step(prefers_model_loss=True))
+    if spec is None or isinstance(spec, _DefaultLossName):
+        return replace(LOSSES[DEFAULT_LOSS], labels=_DEFAULT_CLASSES, step=BatchStep(prefers_model_loss=True))
     if callable(spec):
         name = getattr(spec, "__name__", type(spec).__name__)
         with user_code(f"loss '{name}'"):
@@ -349,7 +349,7 @@ def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
         threshold = 0.5
     else:
         threshold = 0.0
-    step = Step(takes_logits=str(getattr(function, "__module__", "")).startswith("torch.nn."))
+    step = BatchStep(takes_logits=str(getattr(function, "__module__", "")).startswith("torch.nn."))
     return Loss(name, function, None, threshold=threshold, step=step)
 
 

@@ -12,16 +12,16 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight, Step, StepResult
+from nnlo.model.batch_step import IGNORED_LABEL, BatchStep, BatchWeight, StepResult
 from nnlo.model.inputs import list_label_keywords
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.step import eval_without_grad
 from nnlo.tensors.structure import map_tensors
 
 
-def find_label_name(step: Step, module: nn.Module, x: Any, y: Any) -> str:
-    """The `Step.label_name` with which the model gives a loss for this batch; "" if it needs none, or has no loss."""
-    if type(step) is not Step or step.training or not step.prefers_model_loss:
+def find_label_name(step: BatchStep, module: nn.Module, x: Any, y: Any) -> str:
+    """The `BatchStep.label_name` with which the model gives a loss for this batch; "" if it needs none, or has no loss."""
+    if type(step) is not BatchStep or step.training or not step.prefers_model_loss:
         return ""
 
     def has_loss(name: str) -> bool:

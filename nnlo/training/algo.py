@@ -28,11 +28,11 @@ from nnlo.training.metric_monitor import custom_modes
 from nnlo.training.scale import AutoScale, has_rate
 
 
-class _DefaultName(str):
+class _DefaultOptimizerName(str):
     """A name that was not chosen, and so gives way to a model's `get_optimizer`."""
 
 
-DEFAULT_OPTIMIZER: str = _DefaultName("sgd")
+DEFAULT_OPTIMIZER: str = _DefaultOptimizerName("sgd")
 
 
 class Algo:

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.model import METRICS, Metric
-from nnlo.model.batch_step import Step
+from nnlo.model.batch_step import BatchStep
 from nnlo.model.metrics import DatasetMetric, batch_metrics
 from nnlo.runtime.launcher import launched_rank
 
 _MODES = ("min", "max")
-_DEFAULT_STEP = Step()
+_DEFAULT_STEP = BatchStep()
 
 
 class MeasuredNames(list[str]):
@@ -31,7 +31,7 @@ class MeasuredNames(list[str]):
         aliases: The names that only repeat a metric of the model.
     """
 
-    def __init__(self, metrics: Sequence[Metric], validates: bool, step: Step = _DEFAULT_STEP) -> None:
+    def __init__(self, metrics: Sequence[Metric], validates: bool, step: BatchStep = _DEFAULT_STEP) -> None:
         self.metrics = {metric.name: metric for metric in metrics}
         self.aliases = step.tracker.aliases if step.tracker else ()
         self.modes = {**(step.tracker.modes if step.tracker else {}), **{m.name: m.mode for m in metrics}}

@@ -12,7 +12,7 @@ from torch import nn
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.roles.shards.links import DirectLink
+from nnlo.roles.shards.links import ZeroCopyLink
 from tests.support.hierarchies import algo
 from tests.support.jobs import Rows, Run, labelled, same_bits, train, train_here
 from tests.support.sliced_model import SGD, Network
@@ -76,7 +76,7 @@ def body_slices_that_are_not_copied_give_the_bits_of_the_virtual_clock(comm: MPI
     """With one worker, asynchronous runs repeat too. The network has statistics, and gradients that are missing."""
     servers = comm.size - 1
     given = {"epochs": 2, "num_servers": servers, "val": Rows(X, Y, 10)}
-    with mock.patch.object(DirectLink, "send_update", autospec=True, side_effect=DirectLink.send_update) as direct:
+    with mock.patch.object(ZeroCopyLink, "send_update", autospec=True, side_effect=ZeroCopyLink.send_update) as direct:
         run = train(comm, Rows(X, Y, 13), nnlo.Algo(**options), Network, transport="mpi", **given)
     assert direct.call_count == (2 * 5 * (servers - 1) if comm.rank == servers else 0)
     if run:

@@ -49,7 +49,7 @@ _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
 _FORK_FAILURE = re.compile(r"fork|cuda|xpu|hip ?error", re.IGNORECASE)
 
 
-class _Work(NamedTuple):
+class _LoaderSetup(NamedTuple):
     """What a loader process gets; see `LoaderProcesses`. Each process adds its number to `seed`."""
 
     reader: Any
@@ -78,7 +78,7 @@ class LoaderProcesses:
     def __init__(self, reader: Any, loader: DataLoader[Any] | None) -> None:
         if loader is None:
             loader = DataLoader(Dataset())
-        self._work = _Work(reader, loader.worker_init_fn)
+        self._work = _LoaderSetup(reader, loader.worker_init_fn)
         self._count = loader.num_workers
         self._timeout = loader.timeout or None
         method = (loader.multiprocessing_context or multiprocessing).get_start_method(allow_none=True)
@@ -127,7 +127,7 @@ class LoaderProcesses:
 class _LoaderProcess:
     """One process, and the thread that waits for its answers. It is a new interpreter if `work` is a pickle."""
 
-    def __init__(self, work: _Work | bytes, number: int, count: int, timeout: float | None) -> None:
+    def __init__(self, work: _LoaderSetup | bytes, number: int, count: int, timeout: float | None) -> None:
         self._number = number
         self._count = count
         self._timeout = timeout
@@ -136,7 +136,7 @@ class _LoaderProcess:
         if isinstance(work, bytes):
             self._thread.submit(self._send_work, work)
 
-    def _start(self, work: _Work | bytes) -> None:
+    def _start(self, work: _LoaderSetup | bytes) -> None:
         self._connection, theirs = Pipe()
         self._process: subprocess.Popen[bytes] | popen_fork.Popen
         #: The work of a fork, as long as a new interpreter could take it over.
@@ -233,7 +233,7 @@ def run_interpreter(descriptor: int, parent: int, number: int, count: int) -> No
 
 
 def _run_fork(
-    work: _Work, ranks_end: Connection, own_end: Connection, parent: int, number: int, count: int
+    work: _LoaderSetup, ranks_end: Connection, own_end: Connection, parent: int, number: int, count: int
 ) -> NoReturn:
     gc.freeze()  # a collection would copy the rank's pages, and run the finalizers of the rank's garbage
     for ignored in _IGNORED_SIGNALS:
@@ -256,7 +256,7 @@ def _unshare_file_positions() -> None:
                     os.dup2(file.fileno(), descriptor, os.get_inheritable(descriptor))
 
 
-def _serve(load: Callable[[], _Work], connection: Connection, parent: int, number: int, count: int) -> NoReturn:
+def _serve(load: Callable[[], _LoaderSetup], connection: Connection, parent: int, number: int, count: int) -> NoReturn:
     """As loader process `number` of `count`, answer the calls of the process `parent`. Raises EOFError at their end."""
     threading.Thread(target=_exit_with, args=(parent,), daemon=True).start()
     torch.set_num_threads(1)

@@ -15,7 +15,7 @@ from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
 from nnlo.model import GradientStep, Loss, Metric, check_amp
-from nnlo.model.batch_step import BatchWeight, Step, StepResult
+from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
 from nnlo.model.checks import check_result, require_gradient, run_step, trial_mode, with_input_names
 from nnlo.model.inspect.state import find_state_changes, preserve_state
 from nnlo.model.labels import ClassLabels
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class StepFacts:
-    """What a first batch shows of a step, as plain values; the first five are those of `Step`.
+    """What a first batch shows of a step, as plain values; the first five are those of `BatchStep`.
 
     Attributes:
         is_weight_known: False if `weight` may not be what the model's own loss is the mean over.
@@ -266,7 +266,7 @@ def _read_result(
     facts = StepFacts(step.input_names, step.label_name, step.weight, step.names, _count_classes(loss, result))
     facts = replace(facts, fits_default_metrics=_fits_default_metrics(job, loss, result))
     facts = replace(facts, gives_loss=result.loss is not None)
-    if result.loss is not None and type(step) is Step and not step.function(validates):
+    if result.loss is not None and type(step) is BatchStep and not step.function(validates):
         run_again = partial(run_step, module, *batch_on_device(batch, module), loss, validates)
         weight, is_known = find_loss_weight(result, batch.samples, run_again)
         facts = replace(facts, weight=weight, is_weight_known=is_known)

@@ -17,7 +17,7 @@ _TOLERANCE = 1e-4
 
 
 @dataclass
-class Ending:
+class RankEnding:
     """How the function has ended on one rank.
 
     Attributes:
@@ -43,7 +43,7 @@ class Ending:
     has_met: bool = False
 
 
-def conclude(endings: Sequence[Ending], verdict: EpochVerdict, objective: FigureOfMerit) -> TrialOutcome:
+def conclude(endings: Sequence[RankEnding], verdict: EpochVerdict, objective: FigureOfMerit) -> TrialOutcome:
     """The outcome of a trial; `verdict` is the dispatcher's last."""
     first = endings[0]
     if verdict.decision is EpochDecision.INTERRUPT:
@@ -66,14 +66,14 @@ def conclude(endings: Sequence[Ending], verdict: EpochVerdict, objective: Figure
     return _conclude_complete(endings, objective)
 
 
-def _describe_failures(endings: Sequence[Ending]) -> str | None:
+def _describe_failures(endings: Sequence[RankEnding]) -> str | None:
     """The exceptions of the ranks, with their numbers unless all have the same."""
     if len({ending.failure for ending in endings}) == 1:
         return endings[0].failure
     return "; ".join(f"rank {rank} of the block: {one.failure}" for rank, one in enumerate(endings) if one.failure)
 
 
-def _conclude_complete(endings: Sequence[Ending], objective: FigureOfMerit) -> TrialOutcome:
+def _conclude_complete(endings: Sequence[RankEnding], objective: FigureOfMerit) -> TrialOutcome:
     reported = endings[0].reported
     returned = next((ending.returned for ending in endings if ending.returned), None)
     if returned is None and not reported:
@@ -84,7 +84,7 @@ def _conclude_complete(endings: Sequence[Ending], objective: FigureOfMerit) -> T
     return TrialOutcome(Status.DONE, returned.value, metrics=returned.metrics)
 
 
-def _compare_ranks(endings: Sequence[Ending]) -> None:
+def _compare_ranks(endings: Sequence[RankEnding]) -> None:
     """Warn if the work or the values of further ranks count for nothing."""
     first = endings[0]
     for other in endings[1:]:
@@ -105,7 +105,7 @@ def _compare_ranks(endings: Sequence[Ending]) -> None:
         )
 
 
-def _report_alike(first: Ending, other: Ending) -> bool:
+def _report_alike(first: RankEnding, other: RankEnding) -> bool:
     return len(first.reported) == len(other.reported)
 
 

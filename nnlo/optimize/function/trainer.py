@@ -20,7 +20,7 @@ from nnlo.logs import log_fatal_error, warn_once
 from nnlo.optimize.files import function_folder
 from nnlo.optimize.function.figures import read_figures, select_numbers
 from nnlo.optimize.function.interrupter import Interrupter, TrialInterrupted
-from nnlo.optimize.function.outcome import Ending, conclude
+from nnlo.optimize.function.outcome import RankEnding, conclude
 from nnlo.optimize.function.reports import Reports
 from nnlo.optimize.function.trial import Trial
 from nnlo.optimize.plan import SearchPlan
@@ -91,14 +91,14 @@ class FunctionTrainer(TrialTrainer):
 
     def _call(
         self, assignment: TrialAssignment, link: DispatcherLink | None, call: BlockCall | None, scope: TrialScope
-    ) -> Ending:
+    ) -> RankEnding:
         """Call the function on this rank. Only errors that end the whole search are raised."""
         name = self.plan.objective.name
         may_end_job = self.plan.folder is not None and not hasattr(sys, "ps1")
         interrupter = Interrupter(assignment.seconds, self.signals, may_end_job)
         reports = Reports(name, link, call, interrupter.raise_if_due)
         trial = Trial(assignment.number, assignment.parameters, self.plan.searcher.space, scope, reports)
-        ending = Ending()
+        ending = RankEnding()
         if call is not None:
             call.on_wait.append(interrupter.raise_if_due)
         shared = self._outside_modules if link else []
@@ -118,13 +118,13 @@ class FunctionTrainer(TrialTrainer):
                 call.fail(error)
             self._note_error(ending, call.error if call and call.error else error)
         if interrupter.has_interrupted:
-            ending = Ending(signal=self.signals.caught, is_timed_out=True)
+            ending = RankEnding(signal=self.signals.caught, is_timed_out=True)
         ending.reported = [figures.value for figures in reports.figures]
         ending.attributes = select_numbers(trial.user_attrs, "trial.set_user_attr() has got")
         ending.has_met = call is not None and call.has_met
         return ending
 
-    def _note_error(self, ending: Ending, error: BaseException) -> None:
+    def _note_error(self, ending: RankEnding, error: BaseException) -> None:
         if isinstance(error, Preempted) or (isinstance(error, SystemExit) and error.code == Preempted.exit_code):
             self.signals.caught = self.signals.caught or "a signal"  # which a training with checkpoints has caught
         if self.signals.caught:  # which may have killed a loader's process

@@ -18,7 +18,7 @@ from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.shards.optimizers import OptimizerStates
-from nnlo.roles.shards.orders import Command, LineReader, lost_server_error, open_order_channel, send_lines
+from nnlo.roles.shards.orders import LineReader, OrderKind, lost_server_error, open_order_channel, send_lines
 from nnlo.roles.shards.partition import slice_wire
 from nnlo.roles.shards.store import SliceStore
 from nnlo.storage.checkpoint.serialize import Tree
@@ -88,7 +88,7 @@ class LeadStore(SliceStore):
 
     # Orders.
 
-    def order(self, command: Command, workers: Collection[int] = (), *arguments: Any) -> None:
+    def order(self, command: OrderKind, workers: Collection[int] = (), *arguments: Any) -> None:
         """Add an order for all other servers."""
         self._orders.append([command, list(workers), *arguments])
 
@@ -99,7 +99,7 @@ class LeadStore(SliceStore):
 
     def configure(self, control: Control, factor: float) -> None:
         if control is not self.control:
-            self.order(Command.CONTROL, (), vars(control))
+            self.order(OrderKind.CONTROL, (), vars(control))
         super().configure(control, factor)
 
     async def prepare(self, updates: Sequence[ReceivedUpdate]) -> set[int]:
@@ -108,7 +108,7 @@ class LeadStore(SliceStore):
         Returns:
             The workers whose update has not reached every server.
         """
-        self.order(Command.PREPARE, [update.info.sender for update in updates])
+        self.order(OrderKind.PREPARE, [update.info.sender for update in updates])
         self.send_orders()
         total = self.squared_norm(updates)
         missing: set[int] = set()
@@ -135,7 +135,7 @@ class LeadStore(SliceStore):
     def apply(self, updates: Sequence[ReceivedUpdate], workers: int, replies: int) -> SendBuffer | None:
         infos = [update.info for update in updates]
         senders = [info.sender for info in infos]
-        self.order(Command.STEP, senders, infos, self.version + 1, replies, self.lr_factor, self.norm)
+        self.order(OrderKind.STEP, senders, infos, self.version + 1, replies, self.lr_factor, self.norm)
         if self._plan.is_synchronous:  # all servers step at the same time
             self.send_orders()
         self._is_gathered = False
@@ -144,21 +144,21 @@ class LeadStore(SliceStore):
         return result
 
     def flush(self) -> None:
-        self.order(Command.FLUSH)
+        self.order(OrderKind.FLUSH)
         self._is_gathered = False
         super().flush()
 
     def update_average(self, decay: float) -> None:
-        self.order(Command.AVERAGE, (), decay)
+        self.order(OrderKind.AVERAGE, (), decay)
         super().update_average(decay)
 
     def send_buffer(self, channel: Channel, header: Opening, buffer: SendBuffer) -> None:
-        self.order(Command.SEND_RESULT, [channel.peer], self._version_of[id(buffer)])
+        self.order(OrderKind.SEND_RESULT, [channel.peer], self._version_of[id(buffer)])
         self._record_sent(channel.peer, self._other_reply_bytes)
         super().send_buffer(channel, header, buffer)
 
     def send_weights(self, channel: Channel, header: Opening, peers: Collection[int], restart: bool) -> None:
-        self.order(Command.SEND_WEIGHTS, peers, restart)
+        self.order(OrderKind.SEND_WEIGHTS, peers, restart)
         self._record_sent(channel.peer, self._other_weights_bytes if restart else self._other_reply_bytes)
         super().send_weights(channel, header, peers, restart)
 
@@ -169,7 +169,7 @@ class LeadStore(SliceStore):
         if self._is_gathered and not for_checkpoint:
             self.send_orders()
             return
-        self.order(Command.GATHER, (), for_checkpoint)
+        self.order(OrderKind.GATHER, (), for_checkpoint)
         self.send_orders()
         began = self._transport.trace.now()
         try:

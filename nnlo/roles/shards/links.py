@@ -74,7 +74,7 @@ class CopyingLink(ServerLink):
             reply.copy_buffers(self._weights)
 
 
-class DirectLink(ServerLink):
+class ZeroCopyLink(ServerLink):
     """A link that sends a slice straight from the update, and receives one straight into the reply.
 
     Each update carries the header and the sums of the whole message.
@@ -109,7 +109,7 @@ def link_to_server(
     """Open a worker's link to a server other than rank 0; the slices of replies go into `reply`."""
     target = part.view(reply.vector).view(torch.uint8)
     if (body := _body_of(wire)) and (channel := transport.split_channel(peer, tags.EXCHANGE, body, target)):
-        return DirectLink(channel, part, whole)
+        return ZeroCopyLink(channel, part, whole)
     return CopyingLink(transport, peer, wire, part, whole)
 
 

@@ -14,7 +14,7 @@ from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.master import Master
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.lead_store import LeadStore
-from nnlo.roles.shards.orders import Command
+from nnlo.roles.shards.orders import OrderKind
 from nnlo.roles.shards.partition import norm_limit, sends_norm
 from nnlo.storage.checkpoint.contents import catch_malformed_checkpoint
 from nnlo.storage.checkpoint.serialize import Tree
@@ -49,7 +49,7 @@ class ShardedMaster(Master):
         await store.start(self.controller.control, average, self._failure_detector, self.recorder.record_sent)
         await super()._serve()
         await self._gather_centre()
-        store.order(Command.STOP)
+        store.order(OrderKind.STOP)
         store.send_orders()
 
     async def _wait(self, sources: Sequence[Waitable], began: float) -> list[Waitable]:
@@ -73,7 +73,7 @@ class ShardedMaster(Master):
 
     def _discard_update(self, peer: int, header: Header) -> None:
         if header.has_payload:
-            self._store.order(Command.DISCARD, [peer])
+            self._store.order(OrderKind.DISCARD, [peer])
         super()._discard_update(peer, header)
 
     async def _take_step(self, senders: Sequence[int]) -> None:
@@ -89,7 +89,7 @@ class ShardedMaster(Master):
                 return
         if len(fresh) < len(sent):
             applied = {update.info.sender for update in fresh}
-            store.order(Command.DISCARD, [update.info.sender for update in sent if update.info.sender not in applied])
+            store.order(OrderKind.DISCARD, [update.info.sender for update in sent if update.info.sender not in applied])
         await super()._take_step(senders)
 
     def _pending_update(self, peer: int) -> ReceivedUpdate:
@@ -104,7 +104,7 @@ class ShardedMaster(Master):
         return admitted
 
     def _on_workers_lost(self, workers: Sequence[int], lost: PeerLost) -> None:
-        self._store.order(Command.FORGET, workers)
+        self._store.order(OrderKind.FORGET, workers)
         if self.plan.is_synchronous:
             for peer in workers:
                 header = self._pending.pop(peer, None)

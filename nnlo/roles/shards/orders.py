@@ -17,7 +17,7 @@ from nnlo.tensors.flat import HEADER_BYTES
 _CHUNK_BYTES = 4000
 
 
-class Command(StrEnum):
+class OrderKind(StrEnum):
     """The kind of an order. An order is a list: the command, the workers that it concerns, and further arguments."""
 
     CONTROL = "control"  # the `Control` for the steps that follow

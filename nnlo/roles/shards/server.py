@@ -19,21 +19,21 @@ from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.shards.links import link_to_worker
-from nnlo.roles.shards.orders import Command, LineReader, open_order_channel, send_lines
+from nnlo.roles.shards.orders import LineReader, OrderKind, open_order_channel, send_lines
 from nnlo.roles.shards.store import SliceStore
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.job import Job
 
 #: The orders that wait for their workers' updates.
-_NEED_UPDATES = (Command.PREPARE, Command.STEP)
+_NEED_UPDATES = (OrderKind.PREPARE, OrderKind.STEP)
 #: The orders that may overtake those of other workers in an asynchronous mode.
-_MAY_OVERTAKE = (Command.STEP, Command.SEND_WEIGHTS, Command.SEND_RESULT)
+_MAY_OVERTAKE = (OrderKind.STEP, OrderKind.SEND_WEIGHTS, OrderKind.SEND_RESULT)
 
 
 class _Order(NamedTuple):
     """An order, and the time after which the workers whose updates it lacks are given up."""
 
-    command: Command
+    command: OrderKind
     workers: list[int]
     arguments: list[Any]
     deadline: float
@@ -132,14 +132,14 @@ class SliceServer:
 
     def _read_orders(self) -> None:
         for name, workers, *arguments in self._reader.read():
-            command = Command(name)
-            if command is Command.DISCARD:
+            command = OrderKind(name)
+            if command is OrderKind.DISCARD:
                 self._to_discard.update(workers)
                 for peer in workers:
                     self._discard_if_ordered(peer)
-            elif command is Command.FORGET:
+            elif command is OrderKind.FORGET:
                 self._forget(workers)
-            elif command is Command.STOP:
+            elif command is OrderKind.STOP:
                 self._is_stopped = True
             else:
                 self._orders.append(_Order(command, workers, arguments, self._transport.clock() + self._timeout))
@@ -177,21 +177,21 @@ class SliceServer:
             if self._awaited(order) or not blocked.isdisjoint(order.workers):
                 waiting.append(order)
                 blocked.update(order.workers)
-            elif order.command is Command.GATHER:
+            elif order.command is OrderKind.GATHER:
                 await self._blobs.send_tree(self._gather(*order.arguments))
             else:
                 self._execute(order)
         self._orders = waiting
 
     def _execute(self, order: _Order) -> None:
-        actions: dict[Command, Callable[..., None]] = {
-            Command.CONTROL: self._set_control,
-            Command.PREPARE: self._prepare,
-            Command.STEP: self._step,
-            Command.FLUSH: self._store.flush,
-            Command.AVERAGE: self._store.update_average,
-            Command.SEND_WEIGHTS: self._send_weights,
-            Command.SEND_RESULT: self._send_result,
+        actions: dict[OrderKind, Callable[..., None]] = {
+            OrderKind.CONTROL: self._set_control,
+            OrderKind.PREPARE: self._prepare,
+            OrderKind.STEP: self._step,
+            OrderKind.FLUSH: self._store.flush,
+            OrderKind.AVERAGE: self._store.update_average,
+            OrderKind.SEND_WEIGHTS: self._send_weights,
+            OrderKind.SEND_RESULT: self._send_result,
         }
         if order.workers:
             actions[order.command](order.workers, *order.arguments)

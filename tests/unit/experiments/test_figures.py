@@ -15,7 +15,7 @@ from nnlo.experiments.plots.figures import common_label, draw_all, draw_graph
 from nnlo.experiments.plots.grouping import group_runs
 from nnlo.experiments.plots.lines import RunLine, assign_dashes
 from nnlo.experiments.results import result_from_history
-from nnlo.experiments.runs import Run
+from nnlo.experiments.runs import RunSpec
 from tests.support.experiments import result, words
 
 LONG = "a run whose name is much longer than others, as it says that momentum=%s is what it has beside them"
@@ -43,7 +43,7 @@ def test_epochs_of_a_run_without_validation_are_of_all_samples() -> None:
         "epochs": [entry], "validations": [], "train_samples": 60, "outcome": "done", "seconds": 1.0, "ranks": 3,
         "arguments": {"n_masters": 1, "n_processes": 1},
     }  # fmt: skip
-    assert result_from_history(Run("a", {}, ()), history, True).points[0]["epoch"] == 0.5
+    assert result_from_history(RunSpec("a", {}, ()), history, True).points[0]["epoch"] == 0.5
 
 
 def test_a_name_is_whole_however_long_and_all_fits(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from nnlo.drivers import ExperimentDriver
 from nnlo.experiments import pool
 from nnlo.experiments.pool import RunOutput, RunPool
 from nnlo.experiments.results import RunResult
-from nnlo.experiments.runs import Run
+from nnlo.experiments.runs import RunSpec
 
 LONG = 60.0
 
@@ -32,8 +32,8 @@ def train(name: str) -> RunOutput:
     return RunResult(name, {"pid": os.getpid()}, "done", 1.0, 2, [], []), None
 
 
-def runs(*names: str) -> deque[Run]:
-    return deque(Run(name, {}, ("runs", number)) for number, name in enumerate(names))
+def runs(*names: str) -> deque[RunSpec]:
+    return deque(RunSpec(name, {}, ("runs", number)) for number, name in enumerate(names))
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "SPAWN_CONTEXT", multiprocessing.get_context("fork"))
 
 
-def make_pool(left: deque[Run], kept: dict[str, RunResult]) -> RunPool:
+def make_pool(left: deque[RunSpec], kept: dict[str, RunResult]) -> RunPool:
     return RunPool(1, left, train, lambda one, result, batches: kept.update({one.name: result}))
 
 
