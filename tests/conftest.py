@@ -143,7 +143,7 @@ def seeded_torch() -> None:
 @pytest.fixture(autouse=True)
 def blank_curves(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Trainings in this process leave a blank picture, unless the test is marked `curves`: drawing takes a second."""
-    files = sys.modules.get("nnlo.storage.io.files")
+    files = sys.modules.get("nnlo.reporting.files")
     if files and not request.node.get_closest_marker("curves"):
         monkeypatch.setattr(files, "draw_curves", draw_blank)
 

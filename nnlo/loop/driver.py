@@ -29,10 +29,10 @@ from nnlo.manager import MPIManager
 from nnlo.manager.devices import take_devices
 from nnlo.manager.session import Session
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model
+from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.keywords import spell_as_keywords
 from nnlo.resolve.training import training_options
 from nnlo.runtime.forks import ParentOnly
-from nnlo.storage.io.files import OutputFiles
 from nnlo.tensors.sharded import has_shards
 from nnlo.topology import Topology
 from nnlo.training.config.devices import DeviceArguments

@@ -13,8 +13,7 @@ from nnlo.data.partition import DataSplit
 from nnlo.loop.data.deals import Place
 from nnlo.loop.data.source import Sharing
 from nnlo.loop.optimizers import make_cloner
-from nnlo.reporting.profiling.session import MonitoringArguments
-from nnlo.training.config.callbacks import CallbackArguments
+from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     OptimizerArguments,
@@ -23,6 +22,7 @@ from nnlo.training.config.core import (
     modes_with_option,
     option_names,
 )
+from nnlo.training.config.monitoring import MonitoringArguments
 from nnlo.training.config.tracking import TrackingArguments
 
 _SECTIONS = (CheckpointArguments, OutputArguments, MonitoringArguments, TrackingArguments, CallbackArguments)

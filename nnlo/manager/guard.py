@@ -19,6 +19,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.errors import Cause, Finished, OptionsError, Superseded
 from nnlo.logs import warn_once
+from nnlo.reporting.files import OutputFiles
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.checkpointer import preemption_error
 from nnlo.runtime.launcher import launched_rank
@@ -37,7 +38,6 @@ from nnlo.runtime.supervision import find_supervisor, join_attempt, start_host_h
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, Watchdog
 from nnlo.storage.io.atomic import TEMPORARY_PREFIX, unwritable_folder_error
-from nnlo.storage.io.files import OutputFiles
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.signals import SignalCatcher
 

@@ -34,12 +34,13 @@ from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weigh
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import Plateau, ScheduleFunction, SchedulerFunction
+from nnlo.reporting.files import OutputFiles, OutputSelection
 from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.runtime.scoped import deterministic_kernels, freeze_heap
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
-from nnlo.storage.io.files import OutputFiles, OutputSelection, write_history
+from nnlo.storage.io.files import write_history
 from nnlo.torch_compat import skip_compiler_import
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback, CallbackList

@@ -15,6 +15,7 @@ from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
 from nnlo.manager.guard import JobGuard
 from nnlo.model.step import eval_without_grad
+from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.plots.curves import add_heading
 from nnlo.reporting.plots.style import open_figure, try_drawing
 from nnlo.reporting.profiling.timeline import RankSpans, write_timeline
@@ -24,7 +25,6 @@ from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.status import describe_ending
 from nnlo.storage.io.atomic import WriteError, atomic_write, try_overwrite
 from nnlo.storage.io.export import ModelExporter, export_inputs
-from nnlo.storage.io.files import OutputFiles
 from nnlo.tensors.placement import on_host
 from nnlo.text.redaction import redact_message
 from nnlo.training.history import PREEMPTED, History

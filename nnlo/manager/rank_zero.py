@@ -20,6 +20,7 @@ from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure
 from nnlo.manager.result import save_result, watch_all_tensors
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
+from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.loggers.learning_check import LearningCheck
 from nnlo.reporting.loggers.progress import ProgressLogger
 from nnlo.reporting.loggers.run_log import RunLogger
@@ -31,11 +32,10 @@ from nnlo.roles.coordinator.checkpointer import load_callback_states
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import make_coordinator
 from nnlo.runtime.status import describe_ending
-from nnlo.storage.checkpoint.contents import RestoredCheckpoint
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.storage.io.export import ModelExporter
-from nnlo.storage.io.files import OutputFiles
 from nnlo.training.callbacks import Callback, CallbackList
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.hazards import estimate_staleness, warn_of_coarse_codec, warn_of_stale_momentum
 from nnlo.training.history import History, describe_outcome
 from nnlo.training.job import Job

@@ -13,12 +13,12 @@ from nnlo.logs import LOG, announce
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
+from nnlo.reporting.files import OutputFiles
 from nnlo.roles.context import RankContext
 from nnlo.runtime.status import read_status
-from nnlo.storage.checkpoint.contents import RestoredCheckpoint
 from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
 from nnlo.storage.io.atomic import merge_write_errors
-from nnlo.storage.io.files import OutputFiles
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run

@@ -17,10 +17,10 @@ from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.model.local_state import LocalState
 from nnlo.roles.validation.model import ValidationModel
-from nnlo.storage.checkpoint.contents import RestoredCheckpoint
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.tensors.flat import Layout
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.history import History
 
 RESULT_FILE = "result.safetensors"

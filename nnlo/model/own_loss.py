@@ -20,7 +20,7 @@ from nnlo.tensors.structure import map_tensors
 
 
 def find_label_name(step: BatchStep, module: nn.Module, x: Any, y: Any) -> str:
-    """The `BatchStep.label_name` with which the model gives a loss for this batch; "" if it needs none, or has no loss."""
+    """The step's `label_name` with which the model gives a loss for this batch; "" if it needs none, or has no loss."""
     if type(step) is not BatchStep or step.training or not step.prefers_model_loss:
         return ""
 

@@ -20,7 +20,6 @@ from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
 from nnlo.runtime.launcher import launched_rank
-from nnlo.storage.checkpoint.contents import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.storage.checkpoint.store import SHARDED_FORMAT, SavedCheckpoint, find_latest_checkpoint
 from nnlo.storage.provenance import (
     Provenance,
@@ -33,6 +32,7 @@ from nnlo.storage.provenance import (
 )
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.text.redaction import is_redacted, to_snake_case
+from nnlo.training.checkpoint_contents import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.weights import FROM_CHECKPOINT, WeightsArguments
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything

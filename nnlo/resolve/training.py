@@ -29,7 +29,7 @@ from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, optimizer_name
 from nnlo.options import Options, build_options, flag_of
-from nnlo.reporting.profiling.session import MonitoringArguments
+from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import OptionSet
@@ -38,7 +38,6 @@ from nnlo.runtime.launcher import launched_rank
 from nnlo.training.algo import Algo, brings_rate
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.applicable import drop_conflicting_defaults, drop_inapplicable
-from nnlo.training.config.callbacks import CallbackArguments
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     DataArguments,
@@ -54,6 +53,7 @@ from nnlo.training.config.core import (
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.legacy import DUMMY_LOSS, LegacyArguments
+from nnlo.training.config.monitoring import MonitoringArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.run_config import RunConfig

@@ -20,12 +20,12 @@ from nnlo.roles.replay import MessageOrder
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
 from nnlo.roles.team import Team
 from nnlo.runtime.watchdog import Watchdog
-from nnlo.storage.checkpoint.contents import ANY, RestoredCheckpoint, fingerprint
 from nnlo.storage.provenance import Provenance
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice
+from nnlo.training.checkpoint_contents import ANY, RestoredCheckpoint, fingerprint
 from nnlo.training.job import Job
 from nnlo.training.signals import SignalCatcher
 

@@ -10,11 +10,11 @@ from typing import Any
 
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.reporting.loggers.base import OutputCallback
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.callbacks import Logs
 from nnlo.training.metric_monitor import check_mode, make_monitor
+from nnlo.training.output_callback import OutputCallback
 
 _FLAG = "--save-best"
 

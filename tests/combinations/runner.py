@@ -16,7 +16,7 @@ from unittest import mock
 import torch
 
 from nnlo.errors import NnloError
-from nnlo.storage.io.files import OutputFiles
+from nnlo.reporting.files import OutputFiles
 from tests.combinations.oracles import check, wait_for_all
 
 #: The seconds after which a case on real ranks counts as hanging.

@@ -200,7 +200,7 @@ def become(told: dict[str, Any], files: list[int]) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in whatever a shell starts in the background
     os.fsync = os.fstat  # no test cuts the power
     if DRAWS_CURVES not in os.environ:
-        sys.modules["nnlo.storage.io.files"].draw_curves = draw_blank
+        sys.modules["nnlo.reporting.files"].draw_curves = draw_blank
     np.random.seed()
     excepthook.install()  # both as the import of nnlo does in a job of several ranks
     record_exit_codes()

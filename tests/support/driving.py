@@ -38,7 +38,7 @@ def prepare_folder(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("train.list").write_text("a.h5\nb.h5\n")
     Path("val.list").write_text("b.h5\n")
     monkeypatch.setattr(
-        "nnlo.storage.io.files.draw_curves", lambda history, path: False
+        "nnlo.reporting.files.draw_curves", lambda history, path: False
     )  # takes longer than the training
 
 

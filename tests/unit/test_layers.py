@@ -19,7 +19,9 @@ LAYERS = (
     ("adapter", "tensors", "optim", "compress", "topology"),
     ("algos",),
     ("comm", "data", "model"),
-    ("training", "storage", "reporting"),
+    ("storage",),
+    ("training",),
+    ("reporting",),
     ("roles", "keras", "callbacks"),
     ("manager",),
     ("resolve",),
@@ -32,6 +34,9 @@ LAYERS = (
 
 STRANGERS = {"comm", "data", "model"}
 """Parts of one layer that do not import one another either."""
+
+ALIASES = {"nnlo.training.loggers": "reporting"}
+"""Released import paths that only pass on the names of another part, and count as that part."""
 
 LEVEL = {part: level for level, parts in enumerate(LAYERS) for part in parts}
 ADAPTER_MODULE = "nnlo.adapter"
@@ -61,6 +66,8 @@ def imports(module: str, source: str) -> Iterator[str]:
 
 def part_of(name: str) -> str:
     """'comm' of 'nnlo.comm.mpi.lifecycle'; '' of the package itself, whose `__init__` gathers the public names."""
+    if part := ALIASES.get(name) or ALIASES.get(name.rpartition(".")[0]):
+        return part
     return [*name.split("."), ""][1].removesuffix("__init__")
 
 
@@ -166,6 +173,9 @@ def test_no_folder_has_more_than_22_modules() -> None:
         ("nnlo.algos.downpour", "from nnlo import MPIManager"),
         ("nnlo.algos.downpour", "from ..manager import MPIManager"),
         ("nnlo.data.base", "def late():\n    from nnlo.model.losses import get_loss"),
+        ("nnlo.storage.provenance", "from nnlo.training.job import Job"),
+        ("nnlo.training.job", "from nnlo.reporting.files import OutputFiles"),
+        ("nnlo.training.job", "from nnlo.training.loggers import CSVLogger"),
         ("nnlo.comm.virtual.world", "import nnlo.data"),
         ("nnlo.comm.virtual.world", "from mpi4py import MPI"),
         ("nnlo.drivers.TrainingDriver", "import mpi4py.MPI"),

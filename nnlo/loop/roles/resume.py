@@ -16,10 +16,10 @@ from nnlo.loop.state import LoopState
 from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import ValidationModel
-from nnlo.storage.checkpoint.contents import RestoredCheckpoint
 from nnlo.storage.checkpoint.serialize import Tree, serialize
 from nnlo.storage.checkpoint.shards import SHARD_PREFIX
 from nnlo.tensors.named import as_real, find_parameter
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
 
 
 @dataclass(frozen=True)

@@ -18,10 +18,10 @@ from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_job
 from nnlo.model.batch_step import BatchWeight
 from nnlo.model.manual.trial import TrialStep
 from nnlo.roles.plan import ExchangePlan, ReplyContent
-from nnlo.storage.checkpoint.contents import catch_malformed_checkpoint
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import compute_checksum
+from nnlo.training.checkpoint_contents import catch_malformed_checkpoint
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run
 

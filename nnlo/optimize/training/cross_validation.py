@@ -33,11 +33,11 @@ from nnlo.optimize.trial import TIMED_OUT, Metrics, Status
 from nnlo.roles.coordinator.checkpointer import load_callback_states
 from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs
-from nnlo.storage.checkpoint.contents import RECORD_FILE
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from nnlo.topology import Topology
 from nnlo.topology.blocks import MIN_BLOCK_SIZE
 from nnlo.training.callbacks import Callback
+from nnlo.training.checkpoint_contents import RECORD_FILE
 
 
 @dataclass(frozen=True)

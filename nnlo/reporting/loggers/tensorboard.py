@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.reporting.loggers.base import LogFile, OutputCallback
+from nnlo.reporting.loggers.base import LogFile
 from nnlo.storage.io.atomic import catch_write_errors
 from nnlo.storage.io.files import file_stem
 from nnlo.training.callbacks import Logs
+from nnlo.training.output_callback import OutputCallback
 from nnlo.training.recorder import split_metrics
 
 

@@ -9,7 +9,6 @@ from nnlo.algos import MODES
 from nnlo.optim import Schedule
 from nnlo.options import fields_of, flag_of
 from nnlo.reporting.plots.series import History
-from nnlo.reporting.profiling.session import MonitoringArguments
 from nnlo.reporting.report.tables import recorded_peak_memory
 from nnlo.text.formatting import DASH, format_duration, format_occurrences, format_size
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -23,6 +22,7 @@ from nnlo.training.config.core import (
 )
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.config.monitoring import MonitoringArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.tracking import TrackingArguments

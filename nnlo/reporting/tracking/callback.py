@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.tracking.client import TrackerClient
 from nnlo.reporting.tracking.sender import MAIN
-from nnlo.storage.io.files import OutputFiles
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
 from nnlo.training.job import Job

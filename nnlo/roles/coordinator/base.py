@@ -17,10 +17,10 @@ from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.coordinator.step_log import StepLog
 from nnlo.roles.validation.scheduler import StopRequest, ValidationScheduler
-from nnlo.storage.checkpoint.contents import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
+from nnlo.training.checkpoint_contents import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder

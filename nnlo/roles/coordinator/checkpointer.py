@@ -26,11 +26,11 @@ from nnlo.logs import LOG
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.scheduler import ValidationScheduler
-from nnlo.storage.checkpoint.contents import MASTER_FILE, RECORD_FILE, worker_file
 from nnlo.storage.checkpoint.history_log import HistoryLog
 from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, load_object_state, serialize
 from nnlo.storage.checkpoint.store import CheckpointDraft, CheckpointStore
 from nnlo.training.callbacks import Callback
+from nnlo.training.checkpoint_contents import MASTER_FILE, RECORD_FILE, worker_file
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, MetricMonitor, make_monitor

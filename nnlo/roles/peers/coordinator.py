@@ -24,9 +24,9 @@ from nnlo.roles.peers.restore import send_states
 from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, full_report_bytes, view_full_report
 from nnlo.roles.peers.stats import SIGNALLED, RoundStats, row_size
 from nnlo.roles.sync_points import RUNAWAY_MESSAGE
-from nnlo.storage.checkpoint.contents import RestoredCheckpoint, worker_file
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
+from nnlo.training.checkpoint_contents import RestoredCheckpoint, worker_file
 from nnlo.training.job import Job
 
 

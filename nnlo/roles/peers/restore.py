@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.peers.partition import Spans, split_evenly
-from nnlo.storage.checkpoint.contents import RestoredCheckpoint
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
 
 
 async def send_states(

@@ -13,8 +13,8 @@ from nnlo.comm.base import Transport
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.blob_channel import BlobChannel, Timeout
 from nnlo.roles.coordinator.checkpointer import Checkpointer
-from nnlo.storage.checkpoint.contents import RestoredCheckpoint
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
 
 
 class CheckpointBarrier:

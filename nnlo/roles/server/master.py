@@ -23,10 +23,10 @@ from nnlo.roles.server.replies import Reply, ReplyQueue
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
-from nnlo.storage.checkpoint.contents import RestoredCheckpoint
 from nnlo.storage.checkpoint.serialize import Tree, split_replicated
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
 
 

@@ -16,9 +16,9 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.lead_store import LeadStore
 from nnlo.roles.shards.orders import OrderKind
 from nnlo.roles.shards.partition import norm_limit, sends_norm
-from nnlo.storage.checkpoint.contents import catch_malformed_checkpoint
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
+from nnlo.training.checkpoint_contents import catch_malformed_checkpoint
 from nnlo.training.job import Job
 
 

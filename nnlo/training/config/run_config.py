@@ -16,13 +16,13 @@ from nnlo.errors import OptionsError
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import SchedulerFunction
 from nnlo.options import Options, build_options, flag_of
-from nnlo.reporting.profiling.session import MonitoringArguments
 from nnlo.storage.io.export import resolve_export_formats
 from nnlo.training.callbacks import Callback, check_callbacks
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import DataArguments, OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.config.monitoring import MonitoringArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.tracking import TrackingArguments

@@ -8,7 +8,8 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option
-from nnlo.reporting.tracking.trackers import TRACKERS
+
+TRACKER_NAMES = ("mlflow", "wandb")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,8 +24,8 @@ class TrackingArguments(Options):
 
     def check(self) -> None:
         for name in self.track:
-            if name not in TRACKERS:
-                raise OptionsError(f"--track: unknown value {name!r}: choose one of {', '.join(TRACKERS)}")
+            if name not in TRACKER_NAMES:
+                raise OptionsError(f"--track: unknown value {name!r}: choose one of {', '.join(TRACKER_NAMES)}")
             spec = find_spec(name)
             if spec is None or spec.origin is None:  # without the package, a folder of runs with its name is found
                 raise OptionsError(f"--track {name} needs {name}: pip install {name}, or drop the flag")

@@ -68,7 +68,7 @@ def test_an_optimizer_class_becomes_that_of_the_workers(mode):
 
 
 def test_files_are_written_if_asked_for(tmp_path, monkeypatch):
-    monkeypatch.setattr("nnlo.storage.io.files.draw_curves", lambda history, path: False)
+    monkeypatch.setattr("nnlo.reporting.files.draw_curves", lambda history, path: False)
     model = nn.Linear(5, 3)
     history = nnlo.fit(model, (X, Y), output=tmp_path, trial_name="a", **QUIET)
     torch.testing.assert_close(torch.load("Linear_a_weights.pt"), model.state_dict())

@@ -21,13 +21,13 @@ from nnlo.drivers import TrainingDriver
 from nnlo.model import load_model
 from nnlo.mpi.manager import MPIManager, get_device
 from nnlo.options import build_options
-from nnlo.reporting.profiling.session import MonitoringArguments
 from nnlo.runtime.launcher import RANK_VARIABLES
 from nnlo.train.algo import Algo
 from nnlo.train.data import H5Data
 from nnlo.train.model import ModelPytorch
 from nnlo.training.config.core import OutputArguments
 from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.monitoring import MonitoringArguments
 
 ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "examples" / "example_mnist_torch.py"

@@ -12,7 +12,7 @@ import pytest
 from nnlo.algos import MODES, SHARED
 from nnlo.comm.costs import Costs
 from nnlo.options import Options
-from nnlo.storage.io.files import draw_curves
+from nnlo.reporting.files import draw_curves
 from tests.support.driving import prepare_folder, run_driver
 from tests.support.pages import blocks_of
 
@@ -62,7 +62,7 @@ def test_the_table_of_costs_has_every_argument() -> None:
 
 def test_what_a_run_leaves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     prepare_folder(tmp_path, monkeypatch)
-    monkeypatch.setattr("nnlo.storage.io.files.draw_curves", draw_curves)
+    monkeypatch.setattr("nnlo.reporting.files.draw_curves", draw_curves)
     table = (DOCS / "reference" / "files.md").read_text().partition("These are written on request")[0]
     named = set(re.findall(r"`MODEL_NAME_([a-z.]+)`", table))
     run_driver("--epochs", "1")

@@ -48,7 +48,7 @@ number = 3
 
 @pytest.fixture(autouse=True)
 def mine(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nnlo.storage.io.files.draw_curves", lambda history, path: False)
+    monkeypatch.setattr("nnlo.reporting.files.draw_curves", lambda history, path: False)
     for name in ("mine_here.py", "below/mine_there.py"):
         Path(name).parent.mkdir(exist_ok=True)
         Path(name).write_text(MINE)

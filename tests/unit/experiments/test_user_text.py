@@ -21,10 +21,10 @@ from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots import View, draw
 from nnlo.optimize.results import write_results
 from nnlo.optimize.trial import Status, Trial
+from nnlo.reporting.files import OutputFiles, OutputSelection
 from nnlo.reporting.plots import curves
 from nnlo.reporting.plots.overlay import draw_overlay
 from nnlo.storage.io.csv_rows import csv_row
-from nnlo.storage.io.files import OutputFiles, OutputSelection
 from tests.support.experiments import result, words
 from tests.support.histories import history
 

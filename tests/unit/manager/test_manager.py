@@ -15,8 +15,8 @@ from torch import nn
 from nnlo import Algo, Callback, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
+from nnlo.reporting.files import OutputFiles
 from nnlo.storage.io.atomic import atomic_write
-from nnlo.storage.io.files import OutputFiles
 from nnlo.storage.io.strict_json import dumps
 from tests.support.disks import small_files
 from tests.support.jobs import Built, Rows, labelled

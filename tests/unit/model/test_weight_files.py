@@ -17,8 +17,8 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError, OptionsError
 from nnlo.model import evaluate, get_loss, get_metric, load_weights
+from nnlo.reporting.files import OutputFiles
 from nnlo.runtime.launcher import RANK_VARIABLES
-from nnlo.storage.io.files import OutputFiles
 from tests.support.driver_inputs import DATA, MLP
 from tests.support.driving import write_h5
 from tests.support.jobs import Batches, Built, Rows, cut, labelled

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.plots.curves import draw_curves
 from nnlo.reporting.plots.marks import choose_scale
 from nnlo.reporting.plots.overlay import draw_overlay, metrics_to_compare
@@ -25,7 +26,6 @@ from nnlo.reporting.plots.series import (
     train_val_curves,
     vote_shares,
 )
-from nnlo.storage.io.files import OutputFiles
 from tests.support.histories import history
 
 pytestmark = pytest.mark.curves

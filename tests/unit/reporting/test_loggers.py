@@ -21,7 +21,7 @@ from nnlo.callbacks import Callback, CSVLogger, JSONLinesLogger, LearningRateMon
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.storage.io import files
+from nnlo.reporting import files
 from tests.support.disks import small_files
 from tests.support.jobs import Built, Rows, labelled
 

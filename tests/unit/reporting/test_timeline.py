@@ -21,8 +21,9 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
-from nnlo.reporting.profiling.session import MonitoringArguments, ProfilingSession
-from nnlo.storage.io import files
+from nnlo.reporting import files
+from nnlo.reporting.profiling.session import ProfilingSession
+from nnlo.training.config.monitoring import MonitoringArguments
 from tests.support.jobs import Built, Rows, labelled
 from tests.support.timelines import Event, assert_nested, by_row, spans_in
 

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from nnlo import Algo, Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
+from nnlo.reporting.files import OutputFiles, OutputSelection
 from nnlo.storage.io.export import FORMATS, ModelExporter, resolve_export_formats
-from nnlo.storage.io.files import OutputFiles, OutputSelection
 from nnlo.tensors.flat import FlatModel, Layout
 from tests.support.disks import small_files
 from tests.support.jobs import Batches, Built, Rows, cut, labelled

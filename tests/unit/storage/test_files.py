@@ -17,9 +17,10 @@ from torch import nn
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.backward.flat_grad import FlatGradients
+from nnlo.reporting.files import OutputFiles, OutputSelection
 from nnlo.storage.io import weights as weight_files
 from nnlo.storage.io.atomic import atomic_write
-from nnlo.storage.io.files import OutputFiles, OutputSelection, time_stamp, write_history
+from nnlo.storage.io.files import time_stamp, write_history
 from nnlo.tensors.flat import FlatModel, Layout
 
 torch.set_num_threads(1)

@@ -19,8 +19,8 @@ from nnlo import Algo, Callback, MPIManager
 from nnlo.callbacks import SaveBest
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.storage.io import files
-from nnlo.storage.io.files import OutputFiles
+from nnlo.reporting import files
+from nnlo.reporting.files import OutputFiles
 from nnlo.storage.io.weights import WeightFiles
 from tests.support.disks import small_files
 from tests.support.jobs import Built, Rows, labelled, same_bits
