@@ -10,8 +10,9 @@ from typing import Any
 
 from nnlo.algos import MODES
 from nnlo.errors import OptionsError
-from nnlo.optimize.trial import Parameters
-from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, unwrap_optional
+from nnlo.optimize.training.options import TrialOptions
+from nnlo.optimize.trial import Parameters, Trial
+from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, to_plain_value, unwrap_optional
 from nnlo.text.redaction import redact
 from nnlo.training.config.core import (
     DataArguments,
@@ -23,6 +24,43 @@ from nnlo.training.config.core import (
 
 PROG = "TrainingDriver"
 MODEL_PARAMS = "model_params"
+
+
+def build_trial_command(
+    trial: Trial,
+    trial_options: TrialOptions,
+    stored: Mapping[str, Any],
+    overrides: Mapping[str, Any],
+    ranks: int | None,
+) -> str:
+    """The shell command that trains a trial again; if no flags can describe the trial, a command that says so.
+
+    Args:
+        trial: The trial.
+        trial_options: Builds the options of the search's trials.
+        stored: The user's options as plain values. Options that the trial does not read are left out.
+        overrides: Options that the command has in any case.
+        ranks: The number of ranks to start; None for one process without a launcher.
+    """
+    names = trial_options.names
+    try:
+        json.dumps(names.space.decode(trial.parameters))
+    except TypeError:
+        return f"echo 'trial {trial.number} has a Python object as a choice, which no command can give' >&2; false"
+    if taken := list(filter(names.function_arguments(trial.parameters).takers, trial.parameters)):
+        advice = f"make the values of trial {trial.number} its defaults"
+        return f"echo 'no flag gives {taken[0]} to a function: {advice}' >&2; false"
+    used = trial_options.build(trial.parameters)
+    options = {name: value for name, value in stored.items() if name in used}
+    parameters = {}
+    for name in trial.parameters:
+        option, _ = names.find_setting(name) or (name, "")
+        if name in names.source.parameters:
+            parameters[name] = to_plain_value(names.space.decode(trial.parameters)[name])
+        elif option in used:
+            parameters[option] = to_plain_value(used[option])
+    command = build_command(parameters, {**options, **overrides}, names.source.parameters)
+    return command if ranks is None else f"mpirun -np {ranks} {command}"
 
 
 def build_command(parameters: Parameters, arguments: Mapping[str, Any], model_parameter_names: Collection[str]) -> str:

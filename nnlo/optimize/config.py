@@ -3,47 +3,40 @@
 from __future__ import annotations
 
 import inspect
-import json
-import math
-import random
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import product
 from pathlib import Path
 from typing import Any
 
-from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.fold import Fold
-from nnlo.data.lists import summarize_files
-from nnlo.data.sources import open_data
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
-from nnlo.manager.checks import check_split
-from nnlo.manager.provenance import fingerprint_data
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
-from nnlo.optim.spec import MODEL_OPTIMIZER, is_torch_setting, takes_setting
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
-from nnlo.optimize.command import build_command
+from nnlo.optimize.command import build_trial_command
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.launch import divide_ranks
 from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
 from nnlo.optimize.plan import SYNCHRONOUS_RECIPES, SearchPlan
 from nnlo.optimize.pruners import pruner_of
-from nnlo.optimize.reporting.progress import format_value
 from nnlo.optimize.searchers import SEARCHERS
-from nnlo.optimize.space import Condition, Dimension, Space
+from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES, as_space, read_space
-from nnlo.optimize.training.binding import FUNCTION_OPTIONS, FunctionArguments
+from nnlo.optimize.training.binding import FunctionArguments
 from nnlo.optimize.training.checks import CheckingCallback, TrialChecks
-from nnlo.optimize.training.cross_validation import FileFold, file_folds, fold_groups, pool_files
+from nnlo.optimize.training.cross_validation import fold_groups
+from nnlo.optimize.training.fold_data import check_fold_data, choose_fold_data
+from nnlo.optimize.training.names import SearchedNames
+from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.training.shared_objects import SharedObjects
+from nnlo.optimize.training.space_checks import SpaceChecks
+from nnlo.optimize.training.stored import JOB_OPTIONS, describe_provenance, summarize_data_files
 from nnlo.optimize.trial import Parameters, Trial
-from nnlo.options import build_options, flag_of, to_plain_value, unwrap_optional
+from nnlo.options import build_options, flag_of, to_plain_value
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.launcher import launched_rank
@@ -51,37 +44,17 @@ from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import find_supervisor
 from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
-from nnlo.storage.provenance import spell_params
 from nnlo.topology import Topology
-from nnlo.training.config.applicable import drop_inapplicable
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import OptimizerArguments, OutputArguments, model_option_names, option_names
+from nnlo.training.config.core import OutputArguments, model_option_names
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
 
-#: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
-JOB_OPTIONS = {
-    name
-    for section in (
-        SearchArguments,
-        ExampleArguments,
-        CheckpointArguments,
-        OutputArguments,
-        FaultToleranceArguments,
-        DeviceArguments,
-    )
-    for name in option_names(section)
-} - {"on_bad_file"} | {"track", "log_every"}
-#: Options whose value decides which other options have an effect.
-SELECTOR_OPTIONS = ("mode", "optimizer", "graph", "schedule")
 #: Options of TrainingDriver that a search refuses.
 SINGLE_TRAINING_OPTIONS = ("check_data", "report", "save_model", "restore", "keep_best")
-#: The most combinations of other options with which a value of the search space is checked.
-MAX_COMBINATIONS = 64
 
 
 class SearchConfig:
@@ -138,7 +111,7 @@ class SearchConfig:
         self.device_options: dict[str, Any] = {}
         self.objective = self._choose_objective()
         self._checks = TrialChecks(self.objective)
-        self._check_folds()
+        check_fold_data(self.search, self.resolved, self._options)
 
     @cached_property
     def _shared(self) -> SharedObjects:
@@ -164,6 +137,17 @@ class SearchConfig:
                 LOG.warning("%s: for a GAN, name a metric of its samples with --figure-of-merit", problem)
         return objective
 
+    def _metric_names(self) -> list[str]:
+        """The names of the losses and metrics that a trial reports."""
+        splits_data = (
+            self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
+        )
+        validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
+        resolved = self.resolved
+        if inspect.isclass(loss := resolved.algo_objects.get("loss")):  # whose arguments may be searched
+            resolved = replace(resolved, algo_objects={**resolved.algo_objects, "loss": partial(loss)})
+        return MeasuredNames(resolved.algo().with_model_metrics(self.source.metrics).metrics, validates)
+
     def _has_manual_step(self) -> bool:
         """Whether the step takes the optimizers, and not a searched value, as its third argument."""
         source = self.source
@@ -179,7 +163,7 @@ class SearchConfig:
         with suppress(OptionsError, Hung):  # which a trial, or the check of the space, reports
             space = self.load_space()
             first = space.drop_unused({dimension.name: dimension.grid(2)[0] for dimension in space.dimensions})
-            params = self.trial_options(first, binds=False)["model_params"]
+            params = self.trial_options.build(first, binds=False)["model_params"]
             with self._trying_model(self.search.limits.trial_seconds):
                 return self._has_own_metrics(params)
         return False
@@ -213,11 +197,12 @@ class SearchConfig:
             )
             for dimension in self._read_space().dimensions
         )
-        self._check_names(self.space.names)
-        self._check_values(self.space)
+        checks = SpaceChecks(self.trial_options)
+        checks.check_names()
+        checks.check_values()
         stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
         if stored is None or self.space.differences(stored.settings.get("space", [])):  # else it keeps its points
-            self.space = Space(replace(one, when=self._infer_condition(one)) for one in self.space.dimensions)
+            self.space = Space(replace(one, when=checks.infer_condition(one)) for one in self.space.dimensions)
         return self.space
 
     def _read_space(self) -> Space:
@@ -229,240 +214,38 @@ class SearchConfig:
         """The options that a search space may set."""
         return model_option_names()
 
-    def _find_setting(self, name: str) -> tuple[str, str] | None:
-        """The option and its key that a searched name sets, as ("optimizer_params", "eps"); None for an option."""
-        if name in self.source.parameters:
-            return "model_params", name
-        if name in self._searchable_options():
-            return None
-        option, _, key = name.rpartition(".")
-        return option or "optimizer_params", key
-
-    def _check_names(self, names: Sequence[str]) -> None:
-        groups = [name for name in model_option_names() if unwrap_optional(self._option_set.hint(name))[0] is dict]
-        for name in names:
-            option, dot, _ = name.partition(".")
-            if dot and option not in groups:
-                raise OptionsError(
-                    f"the search space has {name}: before a dot, write one of {', '.join(sorted(groups))}"
-                )
-        optimizers = [options.get("optimizer", "") for options in self._list_function_choices()]
-        classes = [one for one in optimizers if inspect.isclass(getattr(one, "func", one))]
-        unknown = [name for name in self._list_unknown(names) if not self._find_takers(name)]
-        if unknown := [name for name in unknown if not any(takes_setting(one, name) for one in classes)]:
-            parameters = ", ".join(self.source.parameters) or "none"
-            raise OptionsError(
-                f"the search space has {', '.join(unknown)}, which is neither a parameter of model "
-                f"'{self.source.name}' ({parameters}) nor an option of training or of torch's optimizers: "
-                "rename or drop it, or give an optimizer, scheduler, loss or step function that takes it"
-            )
-
-    def _list_unknown(self, names: Iterable[str]) -> list[str]:
-        """The names that neither the model, the training nor any of torch's optimizers has."""
-        known = {*self.source.parameters, *self._searchable_options()}
-        return [name for name in names if not (name in known or "." in name or is_torch_setting(name))]
-
-    def _list_function_choices(self) -> list[dict[str, Any]]:
-        """The options, once for each combination of the searched optimizers, schedulers, losses and steps."""
-        names = [name for name in self.space.names if name in FUNCTION_OPTIONS and not self._find_setting(name)]
-        points = _combinations({name: self.space.by_name[name].grid(2) for name in names})
-        return [self._options | self.space.decode(point) for point in points]
-
-    def _find_takers(self, name: str) -> set[str]:
-        """The functions that get a searched name in some trial."""
-        unknown = self._list_unknown([name])
-        choices = (FunctionArguments(self.source, one, {name: None}, unknown) for one in self._list_function_choices())
-        return {role for arguments in choices for role in arguments.takers(name)}
-
-    def _warn_of_different_losses(self) -> None:
-        """Say so if a searched name changes how the loss that ranks the trials is computed."""
-        roles = {"loss", "step", "class_weights", "ignore_label"}
-        if self.objective.name != "loss":
-            roles = {"validation_step"} if self.source.validation_step else roles | {"validation_step"}
-        for name in self._list_varying():
-            if (name in roles and not self._find_setting(name)) or self._find_takers(name) & roles:
-                self._checks.report_different_losses(f"the searched {name}", warns=self.rank == 0)
-
-    def _warn_of_ambiguous_names(self) -> None:
-        """Say so if another function takes a name away from the optimizer, as a loss with an eps does."""
-        optimizer = build_options(OptimizerArguments, *self.resolved.layers).optimizer
-        if self.rank or optimizer == MODEL_OPTIMIZER or not isinstance(optimizer, str | type):
-            return
-        for name in self.space.names:
-            takers = self._find_takers(name) - {"optimizer", "worker_optimizer"}
-            if takers and name != "lr" and takes_setting(optimizer, name):
-                LOG.warning(
-                    "%s goes to the %s: for the optimizer's, write optimizer_params.%s", name, min(takers), name
-                )
-
-    def _list_varying(self) -> list[str]:
-        return [dimension.name for dimension in self.space.dimensions if dimension.size != 1]
-
-    def _check_values(self, space: Space) -> None:
-        """Raises OptionsError for an option or a value that no trial can have, whatever the others are."""
-        grids = {
-            dimension.name: dimension.grid(2)
-            for dimension in space.dimensions
-            if dimension.name not in self.source.parameters
-        }
-        for name, values in grids.items():
-            for value in values:
-                points = _combinations({**grids, **space.conditions[name], name: [value]})
-                self._check_option_is_used(name, [space.drop_unused(point) for point in points])
-
-    def _infer_condition(self, dimension: Dimension) -> Condition:
-        """A dimension's condition, narrowed to the searched optimizers, modes, graphs and schedules that read it."""
-        condition = dict(self.space.conditions[dimension.name])
-        selectors = [*SELECTOR_OPTIONS, *sorted(self._find_takers(dimension.name))]
-        axes = {
-            name: self.space.by_name[name].grid(2)
-            for name in selectors
-            if name in self.space.names and name not in self.source.parameters and not self.space.conditions[name]
-        }
-        axes[dimension.name] = dimension.grid(2)
-        points = (dict(zip(axes, values, strict=True)) for values in product(*axes.values()))
-        reading = [point for point in points if self._is_read(dimension.name, point)]
-        for name, values in axes.items():
-            read = [value for value in values if any(point[name] == value for point in reading)]
-            if name != dimension.name and len(read) < len(values):
-                condition[name] = [value for value in read if value in condition.get(name, read)]
-        return condition
-
-    def _is_read(self, name: str, parameters: Parameters) -> bool:
-        """Whether a function or the options of a trial have what the search space calls `name`."""
-        if self._function_arguments(parameters).takers(name):
-            return True
-        options = self.trial_options(parameters, binds=False)
-        if setting := self._find_setting(name):
-            return setting[1] in options.get(setting[0], {})
-        return name in options
-
-    def _check_option_is_used(self, name: str, points: Sequence[Parameters]) -> None:
-        """Raises OptionsError unless one of these points gives a valid trial that reads the option `name`."""
-        problems = []
-        for parameters in points:
-            options = self.trial_options(parameters, binds=False)
-            if any("loss" in self._find_takers(one) for one in self.space.names):
-                options.pop("loss", None)  # which only a whole point can create
-            try:
-                self._resolve(options).algo()
-            except OptionsError as error:
-                problems.append(str(error))
-            else:
-                if self._is_read(name, parameters):
-                    return
-                problems.append("no trial would read it: drop it")
-        raise OptionsError(f"the search space has {name} {format_value(points[0][name])}: {problems[0]}")
-
-    # The data and the metrics of trials.
-
-    def _check_folds(self) -> None:
-        train_split = build_options(DataLoadingArguments, self._options).train_split
-        if self.search.n_fold > 1 and train_split is not None:
-            raise OptionsError("--n-fold splits the data by itself: drop --train-split")
-        check_split(train_split, self.resolved.val_list, self.resolved.val_set)
-        if self.search.fold_by == "files" and self.resolved.train_set is not None:
-            raise OptionsError("--fold-by files: get_datasets() returns no files: give --fold-by samples")
-        if self.search.fold_by == "files":
-            self._file_folds()
-
-    def _file_folds(self) -> list[FileFold]:
-        """The folds, made of whole files. Raises OptionsError if there are fewer files than folds."""
-        files = pool_files(self.resolved.train_list, self.resolved.val_list)
-        return file_folds(files, self.search.n_fold, self.resolved.training.seed)
-
-    def _fold_data(self, fold: Fold) -> dict[str, Any]:
-        """The training and validation data of a fold, as arguments of its manager."""
-        if self.search.fold_by == "files":
-            files = self._file_folds()[fold.number]
-            return {"train_list": list(files.train_files), "val_list": list(files.val_files), "train_split": None}
-        if self.resolved.train_set is not None:
-            return {"val_list": None}
-        return {"train_list": pool_files(self.resolved.train_list, self.resolved.val_list), "val_list": None}
-
-    def _metric_names(self) -> list[str]:
-        """The names of the losses and metrics that a trial reports."""
-        splits_data = (
-            self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
-        )
-        validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
-        resolved = self.resolved
-        if inspect.isclass(loss := resolved.algo_objects.get("loss")):  # whose arguments may be searched
-            resolved = replace(resolved, algo_objects={**resolved.algo_objects, "loss": partial(loss)})
-        return MeasuredNames(resolved.algo().with_model_metrics(self.source.metrics).metrics, validates)
+    @property
+    def _names(self) -> SearchedNames:
+        return SearchedNames(self.space, self.source, self._options, self._searchable_options())
 
     # A single trial.
 
-    def _function_arguments(self, parameters: Parameters) -> FunctionArguments:
-        values = self.space.decode(parameters)
-        chosen = {name: values[name] for name in FUNCTION_OPTIONS if name in values and not self._find_setting(name)}
-        return FunctionArguments(self.source, self._options | chosen, values, self._list_unknown(values))
-
-    def trial_options(self, parameters: Parameters, binds: bool = True) -> dict[str, Any]:
-        """The user's options, updated with a trial's hyperparameters, without those that the trial does not read.
-
-        By default a trial has a checkpoint after every epoch, so that a killed search loses only the running epochs.
-        `binds` fills in the searched arguments of the options that are functions, which needs a whole point.
-        """
-        values = self.space.decode(parameters)
-        arguments = self._function_arguments(parameters)
-        for name in values.keys() - set(self.source.parameters):
-            is_option = self._find_setting(name) is None
-            is_for_other_trials = not is_option and self._find_takers(name) - {"optimizer"}
-            if arguments.withholds(name) or is_for_other_trials:
-                del values[name]
-        settings = {name: setting for name in values if (setting := self._find_setting(name))}
-        searched = self._check_searched({name: value for name, value in values.items() if name not in settings})
-        options = {"checkpoint_interval": 1, "model_params": {}, **self._options, **searched}
-        for option in searched.keys() & {"model_params", "optimizer_params"}:
-            options[option] = {**self._options.get(option, {}), **searched[option]}
-        for name, (option, key) in settings.items():
-            if (
-                option == "optimizer_params"
-                and "optimizer" in searched
-                and not takes_setting(options["optimizer"], key)
-            ):
-                continue
-            if option not in options:  # the other settings remain those that the model suggests
-                layers = self._resolve(options).layers
-                options[option] = next((layer[option] for layer in layers if option in layer), {})
-            options[option] = {**options[option], key: values[name]}
-        options = self._drop_unread(options, [name for name in SELECTOR_OPTIONS if name in searched])
-        if binds:
-            options |= {name: function for name, function in arguments.bind_options().items() if name in options}
-        return options
-
-    def _check_searched(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Convert and check the options that a point of the space sets. Raises OptionsError."""
-        return self._option_set.checked(options, "the search space")
-
-    def _drop_unread(self, options: Mapping[str, Any], searched: Sequence[str]) -> dict[str, Any]:
-        """The options without those that a trial's value of a `searched` option leaves without effect."""
-        return drop_inapplicable(options, options, searched)
-
-    def _resolve(self, options: Mapping[str, Any]) -> ResolvedConfig:
-        """The model and the data of the search, with the options of a trial. Raises OptionsError."""
-        return self.resolved.with_options(self._option_set, options)
+    @property
+    def trial_options(self) -> TrialOptions:
+        """Builds the options of each trial, once the search has its space."""
+        return TrialOptions(self._option_set, self.resolved, self._names)
 
     def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
         self._shared.begin_trial()
         manager = self._create_manager(comm, parameters, self._manager_arguments(options))
         manager.after_trial.callback(self._shared.restore)
-        values = self.space.decode({name: parameters[name] for name in self._list_varying() if name in parameters})
-        scheduled = [name for name in values if "scheduler" in self._find_takers(name)]
+        values = self.space.decode(
+            {name: parameters[name] for name in self._names.list_varying() if name in parameters}
+        )
+        scheduled = [name for name in values if "scheduler" in self._names.find_takers(name)]
         manager.callbacks.append(CheckingCallback(self._checks, values, scheduled))
         return manager
 
     def _create_manager(self, comm: Any, parameters: Parameters, overrides: Mapping[str, Any]) -> MPIManager:
-        options = self.trial_options(parameters, binds=False)
+        options = self.trial_options.build(parameters, binds=False)
         if self.resolved.train_set is not None or self.resolved.val_set is not None:  # loaded once for all trials
-            resolved = self._resolve(options)
+            resolved = self.trial_options.resolve(options)
         else:
             resolved = ResolvedConfig.of(self._option_set, options)
         if self.search.n_fold > 1:
             resolved = replace(resolved, val_set=None)
-        arguments = self._function_arguments(parameters)
+        arguments = self._names.function_arguments(parameters)
         source = arguments.bind_source(resolved.source)
         resolved = replace(resolved, source=source, algo_objects=arguments.bind_options())
         return build_manager(self._option_set, options, comm, resolved, **overrides)
@@ -480,7 +263,7 @@ class SearchConfig:
         if overrides["checkpoint"] is None:
             overrides["checkpoint_interval"] = CheckpointArguments.checkpoint_interval
         if self.search.n_fold > 1:
-            overrides |= self._fold_data(given["train_split"])
+            overrides |= choose_fold_data(self.search, self.resolved, given["train_split"])
         return overrides
 
     def topology(self, ranks: int) -> Topology:
@@ -490,31 +273,15 @@ class SearchConfig:
 
     def trial_command(self, trial: Trial) -> str:
         """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""
-        try:
-            json.dumps(self.space.decode(trial.parameters))
-        except TypeError:
-            return f"echo 'trial {trial.number} has a Python object as a choice, which no command can give' >&2; false"
-        if taken := list(filter(self._function_arguments(trial.parameters).takers, trial.parameters)):
-            advice = f"make the values of trial {trial.number} its defaults"
-            return f"echo 'no flag gives {taken[0]} to a function: {advice}' >&2; false"
-        used = self.trial_options(trial.parameters)
-        options = {name: value for name, value in self._stored_options().items() if name in used}
-        parameters = {}
-        for name in trial.parameters:
-            option, _ = self._find_setting(name) or (name, "")
-            if name in self.source.parameters:
-                parameters[name] = to_plain_value(self.space.decode(trial.parameters)[name])
-            elif option in used:
-                parameters[option] = to_plain_value(used[option])
-        if self._keeps_mode and self.blocks:
-            options["mode"] = self.resolved.training.mode
+        overrides = {}
+        ranks = None
+        if self.blocks is not None:
+            ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold, self.topology)[0].ranks)
+            if self._keeps_mode:
+                overrides["mode"] = self.resolved.training.mode
         if "output" in self._options:
-            options["output"] = to_plain_value(self._options["output"])
-        command = build_command(parameters, options, self.source.parameters)
-        if self.blocks is None:
-            return command
-        ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold, self.topology)[0].ranks)
-        return f"mpirun -np {ranks} {command}"
+            overrides["output"] = to_plain_value(self._options["output"])
+        return build_trial_command(trial, self.trial_options, self._stored_options(), overrides, ranks)
 
     # The whole search.
 
@@ -535,8 +302,12 @@ class SearchConfig:
 
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
-        self._warn_of_different_losses()
-        self._warn_of_ambiguous_names()
+        checks = SpaceChecks(self.trial_options)
+        for name in checks.find_loss_names(self.objective):
+            self._checks.report_different_losses(f"the searched {name}", warns=self.rank == 0)
+        if self.rank == 0:
+            checks.warn_of_ambiguous_names()
+        has_journal = self.rank == 0 and self.folder is not None
         search = self.search
         searcher = search.build_searcher(space)
         names = ("hyper_opt", "pruner", "random_state", "n_fold", "fold_by", *SEARCHERS[search.hyper_opt].settings)
@@ -553,8 +324,8 @@ class SearchConfig:
                 "training": self._stored_options(),
                 SYNCHRONOUS_RECIPES: True,
                 "of the model": to_plain_value(self.source.defaults),
-                **self._data_summaries(),
-                "provenance": self._describe_provenance(space),
+                **(summarize_data_files(self.resolved) if has_journal else {}),
+                "provenance": describe_provenance(self.resolved, space, self._options) if has_journal else {},
             },
             files=None if self.folder is None else self._build_files(self.folder),
             verbose=verbose,
@@ -572,42 +343,6 @@ class SearchConfig:
         """Whether trials stop when they no longer improve, and so end with some of their worst epochs."""
         return "early_stopping" in space.names or self.resolved.training.early_stopping is not None
 
-    def _data_summaries(self) -> dict[str, str]:
-        """Summaries of the data files, to notice changes on resuming. Only rank 0 needs them, for the journal."""
-        if self.rank != 0 or self.folder is None:
-            return {}
-        lists = {"--train-data": self.resolved.train_list, "--val-data": self.resolved.val_list}
-        return {flag: summarize_files(files, flag) for flag, files in lists.items()}
-
-    def _describe_provenance(self, space: Space) -> dict[str, Any]:
-        """What trials take from the model file: defaults, and data that are no files. Only rank 0 needs that."""
-        if self.rank != 0 or self.folder is None:
-            return {}
-        chosen = {*space.names, *self._options.get("model_params", {})}
-        params = spell_params(
-            {name: value for name, value in self.source.default_params.items() if name not in chosen}, {}
-        )
-        fingerprints = {}
-        for name, dataset in {"training": self.resolved.train_set, "validation": self.resolved.val_set}.items():
-            if dataset is not None:
-                data = open_data(dataset, self.resolved.sample_keys(warns=False))
-                samples = None
-                if isinstance(data, DatasetData) and data.sampler:  # whose batches depend on the trial
-                    data = DatasetData(data.dataset, 1)
-                if isinstance(data, DatasetData) and isinstance(data.dataset, Sized):
-                    samples = len(data.dataset)
-                fingerprints[name] = [samples, fingerprint_data(data)]
-                data.close_files()
-        return {"model_params": params, "data": fingerprints}
-
     def _stored_options(self) -> dict[str, Any]:
         """The user's options that trials depend on, in types that JSON supports."""
         return {name: to_plain_value(value) for name, value in self._options.items() if name not in JOB_OPTIONS}
-
-
-def _combinations(grids: Mapping[str, Sequence[Any]]) -> list[Parameters]:
-    """All combinations of these values or, if there are more than MAX_COMBINATIONS, that many at random."""
-    if math.prod(map(len, grids.values())) <= MAX_COMBINATIONS:
-        return [dict(zip(grids, values, strict=True)) for values in product(*grids.values())]
-    rng = random.Random(0)
-    return [{name: rng.choice(values) for name, values in grids.items()} for _ in range(MAX_COMBINATIONS)]

@@ -6,6 +6,7 @@ import inspect
 import io
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,7 @@ from nnlo.optimize.python.keywords import check_space, translate_keywords
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES
 from nnlo.optimize.training.checks import describe_model_loss
+from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.training.shared_objects import ModelParts, SharedObjects, separate_model
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_plain_value
@@ -70,6 +72,28 @@ _PROBE_POSITIONS = (0.0, 0.5, 1.0)
 def search_options() -> OptionSet:
     """The options of a search and of its trials."""
     return OptionSet([SearchArguments, *training_sections()], "OptimizationDriver --help-all")
+
+
+@dataclass(frozen=True)
+class PythonTrialOptions(TrialOptions):
+    """Builds options that may be objects, as `fit` takes them. `is_compiled`: the model brings its own optimizer."""
+
+    is_compiled: bool
+
+    def _check_searched(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        return check_values(self.option_set, options, "the search space")
+
+    def _drop_unread(self, options: Mapping[str, Any], searched: Sequence[str]) -> dict[str, Any]:
+        plain = plain_options(options)
+        kept = super()._drop_unread(plain, searched)
+        if optimizes_on_workers(plain):
+            settings = {name: plain[name] for name in _WORKER_SETTINGS if name in plain}
+            kept = {name: value for name, value in kept.items() if name not in settings}
+            kept |= super()._drop_unread(settings, searched)
+        return {name: value for name, value in options.items() if name not in plain} | kept
+
+    def resolve(self, options: Mapping[str, Any]) -> ResolvedConfig:
+        return resolve_fit(self.option_set, options, self.names.source, self.is_compiled)
 
 
 class PythonSearchConfig(SearchConfig):
@@ -185,24 +209,13 @@ class PythonSearchConfig(SearchConfig):
     def _searchable_options(self) -> set[str]:
         return model_option_names() | {"step", "validation_step", "scheduler", "callbacks"}
 
-    def _check_searched(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        return check_values(self._option_set, options, "the search space")
-
-    def _drop_unread(self, options: Mapping[str, Any], searched: Sequence[str]) -> dict[str, Any]:
-        plain = plain_options(options)
-        kept = super()._drop_unread(plain, searched)
-        if optimizes_on_workers(plain):
-            settings = {name: plain[name] for name in _WORKER_SETTINGS if name in plain}
-            kept = {name: value for name, value in kept.items() if name not in settings}
-            kept |= super()._drop_unread(settings, searched)
-        return {name: value for name, value in options.items() if name not in plain} | kept
+    @property
+    def trial_options(self) -> TrialOptions:
+        return PythonTrialOptions(self._option_set, self.resolved, self._names, self._is_compiled)
 
     def _resolve_shared(self, source: ModelSpec | None) -> ResolvedConfig:
         assert source is not None
         return resolve_fit(self._option_set, self._options, source, self._is_compiled)
-
-    def _resolve(self, options: Mapping[str, Any]) -> ResolvedConfig:
-        return resolve_fit(self._option_set, options, self.source, self._is_compiled)
 
     def _may_measure_more(self) -> bool:
         has_step = any(name in self._options or name in self._given_space.names for name in ("step", "validation_step"))
@@ -245,7 +258,7 @@ class PythonSearchConfig(SearchConfig):
 
     def _own_options(self, parameters: Parameters) -> dict[str, Any]:
         """The options of a trial, with a Keras optimizer of its own."""
-        options = self.trial_options(parameters)
+        options = self.trial_options.build(parameters)
         for name in options.keys() & {"optimizer", "worker_optimizer"}:
             options[name] = _renew_keras_optimizer(options[name])
         return options
@@ -282,7 +295,7 @@ class PythonSearchConfig(SearchConfig):
         self._shared.save(shared)
         load_stored_state(module, read_pt(io.BytesIO(weights)), Path("best_weights.pt"))
         if adapter_of(module).is_keras:
-            algo = self._resolve(options).algo()
+            algo = self.trial_options.resolve(options).algo()
             optimizer = algo.algorithm.worker_optimizer or algo.optimizer
             keras_adapter().compile_as_trained(adapter_of(module).model, optimizer, _as_keras_loss(options.get("loss")))
         try:

@@ -142,7 +142,7 @@ def test_a_text_that_is_none_is_left_out(name: str) -> None:
 @pytest.mark.parametrize(("words", "epochs"), [([], 1), (["--checkpoint-interval", "3", "--checkpoint", "base"], 3)])
 def test_trials_have_a_checkpoint_after_every_epoch_by_default(words: list[str], epochs: int) -> None:
     """A search that is killed loses only the epochs that were running."""
-    options = make_config(*words).trial_options({"lr": 0.1})
+    options = make_config(*words).trial_options.build({"lr": 0.1})
     others = {name: value for name, value in options.items() if name not in ("model", "block_size", "checkpoint")}
     assert others == {"checkpoint_interval": epochs, "lr": 0.1, "model_params": {}}
 
@@ -178,7 +178,7 @@ def configure(tmp_path: Path) -> Callable[..., tuple[Any, Any]]:
 
 def test_a_search_goes_by_the_long_name_of_the_learning_rate_too(configure: Callable[..., tuple[Any, Any]]) -> None:
     config, space = configure("learning-rate: {low: 0.1, high: 0.5}", "--output", "some runs")
-    assert space.names == ("lr",) and config.trial_options({"lr": 0.25})["lr"] == 0.25
+    assert space.names == ("lr",) and config.trial_options.build({"lr": 0.25})["lr"] == 0.25
     command = config.trial_command(Trial(0, {"lr": 0.25}, Status.DONE))
     assert command == "mpirun -np 2 TrainingDriver --model mlp --output 'some runs' --lr 0.25"
 
@@ -188,10 +188,12 @@ def test_trials_are_trained_with_what_their_mode_and_optimizer_read(configure: C
     line = "mpirun -np 2 TrainingDriver --model mlp --lr 0.125 --optimizer"
     for optimizer, more in (("sgd", " --momentum 0.5"), ("adam", "")):
         parameters = {"optimizer": optimizer, "momentum": 0.5}
-        assert ("momentum" in config.trial_options(parameters)) == bool(more)
+        assert ("momentum" in config.trial_options.build(parameters)) == bool(more)
         assert config.trial_command(Trial(0, parameters, Status.DONE)) == f"{line} {optimizer}{more}"
     config, _ = configure("{mode: [downpour, easgd], elastic_force: [0.5, 0.9]}", "--lr", "0.125")
-    downpour, easgd = (config.trial_options({"mode": mode, "elastic_force": 0.5}) for mode in ("downpour", "easgd"))
+    downpour, easgd = (
+        config.trial_options.build({"mode": mode, "elastic_force": 0.5}) for mode in ("downpour", "easgd")
+    )
     assert "lr" in downpour and "elastic_force" not in downpour
     assert "lr" not in easgd and "elastic_force" in easgd
 

@@ -70,7 +70,7 @@ def test_settings_reach_the_optimizers_that_have_them_and_the_command() -> None:
     point = {"optimizer": "adam", "betas": [0.5, 0.99], "eps": 1e-4, "optimizer_params.weight_decay": 0.25}
     space.check(point)
     settings = {"lr": 0.5, "betas": [0.5, 0.99], "eps": 1e-4, "weight_decay": 0.25}
-    assert config.trial_options(point)["optimizer_params"] == settings
+    assert config.trial_options.build(point)["optimizer_params"] == settings
     words = shlex.split(config.trial_command(Trial(0, point, Status.DONE)))
     assert TrainingDriver.command().parse(words[words.index("TrainingDriver") + 1 :])["optimizer_params"] == settings
 

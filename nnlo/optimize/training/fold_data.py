@@ -1,0 +1,43 @@
+"""Chooses the training and validation data of each fold of a search."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from nnlo.data.fold import Fold
+from nnlo.errors import OptionsError
+from nnlo.manager.checks import check_split
+from nnlo.optimize.arguments import SearchArguments
+from nnlo.optimize.training.cross_validation import FileFold, file_folds, pool_files
+from nnlo.options import build_options
+from nnlo.resolve.training import ResolvedConfig
+from nnlo.training.config.reading import DataLoadingArguments
+
+
+def check_fold_data(search: SearchArguments, resolved: ResolvedConfig, options: Mapping[str, Any]) -> None:
+    """Raises OptionsError if the data cannot be split as the options ask."""
+    train_split = build_options(DataLoadingArguments, options).train_split
+    if search.n_fold > 1 and train_split is not None:
+        raise OptionsError("--n-fold splits the data by itself: drop --train-split")
+    check_split(train_split, resolved.val_list, resolved.val_set)
+    if search.fold_by == "files" and resolved.train_set is not None:
+        raise OptionsError("--fold-by files: get_datasets() returns no files: give --fold-by samples")
+    if search.fold_by == "files":
+        _split_files(search, resolved)
+
+
+def choose_fold_data(search: SearchArguments, resolved: ResolvedConfig, fold: Fold) -> dict[str, Any]:
+    """The training and validation data of a fold, as arguments of its manager."""
+    if search.fold_by == "files":
+        files = _split_files(search, resolved)[fold.number]
+        return {"train_list": list(files.train_files), "val_list": list(files.val_files), "train_split": None}
+    if resolved.train_set is not None:
+        return {"val_list": None}
+    return {"train_list": pool_files(resolved.train_list, resolved.val_list), "val_list": None}
+
+
+def _split_files(search: SearchArguments, resolved: ResolvedConfig) -> list[FileFold]:
+    """The folds, made of whole files. Raises OptionsError if there are fewer files than folds."""
+    files = pool_files(resolved.train_list, resolved.val_list)
+    return file_folds(files, search.n_fold, resolved.training.seed)

@@ -1,0 +1,78 @@
+"""Turns a point of a search space into the options of its trial."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from nnlo.optim.spec import takes_setting
+from nnlo.optimize.training.names import SearchedNames
+from nnlo.optimize.trial import Parameters
+from nnlo.resolve.option_set import OptionSet
+from nnlo.resolve.training import ResolvedConfig
+from nnlo.training.config.applicable import drop_inapplicable
+
+#: Options whose value decides which other options have an effect.
+SELECTOR_OPTIONS = ("mode", "optimizer", "graph", "schedule")
+
+
+@dataclass(frozen=True)
+class TrialOptions:
+    """Builds the options of the trials of a search.
+
+    Attributes:
+        option_set: Declares the options.
+        shared: The model, the data and the training options that all trials share.
+        names: What the names of the space set.
+    """
+
+    option_set: OptionSet
+    shared: ResolvedConfig
+    names: SearchedNames
+
+    def build(self, parameters: Parameters, binds: bool = True) -> dict[str, Any]:
+        """The user's options, updated with a trial's hyperparameters, without those that the trial does not read.
+
+        By default a trial has a checkpoint after every epoch, so that a killed search loses only the running epochs.
+        `binds` fills in the searched arguments of the options that are functions, which needs a whole point.
+        """
+        values = self.names.space.decode(parameters)
+        arguments = self.names.function_arguments(parameters)
+        for name in values.keys() - set(self.names.source.parameters):
+            is_option = self.names.find_setting(name) is None
+            is_for_other_trials = not is_option and self.names.find_takers(name) - {"optimizer"}
+            if arguments.withholds(name) or is_for_other_trials:
+                del values[name]
+        settings = {name: setting for name in values if (setting := self.names.find_setting(name))}
+        searched = self._check_searched({name: value for name, value in values.items() if name not in settings})
+        options = {"checkpoint_interval": 1, "model_params": {}, **self.names.options, **searched}
+        for option in searched.keys() & {"model_params", "optimizer_params"}:
+            options[option] = {**self.names.options.get(option, {}), **searched[option]}
+        for name, (option, key) in settings.items():
+            if (
+                option == "optimizer_params"
+                and "optimizer" in searched
+                and not takes_setting(options["optimizer"], key)
+            ):
+                continue
+            if option not in options:  # the other settings remain those that the model suggests
+                layers = self.resolve(options).layers
+                options[option] = next((layer[option] for layer in layers if option in layer), {})
+            options[option] = {**options[option], key: values[name]}
+        options = self._drop_unread(options, [name for name in SELECTOR_OPTIONS if name in searched])
+        if binds:
+            options |= {name: function for name, function in arguments.bind_options().items() if name in options}
+        return options
+
+    def _check_searched(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Convert and check the options that a point of the space sets. Raises OptionsError."""
+        return self.option_set.checked(options, "the search space")
+
+    def _drop_unread(self, options: Mapping[str, Any], searched: Sequence[str]) -> dict[str, Any]:
+        """The options without those that a trial's value of a `searched` option leaves without effect."""
+        return drop_inapplicable(options, options, searched)
+
+    def resolve(self, options: Mapping[str, Any]) -> ResolvedConfig:
+        """The model and the data of the search, with the options of a trial. Raises OptionsError."""
+        return self.shared.with_options(self.option_set, options)

@@ -1,0 +1,129 @@
+"""Checks a search space against the model and the options, before any trial runs."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Sequence
+from itertools import product
+
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG
+from nnlo.optim.spec import MODEL_OPTIMIZER, takes_setting
+from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.reporting.progress import format_value
+from nnlo.optimize.space import Condition, Dimension
+from nnlo.optimize.training.names import list_combinations
+from nnlo.optimize.training.options import SELECTOR_OPTIONS, TrialOptions
+from nnlo.optimize.trial import Parameters
+from nnlo.options import build_options, unwrap_optional
+from nnlo.training.config.core import OptimizerArguments, model_option_names
+
+
+class SpaceChecks:
+    """Finds the names and values of a space that trials with these options would refuse, ignore or misread."""
+
+    def __init__(self, options: TrialOptions) -> None:
+        self._options = options
+        self._names = options.names
+        self._space = options.names.space
+        self._source = options.names.source
+
+    def check_names(self) -> None:
+        """Raises OptionsError for a name that nothing takes."""
+        names = self._space.names
+        groups = [
+            name for name in model_option_names() if unwrap_optional(self._options.option_set.hint(name))[0] is dict
+        ]
+        for name in names:
+            option, dot, _ = name.partition(".")
+            if dot and option not in groups:
+                raise OptionsError(
+                    f"the search space has {name}: before a dot, write one of {', '.join(sorted(groups))}"
+                )
+        optimizers = [options.get("optimizer", "") for options in self._names.list_function_choices()]
+        classes = [one for one in optimizers if inspect.isclass(getattr(one, "func", one))]
+        unknown = [name for name in self._names.list_unknown(names) if not self._names.find_takers(name)]
+        if unknown := [name for name in unknown if not any(takes_setting(one, name) for one in classes)]:
+            parameters = ", ".join(self._source.parameters) or "none"
+            raise OptionsError(
+                f"the search space has {', '.join(unknown)}, which is neither a parameter of model "
+                f"'{self._source.name}' ({parameters}) nor an option of training or of torch's optimizers: "
+                "rename or drop it, or give an optimizer, scheduler, loss or step function that takes it"
+            )
+
+    def check_values(self) -> None:
+        """Raises OptionsError for an option or a value that no trial can have, whatever the others are."""
+        grids = {
+            dimension.name: dimension.grid(2)
+            for dimension in self._space.dimensions
+            if dimension.name not in self._source.parameters
+        }
+        for name, values in grids.items():
+            for value in values:
+                points = list_combinations({**grids, **self._space.conditions[name], name: [value]})
+                self._check_option_is_used(name, [self._space.drop_unused(point) for point in points])
+
+    def _check_option_is_used(self, name: str, points: Sequence[Parameters]) -> None:
+        """Raises OptionsError unless one of these points gives a valid trial that reads the option `name`."""
+        problems = []
+        for parameters in points:
+            options = self._options.build(parameters, binds=False)
+            if any("loss" in self._names.find_takers(one) for one in self._space.names):
+                options.pop("loss", None)  # which only a whole point can create
+            try:
+                self._options.resolve(options).algo()
+            except OptionsError as error:
+                problems.append(str(error))
+            else:
+                if self._is_read(name, parameters):
+                    return
+                problems.append("no trial would read it: drop it")
+        raise OptionsError(f"the search space has {name} {format_value(points[0][name])}: {problems[0]}")
+
+    def infer_condition(self, dimension: Dimension) -> Condition:
+        """A dimension's condition, narrowed to the searched optimizers, modes, graphs and schedules that read it."""
+        condition = dict(self._space.conditions[dimension.name])
+        selectors = [*SELECTOR_OPTIONS, *sorted(self._names.find_takers(dimension.name))]
+        axes = {
+            name: self._space.by_name[name].grid(2)
+            for name in selectors
+            if name in self._space.names and name not in self._source.parameters and not self._space.conditions[name]
+        }
+        axes[dimension.name] = dimension.grid(2)
+        points = (dict(zip(axes, values, strict=True)) for values in product(*axes.values()))
+        reading = [point for point in points if self._is_read(dimension.name, point)]
+        for name, values in axes.items():
+            read = [value for value in values if any(point[name] == value for point in reading)]
+            if name != dimension.name and len(read) < len(values):
+                condition[name] = [value for value in read if value in condition.get(name, read)]
+        return condition
+
+    def _is_read(self, name: str, parameters: Parameters) -> bool:
+        """Whether a function or the options of a trial have what the search space calls `name`."""
+        if self._names.function_arguments(parameters).takers(name):
+            return True
+        options = self._options.build(parameters, binds=False)
+        if setting := self._names.find_setting(name):
+            return setting[1] in options.get(setting[0], {})
+        return name in options
+
+    def find_loss_names(self, objective: FigureOfMerit) -> Iterator[str]:
+        """The searched names that change how the loss that ranks the trials is computed."""
+        roles = {"loss", "step", "class_weights", "ignore_label"}
+        if objective.name != "loss":
+            roles = {"validation_step"} if self._source.validation_step else roles | {"validation_step"}
+        for name in self._names.list_varying():
+            if (name in roles and not self._names.find_setting(name)) or self._names.find_takers(name) & roles:
+                yield name
+
+    def warn_of_ambiguous_names(self) -> None:
+        """Say so if another function takes a name away from the optimizer, as a loss with an eps does."""
+        optimizer = build_options(OptimizerArguments, *self._options.shared.layers).optimizer
+        if optimizer == MODEL_OPTIMIZER or not isinstance(optimizer, str | type):
+            return
+        for name in self._space.names:
+            takers = self._names.find_takers(name) - {"optimizer", "worker_optimizer"}
+            if takers and name != "lr" and takes_setting(optimizer, name):
+                LOG.warning(
+                    "%s goes to the %s: for the optimizer's, write optimizer_params.%s", name, min(takers), name
+                )

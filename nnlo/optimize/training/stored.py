@@ -1,0 +1,59 @@
+"""What a journal stores of a search's options, model and data, so that a resumed search notices changes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sized
+from typing import Any
+
+from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.lists import summarize_files
+from nnlo.data.sources import open_data
+from nnlo.manager.provenance import fingerprint_data
+from nnlo.optimize.arguments import ExampleArguments, SearchArguments
+from nnlo.optimize.space import Space
+from nnlo.resolve.training import ResolvedConfig
+from nnlo.storage.provenance import spell_params
+from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.config.core import OutputArguments, option_names
+from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.faults import FaultToleranceArguments
+
+#: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
+JOB_OPTIONS = {
+    name
+    for section in (
+        SearchArguments,
+        ExampleArguments,
+        CheckpointArguments,
+        OutputArguments,
+        FaultToleranceArguments,
+        DeviceArguments,
+    )
+    for name in option_names(section)
+} - {"on_bad_file"} | {"track", "log_every"}
+
+
+def summarize_data_files(resolved: ResolvedConfig) -> dict[str, str]:
+    """Summaries of the data files, to notice changes on resuming."""
+    lists = {"--train-data": resolved.train_list, "--val-data": resolved.val_list}
+    return {flag: summarize_files(files, flag) for flag, files in lists.items()}
+
+
+def describe_provenance(resolved: ResolvedConfig, space: Space, options: Mapping[str, Any]) -> dict[str, Any]:
+    """What trials take from the model file: defaults, and data that are no files."""
+    chosen = {*space.names, *options.get("model_params", {})}
+    params = spell_params(
+        {name: value for name, value in resolved.source.default_params.items() if name not in chosen}, {}
+    )
+    fingerprints = {}
+    for name, dataset in {"training": resolved.train_set, "validation": resolved.val_set}.items():
+        if dataset is not None:
+            data = open_data(dataset, resolved.sample_keys(warns=False))
+            samples = None
+            if isinstance(data, DatasetData) and data.sampler:  # whose batches depend on the trial
+                data = DatasetData(data.dataset, 1)
+            if isinstance(data, DatasetData) and isinstance(data.dataset, Sized):
+                samples = len(data.dataset)
+            fingerprints[name] = [samples, fingerprint_data(data)]
+            data.close_files()
+    return {"model_params": params, "data": fingerprints}
