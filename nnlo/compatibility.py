@@ -57,6 +57,11 @@ WHOLE_REPLIES = "synchronous steps with --compress-down topk or qsgd"
 WHOLE_STATE = "an optimizer of your own, or one with step hooks"
 SAMPLES = "'samples' in the result of the step, with several workers"
 
+# What --split-batches cannot cut.
+SMALL_BATCH = "more workers than a full batch has samples"
+OWN_SHARDS = "data that shard themselves"
+NO_ROWS = "ready batches whose first axis is not the batch size"
+
 # What a user's own loop may do. It is refused at the call, by `refuse`.
 FIT_OPTION = "an option of fit for the data, the loss or the optimizer"
 LOOP_ACCUMULATION = "sync_every in allreduce"
@@ -154,6 +159,21 @@ _MANUAL = f"{MANUAL} does not work"
 
 # fmt: off
 RULES: Mapping[str, tuple[Rule, ...]] = {
+    "Split batches": (
+        Rule("--split-batches", beside=f"{SERVER} | {COLLECTIVE} | {GRAPH}", without="--mode allreduce",
+             message="--split-batches: --mode {mode} does not take the steps of one process: drop one of them"),
+        Rule("--split-batches", _CLASH, beside="--data-split", without="--data-split shared"),
+        Rule("--split-batches", _CLASH, beside="--scale auto | --n-processes | --on-bad-file skip"),
+        Rule(SMALL_BATCH,
+             "--split-batches: a batch of {samples} is too small for {workers} workers: raise the batch size, or "
+             "start fewer ranks"),
+        Rule(OWN_SHARDS,
+             "--split-batches cuts each batch itself, and {fault}: let every rank yield the same batches, or drop "
+             "--split-batches"),
+        Rule(NO_ROWS,
+             "--split-batches cuts ready batches along their first axis, and a batch of {samples} has an array of "
+             "shape {shape}: state the true batch size and put the samples first, or give a map-style dataset"),
+    ),
     "Modes": (
         Rule("--local-lr | --post-local-from", without="--sync-every",
              message="{subject} has no effect with --sync-every 1: give --sync-every 2 or more, or drop it"),

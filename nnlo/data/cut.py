@@ -4,6 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from nnlo.compatibility import NO_ROWS, SMALL_BATCH, refuse
+from nnlo.tensors.structure import list_arrays, map_leaves
 
 #: BatchNorm refuses a single sample, and `squeeze()` removes its batch axis.
 LEAST_PART = 2
@@ -16,10 +23,10 @@ def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> l
         samples: The size of the batch.
         shares: A positive number for each worker.
         least: The smallest part. If the batch is too short for that, the workers with the smallest shares get an
-            empty part, and among equal shares the last workers.
+            empty part, and among equal shares the last workers. With 0, rounding alone decides.
     """
     by_share = sorted(range(len(shares)), key=lambda worker: -shares[worker])
-    busy = set(by_share[: max(1, samples // least)])
+    busy = set(by_share[: max(1, samples // least)] if least else by_share)
     totals = [0, *accumulate(share * (worker in busy) for worker, share in enumerate(shares))]
     bounds = [-(-samples * total // totals[-1]) for total in totals]
     sizes = [stop - start for start, stop in pairwise(bounds)]
@@ -28,3 +35,39 @@ def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> l
             sizes[sizes.index(max(sizes))] -= 1
             sizes[worker] += 1
     return [slice(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
+
+
+def choose_least_part(batch_size: int, workers: int) -> int:
+    """The `least` of `cut_batch` for a run: 1 if full batches have parts of one sample.
+
+    Raises:
+        OptionsError: If a full batch has fewer samples than there are workers.
+    """
+    if batch_size < workers:
+        refuse(SMALL_BATCH, samples=batch_size, workers=workers)
+    return min(LEAST_PART, batch_size // workers)
+
+
+def check_first_axis(batch: Any, samples: int) -> None:
+    """Raise OptionsError unless all arrays of a collated batch, except scalars, have `samples` rows."""
+    for array in list_arrays(batch):
+        if array.ndim and len(array) != samples:
+            refuse(NO_ROWS, samples=samples, shape=tuple(array.shape))
+
+
+def take_part(batch: Any, rows: slice, samples: int) -> Any:
+    """Some rows of a collated batch of any structure, as views.
+
+    Arrays are cut, and so are lists and tuples with a plain value for each of the `samples`, such as file names.
+
+    Raises:
+        OptionsError: If an array has another number of rows.
+    """
+
+    def has_rows(part: Any) -> bool:
+        if isinstance(part, Tensor | np.ndarray):
+            return part.shape[:1] == (samples,)
+        return type(part) in (list, tuple, range) and len(part) == samples and not list_arrays(part)
+
+    check_first_axis(batch, samples)
+    return map_leaves(batch, has_rows, lambda part: part[rows])

@@ -63,7 +63,7 @@ def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: boo
         metrics = () if job.has_default_metrics else metrics
     link = "" if step.training or (is_compiled and not metrics) else _LINKS.get(loss.name, "")
     moves_classes = link == "softmax" and loss.name != "kl_divergence"
-    averages_gradients = job.step_batches > 1 or job.topology.processes > 1
+    averages_gradients = job.step_batches > 1 or job.batch_parts > 1
     counts_terms = step.is_compiled and averages_gradients and not _overrides(model, "compute_loss")
     step = replace(step, counts_terms=counts_terms, link=link, moves_classes=moves_classes, is_compiled=is_compiled)
     if job.has_default_metrics and not has_step and (is_compiled or not step.weighting.flags):
@@ -148,7 +148,7 @@ def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     """A loss that tells nnlo's metrics how the first output stands for classes; and Keras' accuracy, if it does."""
     keras = import_keras()
     is_summed = any(getattr(loss, "reduction", "") in ("sum", "none", None) for loss in keras.tree.flatten(model.loss))
-    if is_summed and (job.round_batches > 1 or job.topology.processes > 1):
+    if is_summed and (job.round_batches > 1 or job.batch_parts > 1):
         raise OptionsError("the compiled loss is no mean, and gradients are averaged: drop its reduction")
     first = model.loss.get(name_outputs(model)[0]) if isinstance(model.loss, Mapping) else model.loss
     first = keras.tree.flatten(first)[0]

@@ -14,7 +14,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from nnlo.comm.base import Transport
+from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import has_virtual_clock
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.compatibility import SCHEDULER
@@ -48,7 +48,7 @@ from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
-from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.config.ranks import SPLIT_MODE, RanksArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.history import History
@@ -89,6 +89,8 @@ class MPIManager:
         num_masters: Above 1, rank 0 is the root of `num_masters - 1` aggregators, which share the workers.
         num_processes: The ranks of each worker; each of them computes a part of every batch.
         synchronous: True is the same as `Algo(synchronous=True)`.
+        split_batches: Makes the batch size that of the global batch, of which each worker takes a part. Any number of
+            ranks then gives the weights of one process. It implies the mode "allreduce", in which every rank trains.
         num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
         rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
         callbacks: Called on rank 0 during training.
@@ -190,6 +192,7 @@ class MPIManager:
         num_processes: int = RanksArguments.n_processes,
         *,
         synchronous: bool = False,
+        split_batches: bool = False,
         num_servers: int = RanksArguments.n_servers,
         rounds: int | None = None,
         callbacks: Sequence[Callback] = (),
@@ -249,6 +252,8 @@ class MPIManager:
         for name in ("self", "comm", "data", "algo", "model_builder", "train_list", "val_list", "val_data"):
             del keywords[name]
         del keywords["synchronous"], keywords["thread_validation"]
+        if split_batches and isinstance(algo, Algo):
+            algo = algo.with_default_mode(SPLIT_MODE)
         if synchronous and isinstance(algo, Algo):
             algo = algo.as_synchronous()
         self._set_up(RunConfig.of(**keywords), comm, data, algo, model_builder, train_list, val_list, val_data)
@@ -291,6 +296,8 @@ class MPIManager:
             val_data = with_label_weights(val_data, algo.weighting)
         check_split(config.train_split, val_list, val_data)
         algo = algo.with_model_metrics(model_builder.model_metrics).for_builder(model_builder)
+        if isinstance(comm, World) and not comm.hosts_coordinator and "--master-trains" in config.default_flags:
+            config = replace(config, ranks=replace(config.ranks, master_trains=False))
         self.world = choose_world(comm, config.training.wait, config.training.transport, config.ranks.master_trains)
         facts = config.facts | algo.facts() | describe_world(self.world) | describe_data(data)
         facts["--preload-data"] |= config.data_loading.preload_data > 0

@@ -209,7 +209,7 @@ async def build_rank(
 def _plan_exchange(job: Job, uses_devices: bool) -> ExchangePlan:
     job.algorithm.check(job.topology.workers, job.epochs)
     is_summed = getattr(job.loss.function, "reduction", None) == "sum" and ":" not in job.loss.name
-    averages = job.round_batches > 1 or job.topology.processes > 1
+    averages = job.round_batches > 1 or job.batch_parts > 1
     check_facts(job, {GPU: uses_devices, SUMMED_LOSS: is_summed, AVERAGING: averages, "loss": job.loss.name})
     return ExchangePlan.of(job.algorithm, job.topology.workers)
 

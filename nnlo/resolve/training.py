@@ -54,7 +54,7 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.legacy import DUMMY_LOSS, LegacyArguments
 from nnlo.training.config.monitoring import MonitoringArguments
-from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.config.ranks import RanksArguments, with_implied_mode
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
@@ -132,6 +132,7 @@ def resolve_layers(
     """
     if user_options.get("loss") == DUMMY_LOSS and source.training_step:
         user_options = {name: value for name, value in user_options.items() if name != "loss"}
+    user_options = with_implied_mode(user_options)
     of_model = model_defaults(option_set, source)
     mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
     own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_optimizer else {}

@@ -11,6 +11,7 @@ from torch import Tensor
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import CollectiveTransport, Transport, Waitable
 from nnlo.comm.torch_group import Collectives, TorchGroup, create_torch_group, find_obstacle
+from nnlo.data.cut import LEAST_PART, cut_batch
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.tensors.placement import HOST
 from nnlo.topology import Node, Role
@@ -41,11 +42,8 @@ class Team:
 
         Fewer ranks share a short batch if parts of one row, which BatchNorm refuses, would come out otherwise.
         """
-        ranks = self.transport.size
-        if samples < self._batch_size:
-            ranks = max(1, min(ranks, samples // 2))
-        ends = (-(-rank * samples // ranks) for rank in (self.transport.rank, self.transport.rank + 1))
-        return slice(*(min(end, samples) for end in ends))
+        least = LEAST_PART if samples < self._batch_size else 0
+        return cut_batch(samples, [1] * self.transport.size, least)[self.transport.rank]
 
     async def broadcast(self, tensors: Sequence[Tensor]) -> None:
         """Replace each tensor by the leader's."""

@@ -22,17 +22,18 @@ from nnlo.model.losses import DEFAULT_LOSS
 from nnlo.optim import OPTIMIZERS, Clip, OptimizerSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, GivenOptimizer, check_optimizer, optimizer_name
 from nnlo.options import Options, fields_of, flag_of
-from nnlo.training.config.core import OptimizerArguments, ScheduleArguments, TrainingArguments
+from nnlo.training.config.core import OptimizerArguments, ScheduleArguments, TrainingArguments, check_mode_options
 from nnlo.training.legacy_algo import read_legacy_arguments
 from nnlo.training.metric_monitor import custom_modes
 from nnlo.training.scale import AutoScale, has_rate
 
 
-class _DefaultOptimizerName(str):
-    """A name that was not chosen, and so gives way to a model's `get_optimizer`."""
+class _UnchosenName(str):
+    """A name that was not chosen, and so gives way to a model's `get_optimizer` or to an implied mode."""
 
 
-DEFAULT_OPTIMIZER: str = _DefaultOptimizerName("sgd")
+DEFAULT_OPTIMIZER: str = _UnchosenName("sgd")
+_DEFAULT_MODE: str = _UnchosenName(TrainingArguments.mode)
 
 
 class Algo:
@@ -79,7 +80,7 @@ class Algo:
         self,
         optimizer: str | Callable[..., Any] | None = DEFAULT_OPTIMIZER,
         *,
-        mode: str = TrainingArguments.mode,
+        mode: str = _DEFAULT_MODE,
         loss: str | Callable[..., Any] | None = DEFAULT_LOSS,
         metrics: Sequence[Any] | Mapping[str, Any] | None = None,
         class_weights: Any = None,
@@ -98,7 +99,8 @@ class Algo:
         if isinstance(validate_every, float) and 1 <= validate_every < math.inf:  # NNLO's scripts give samples / batch
             validate_every = math.ceil(validate_every)
         validate_every = TrainingArguments.from_keywords(validate_every=validate_every).validate_every
-        self.mode = MODES.canonical(mode)
+        self.mode = str(MODES.canonical(mode))
+        self._has_default_mode = mode is _DEFAULT_MODE
         optimizer, options = read_legacy_arguments(optimizer, self.mode, options)
         mode_spec = MODES[self.mode]
         names = [field.name for field in fields_of(mode_spec.options)]
@@ -192,6 +194,18 @@ class Algo:
         algo.chosen = {**self.chosen, **changes}
         algo.mode_options = replace(self.mode_options, **changes)
         algo.algorithm = MODES[self.mode].build(algo.mode_options)
+        return algo
+
+    def with_default_mode(self, mode: str) -> Algo:
+        """This algorithm in `mode`, unless a mode was named. Raises OptionsError for a setting that `mode` lacks."""
+        if not self._has_default_mode:
+            return self
+        settings = _changed_options(self.mode_options)
+        check_mode_options(mode, settings)
+        algo = copy.copy(self)
+        algo.mode = mode
+        algo.mode_options = MODES[mode].options(**settings)
+        algo.algorithm = MODES[mode].build(algo.mode_options)
         return algo
 
     def for_builder(self, builder: ModelBuilder) -> Algo:

@@ -29,6 +29,7 @@ ANY = "any"
 _FINGERPRINT_LABELS = {
     "sharded": "fully_shard: {}",
     "digest": "another model",
+    "split_batches": "--split-batches: {}",
     "mode": "--mode {}",
     "optimizer": "--optimizer {}",
     "samples": "{} training samples",
@@ -86,6 +87,7 @@ def fingerprint(
         "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
         "digest": layout.digest,
         **({"sharded": True} if layout.sharded else {}),
+        **({"split_batches": True} if job.splits_batches else {}),
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
         "samples": samples,
@@ -229,8 +231,8 @@ def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool
 
 
 def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
-    saved = {"sharded": False, **saved}
-    if _has_rebatched(saved, current):
+    saved = {"sharded": False, "split_batches": False, **saved}
+    if _has_rebatched(saved, current) and not saved["split_batches"]:
         current = {**current, "batch": ANY, "samples": ANY}
     for name, template in _FINGERPRINT_LABELS.items():
         if name in saved and current.get(name, False) not in (saved[name], ANY):

@@ -142,6 +142,11 @@ class Job:
         return self.seeds.split
 
     @property
+    def splits_batches(self) -> bool:
+        """Whether a batch is global, and each worker computes a part of it."""
+        return self.config.ranks.split_batches
+
+    @property
     def rounds(self) -> int | None:
         """The number of centre steps to train for; None to go by epochs."""
         return self.config.training.rounds
@@ -164,7 +169,7 @@ class Job:
         Raises:
             OptionsError: If the scale contradicts the user's options.
         """
-        if self.auto_scale is None or self.data.is_full_batch:  # more workers do not make that batch larger
+        if self.auto_scale is None or self.data.is_full_batch or self.splits_batches:  # batches that do not grow
             return self
         spec = self.torch_optimizer
         if spec and spec.kind and issubclass(spec.kind.torch_class, torch.optim.LBFGS):  # its step has its own length
@@ -301,8 +306,15 @@ class Job:
     @property
     def step_batches(self) -> int:
         """The most batches behind one step of the optimizer, if the workers are equal."""
+        if self.splits_batches:
+            return self.algorithm.sync_every
         combines_all_workers = self.algorithm.synchronous or self.topology.masters > 1
         return self.algorithm.sync_every * (self.topology.workers if combines_all_workers else 1)
+
+    @property
+    def batch_parts(self) -> int:
+        """The number of ranks that each compute a part of a batch."""
+        return self.topology.workers if self.splits_batches else self.topology.processes
 
     @property
     def torch_optimizer(self) -> OptimizerSpec | None:

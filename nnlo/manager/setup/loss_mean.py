@@ -59,7 +59,7 @@ async def warn_if_loss_is_no_mean(
         data: This rank's training data.
         facts: What this rank has found of the training step; None if it does not train.
     """
-    if job.step_batches == 1 and job.topology.processes == 1:
+    if job.step_batches == 1 and job.batch_parts == 1:
         return
     differs = False
     if facts and _needs_trial(job, facts):

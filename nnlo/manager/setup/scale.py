@@ -55,7 +55,7 @@ def _find_model_optimizer(job: Job, module: nn.Module) -> OptimizerSpec | None:
 def warn_of_few_batches(job: Job, batches: int) -> None:
     """Warn if an epoch of so many batches leaves workers idle, or if many workers leave the run too few steps."""
     workers = job.topology.workers
-    if workers <= FEW_WORKERS or job.data.is_full_batch:
+    if workers <= FEW_WORKERS or job.data.is_full_batch or job.splits_batches:
         return
     batches_per_step = 1
     if job.algorithm.sends_gradient:

@@ -46,7 +46,7 @@ class CompiledGradient(BatchGradient):
         if job.data.makes_batches:
             self._least_samples = 0
         else:
-            self._least_samples = full_size // job.topology.processes
+            self._least_samples = full_size // job.batch_parts
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         is_short = samples is not None and samples < self._least_samples

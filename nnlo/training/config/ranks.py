@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from nnlo.options import Options, option
 
+#: The mode of --split-batches.
+SPLIT_MODE = "allreduce"
 _TEAM_BACKENDS = ("mpi", "gloo", "nccl")
 _COLLECTIVE_BACKENDS = ("auto", "mpi", "torch")
 
@@ -15,6 +18,11 @@ _COLLECTIVE_BACKENDS = ("auto", "mpi", "torch")
 class RanksArguments(Options):
     """Ranks"""
 
+    split_batches: bool = option(
+        False,
+        help="make --batch the global batch, of which each worker takes a part, so that any number of ranks gives the "
+        "weights of one process; implies --mode allreduce and --master-trains",
+    )
     master_trains: bool = option(
         False,
         help="make rank 0 a worker too, so that N ranks are N workers; for the modes without a parameter server: "
@@ -50,5 +58,12 @@ class RanksArguments(Options):
     )
 
     def recorded(self) -> dict[str, Any]:
-        omitted = {("master_trains", False), ("n_servers", 1), ("collective_backend", "auto")}
+        omitted = {("split_batches", False), ("master_trains", False), ("n_servers", 1), ("collective_backend", "auto")}
         return {name: value for name, value in super().recorded().items() if (name, value) not in omitted}
+
+
+def with_implied_mode(options: Mapping[str, Any]) -> dict[str, Any]:
+    """The user's options with the mode that `split_batches` implies, unless they name a mode."""
+    if options.get("split_batches"):
+        return {"mode": SPLIT_MODE, **options}
+    return dict(options)

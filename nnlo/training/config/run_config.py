@@ -139,6 +139,8 @@ class RunConfig:
         arguments = overrides.pop("arguments", None) or {}
         fold = overrides.pop("train_split") if isinstance(overrides.get("train_split"), Fold) else None
         options: dict[str, Any] = dict(ChainMap(overrides, *map(dict, layers)))
+        if options.get("split_batches"):
+            options.setdefault("master_trains", True)
         schedule = Schedule.of(options.pop("schedule")) if "schedule" in overrides else make_schedule(options)
         schedule_options = build_options(ScheduleArguments, options)
         folder = options.pop("output", str(OutputArguments.output))

@@ -31,8 +31,8 @@ TESTED_ELSEWHERE = """
     copy_command data deterministic device dry_run evaluate exchange export feature_columns fused graph_attempts
     graph_file keep label_columns log_file log_level log_lr loss master_gpu master_trains max_bad_updates max_gpus
     min_workers mode model model_params monitor n_servers on_bad_file on_worker_loss output overwrite predict
-    preload_data replay report restore sample_axis save_model save_trainable_only stall_timeout team_backend
-    tensorboard track train_data transport trial_name val_data verbose wait weights
+    preload_data replay report restore sample_axis save_model save_trainable_only split_batches stall_timeout
+    team_backend tensorboard track train_data transport trial_name val_data verbose wait weights
 """.split()  # noqa: SIM905
 
 

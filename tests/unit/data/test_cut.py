@@ -3,8 +3,10 @@
 import random
 
 import pytest
+import torch
 
-from nnlo.data.cut import cut_batch
+from nnlo.data.cut import choose_least_part, cut_batch, take_part
+from nnlo.errors import OptionsError
 
 
 def sizes_of(parts):
@@ -37,3 +39,23 @@ def test_parts_cover_the_batch_and_keep_their_least_size():
         assert [row for part in parts for row in rows[part]] == list(rows)
         assert sum(size >= least for size in sizes_of(parts)) == min(len(shares), len(rows) // least)
         assert all(size == 0 or size >= least for size in sizes_of(parts))
+
+
+def test_without_a_least_part_rounding_decides():
+    assert sizes_of(cut_batch(2, [1] * 4, 0)) == [1, 0, 1, 0]
+
+
+def test_the_least_part_is_one_only_if_full_batches_need_it():
+    assert [choose_least_part(size, 3) for size in (3, 5, 6, 100)] == [1, 1, 2, 2]
+    with pytest.raises(OptionsError, match="a batch of 2 is too small for 3 workers"):
+        choose_least_part(2, 3)
+
+
+def test_a_part_has_the_structure_of_its_batch():
+    batch = {"x": [torch.arange(3)], "names": ("a", "b", "c"), "scale": torch.tensor(7), "task": "abc"}
+    assert take_part(batch, slice(1, 2), 3) == {"x": [torch.tensor([1])], "names": ("b",), "scale": 7, "task": "abc"}
+
+
+def test_a_batch_with_time_first_is_refused():
+    with pytest.raises(OptionsError, match=r"a batch of 3 has an array of shape \(5, 3\)"):
+        take_part((torch.zeros(5, 3), torch.zeros(3)), slice(0, 2), 3)
