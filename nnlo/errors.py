@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sysconfig
 import traceback
+from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
 
@@ -146,14 +147,18 @@ class PeerLost(NnloError):
         self.peer = peer
         self.reason = reason
 
+    def renumber(self, rank_in_job: Callable[[int], int]) -> PeerLost:
+        """The error to show to the user, with the launcher's rank in the place of the peer id."""
+        return PeerLost(rank_in_job(self.peer), self.reason)
+
 
 class StrandedError(NnloError):
     """Another rank has died, in a job whose ranks cannot survive the loss of one."""
 
     cause = Cause.LOST
 
-    def __init__(self, peer: int) -> None:
-        super().__init__(f"rank {peer} is lost: its process has ended, and without it this job cannot go on")
+    def __init__(self, rank: int) -> None:
+        super().__init__(f"rank {rank} is lost: its process has ended, and without it this job cannot go on")
 
 
 def describe_error(error: BaseException) -> str:

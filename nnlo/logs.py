@@ -4,8 +4,10 @@
 
 Seconds count from the call of `configure_logging`.
 The file gets the lines of all ranks, stderr those of rank 0 and only warnings
-and errors of the others. The `extra` of a log call may name the rank that the line belongs to, {"rank": 3}, and may
-keep the line off the screen: `DETAIL`, `OFF_SCREEN`.
+and errors of the others. The `extra` of a log call may say that the line belongs to the worker on a rank,
+{"worker": 3}, and may keep the line off the screen: `DETAIL`, `OFF_SCREEN`. Ranks are those of the launcher.
+
+In a script that has configured no logging, Python prints the warnings and errors, as "nnlo: warning: ...".
 """
 
 from __future__ import annotations
@@ -37,6 +39,16 @@ OFF_SCREEN: dict[str, Any] = {"screen": logging.NOTSET}
 """For the log file only: the screen shows the same in another form."""
 #: The seconds after which a step of the set-up is announced.
 PATIENCE_SECONDS = 3.0
+
+
+def _prefix_unhandled(record: logging.LogRecord) -> bool:
+    """Name nnlo and the level in a record that has no handler, since Python then prints the bare message."""
+    if not LOG.hasHandlers():
+        record.msg = f"nnlo: {record.levelname.lower()}: {record.msg}"
+    return True
+
+
+LOG.addFilter(_prefix_unhandled)
 
 
 def configure_logging(level: str, file: Path | None, rank: int) -> None:
@@ -126,10 +138,15 @@ def announce_if_slow(activity: str, rank: int, verbose: bool = False) -> Iterato
         timer.cancel()
 
 
+def _is_from_master(record: logging.LogRecord, rank: int) -> bool:
+    """Whether a record of the process of rank `rank` is the master's. Rank 0 may run workers too."""
+    return rank == 0 and not hasattr(record, "worker")
+
+
 def _is_on_screen(record: logging.LogRecord, level: int, rank: int) -> bool:
     """Whether the process of rank `rank` shows this record on its screen."""
     screen_level: int = getattr(record, "screen", record.levelno)
-    return screen_level >= (level if getattr(record, "rank", rank) == 0 else max(level, logging.WARNING))
+    return screen_level >= (level if _is_from_master(record, rank) else max(level, logging.WARNING))
 
 
 class _LineFormatter(logging.Formatter):
@@ -141,11 +158,12 @@ class _LineFormatter(logging.Formatter):
         self._start = time.time()
 
     def format(self, record: logging.LogRecord) -> str:
-        rank = getattr(record, "rank", self._rank)
+        role = "master" if _is_from_master(record, self._rank) else "worker"
+        rank = getattr(record, "worker", self._rank)
         level = f"{record.levelname.lower()}: " if record.levelno >= logging.WARNING else ""
         seconds = max(0.0, record.created - self._start)
         message = redact_message(super().format(record))
-        return f"{seconds:8.3f} s  {'worker' if rank else 'master'} {rank}  {level}{message}"
+        return f"{seconds:8.3f} s  {role} {rank}  {level}{message}"
 
 
 class _ScreenHandler(logging.StreamHandler):  # type: ignore[type-arg]

@@ -240,8 +240,13 @@ class Transport(ABC):
         """The number of ranks in the group."""
         return len(self.peers)
 
+    @property
+    def job_ranks(self) -> list[int]:
+        """The launcher's ranks of the whole group, in its order."""
+        return [self.rank_in_job(peer) for peer in self.peers]
+
     def rank_in_job(self, peer: int) -> int:
-        """The rank by which users know a peer; trainings of a search count those of their own block from 0."""
+        """The launcher's rank of a peer of any group, for messages; see `World.rank_in_job`."""
         return peer
 
     @abstractmethod
@@ -325,7 +330,7 @@ class Transport(ABC):
         parts = await self.all_gather_bytes(data)
         if len(parts) < self.size:
             present = set(await self.all_gather_bytes(str(self.id).encode()))
-            missing = ", ".join(str(peer) for peer in self.peers if str(peer).encode() not in present)
+            missing = ", ".join(str(self.rank_in_job(peer)) for peer in self.peers if str(peer).encode() not in present)
             error = RanksLost(f"rank {missing} died before the training began: start the job again")
             error.agreed = True
             raise error
@@ -416,6 +421,13 @@ class World(ABC):
     outlives_errors = False
     #: Whether the coordinator runs in the first worker's process.
     hosts_coordinator = False
+
+    def rank_in_job(self, peer: int) -> int:
+        """The rank that the launcher has given a peer's process. Messages to the user name this number.
+
+        It differs from the peer id if the coordinator shares a worker's process, or if the world is a part of the job.
+        """
+        return peer
 
     def run(self, main: Main[T]) -> T | None:
         """Run `main` on every rank, with that rank's transport to all others."""

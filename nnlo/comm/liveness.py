@@ -29,10 +29,16 @@ class LivenessMonitor:
     """Keeps the set of `lost` ranks, which this one has survived, and calls `lose` once for each.
 
     Without `failures`, no rank survives another: if one has ended, the launcher ends the job or, failing that, this
-    rank does. `alarm` is called at every check, and may raise.
+    rank does. `alarm` is called at every check, and may raise. `rank_in_job` numbers a peer for errors.
     """
 
-    def __init__(self, failures: FailureSource | None, lose: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        failures: FailureSource | None,
+        lose: Callable[[int], None],
+        rank_in_job: Callable[[int], int] = lambda peer: peer,
+    ) -> None:
+        self._rank_in_job = rank_in_job
         self.failures = failures
         self._on_loss = lose
         self.errors = (failures.error,) if failures else ()
@@ -57,7 +63,7 @@ class LivenessMonitor:
         self.alarm()
         for peer, since in self._disconnected.items():
             if now - since > GRACE:
-                raise StrandedError(peer)
+                raise StrandedError(self._rank_in_job(peer))
         return self.poll_failures()
 
     def poll_failures(self) -> bool:

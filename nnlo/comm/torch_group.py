@@ -242,7 +242,7 @@ async def _await_joining(world: Transport, backend: str, own: futures.Future[str
     """Wait until all ranks that join have ended; `own` is None on the others. Raises as `create_torch_group` does."""
     began = world.clock()
     deadline = began + RENDEZVOUS_TIMEOUT.total_seconds() + world.size
-    place = f"rank {world.id} on {socket.gethostname()}"
+    place = f"rank {world.rank_in_job(world.id)} on {socket.gethostname()}"
     fault = None
     while True:
         outcome: str | None = ""

@@ -114,7 +114,7 @@ class KerasAdapter(ModelAdapter):
             await transport.all_gather_bytes(serialize(state) if steps and transport.id == source else b"")
         )
         if message:
-            optimizer.set_weights(deserialize(message, f"rank {source}"))
+            optimizer.set_weights(deserialize(message, f"peer {source}"))
         write_settings(optimizer, gathered[0][2])
 
     def describe_build(self) -> dict[str, Any]:

@@ -187,17 +187,18 @@ async def count_dataset(transport: Transport, data: DatasetData, flag: str) -> S
             return [place, data.count_epoch_samples(), data.sampler and data.sampler.digest(0)]
 
     places, counts, digests = zip(*await run_and_gather(transport, describe), strict=True)
+    ranks = transport.job_ranks
     fault = None
     if data.sampler and (rank := _find_other(digests)):
         fault = (
-            f"the {data.sampler.name} of rank {transport.peers[rank]} draws other batches than that of rank 0, and "
+            f"the {data.sampler.name} of rank {ranks[rank]} draws other batches than that of rank {ranks[0]}, and "
             "nnlo deals them out itself: give every rank the whole dataset and the same sampler, with the same seed"
         )
     elif not counts[0]:
         fault = f"the {name} has no sample"
     elif rank := _find_other(counts) or (_find_other(places) and await compare_samples(transport, data, name)):
         fault = (
-            f"rank {transport.peers[rank]} has other samples than rank 0, and nnlo shards them itself: give every rank "
+            f"rank {ranks[rank]} has other samples than rank {ranks[0]}, and nnlo shards them itself: give every rank "
             "all of them, and seed what makes or splits them, as with torch.manual_seed(0) before random_split"
         )
     await raise_on_all(transport, DataError(f"{flag}: {fault}") if fault else None)

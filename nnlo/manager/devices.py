@@ -61,7 +61,9 @@ async def take_devices(
     if isinstance(world, VirtualWorld):
         visible = VisibleDevices.own()
         devices = choose_devices(options, [visible], [0])
-        assignment = DeviceAssignment(devices * transport.size, describe_devices([visible], devices))
+        assignment = DeviceAssignment(
+            devices * transport.size, describe_devices([visible], devices, transport.job_ranks[:1])
+        )
     else:
         assignment = await assign_devices(transport, options, gpu_ranks, validators)
     if assignment.description:
@@ -81,11 +83,11 @@ async def assign_devices(
     if transport.shares_process and 1 in gpu_ranks:  # a process has one current device
         rank = 1
     own_device = await run_on_all(
-        transport, lambda: choose_devices(options, visible_by_rank, gpu_ranks, validators)[rank]
+        transport, lambda: choose_devices(options, visible_by_rank, gpu_ranks, validators, transport.job_ranks)[rank]
     )
     devices = await all_gather_object(transport, own_device)
     await _warn_of_shared_gpus(transport, own_device if transport.rank in gpu_ranks else CPU)
-    return DeviceAssignment(devices, describe_devices(visible_by_rank, devices))
+    return DeviceAssignment(devices, describe_devices(visible_by_rank, devices, transport.job_ranks))
 
 
 async def _warn_of_shared_gpus(transport: Transport, device: str) -> None:
@@ -95,7 +97,9 @@ async def _warn_of_shared_gpus(transport: Transport, device: str) -> None:
     users = Counter(tuple(place) for place in places if place)
     shared = [list(place) for place, count in users.items() if count > 1]
     if shared and transport.rank == 0:
-        ranks = ", ".join(str(rank) for rank, place in enumerate(places) if place == shared[0])
+        ranks = ", ".join(
+            str(rank) for rank, place in zip(transport.job_ranks, places, strict=True) if place == shared[0]
+        )
         problem = f"ranks {ranks} share a GPU of {shared[0][0]}, and with it its time and memory"
         warn_once(f"{problem}: start one worker for each GPU of a host")
 
@@ -112,12 +116,13 @@ def choose_devices(
     visible_by_rank: Sequence[VisibleDevices],
     gpu_ranks: Collection[int],
     validators: Collection[int] = (),
+    job_ranks: Sequence[int] = (),
 ) -> list[str]:
     """The device of each rank, "cpu" for those not named. Raises OptionsError if there are too few GPUs.
 
     Ranks that see the same GPUs are assigned them in turn, in the order of `gpu_ranks`. If the launcher gives each
     rank its own GPUs, each rank uses its first one. `validators` come last, and get a GPU only if they see one
-    that `options` allow; with --master-gpu they need one.
+    that `options` allow; with --master-gpu they need one. Errors name the ranks by `job_ranks`, if given.
     """
     devices = [CPU] * len(visible_by_rank)
     if options.master_gpu:
@@ -126,7 +131,7 @@ def choose_devices(
     with_gpu = [rank for rank in gpu_ranks if visible_by_rank[rank].gpus]
     if options.device == CPU or not (options.requires_gpu or with_gpu):
         return devices
-    _check_all_have_gpus(options, visible_by_rank, gpu_ranks, with_gpu)
+    _check_all_have_gpus(options, visible_by_rank, gpu_ranks, with_gpu, job_ranks or range(len(devices)))
     assigned: Counter[VisibleDevices] = Counter()
     for rank in [*gpu_ranks, *(rank for rank in validators if not _find_fault(options, visible_by_rank[rank]))]:
         visible = visible_by_rank[rank]
@@ -145,6 +150,7 @@ def _check_all_have_gpus(
     visible_by_rank: Sequence[VisibleDevices],
     gpu_ranks: Collection[int],
     with_gpu: Collection[int],
+    job_ranks: Sequence[int],
 ) -> None:
     """Raises OptionsError if a rank that should use a GPU sees none."""
     without_gpu = [rank for rank in gpu_ranks if rank not in with_gpu]
@@ -156,10 +162,10 @@ def _check_all_have_gpus(
     elif options.device == AUTO and options.master_gpu:
         flag_text = "--master-gpu"
     host = visible_by_rank[without_gpu[0]].host
-    problem = f"rank {without_gpu[0]} on {host} sees no GPU"
+    problem = f"rank {job_ranks[without_gpu[0]]} on {host} sees no GPU"
     fix = "start the job where there are GPUs"
     if with_gpu:
-        problem += f", and rank {next(iter(with_gpu))} does"
+        problem += f", and rank {job_ranks[next(iter(with_gpu))]} does"
         fix = "ask the launcher for GPUs on every host"
     raise OptionsError(f"{flag_text}: {problem}: {fix}, or give --device cpu alone")
 
@@ -181,10 +187,12 @@ def _find_fault(options: DeviceArguments, visible: VisibleDevices) -> str | None
     return None
 
 
-def describe_devices(visible_by_rank: Sequence[VisibleDevices], devices: Sequence[str]) -> str:
+def describe_devices(
+    visible_by_rank: Sequence[VisibleDevices], devices: Sequence[str], job_ranks: Sequence[int] = ()
+) -> str:
     """The assignment as text, for example "node1: rank 1 cuda:0, rank 2 cuda:1; node2: rank 3 cuda:0"."""
     hosts: dict[str, list[str]] = {}
-    for rank, (visible, device) in enumerate(zip(visible_by_rank, devices, strict=True)):
+    for rank, visible, device in zip(job_ranks or range(len(devices)), visible_by_rank, devices, strict=True):
         if device != CPU:
             hosts.setdefault(visible.host, []).append(f"rank {rank} {device}")
-    return "; ".join(f"{host}: {', '.join(ranks)}" for host, ranks in hosts.items())
+    return "; ".join(f"{host}: {', '.join(dict.fromkeys(ranks))}" for host, ranks in hosts.items())

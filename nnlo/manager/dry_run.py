@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any
 
@@ -62,12 +62,17 @@ class DryRun(Callback):
 
 
 def format_report(
-    job: Job, result: TrainingResult, layout: Layout, worker_stats: _WorkerStats, one_process: bool
+    job: Job,
+    result: TrainingResult,
+    layout: Layout,
+    worker_stats: _WorkerStats,
+    one_process: bool,
+    rank_in_job: Callable[[int], int],
 ) -> str:
     """The report on a training of this job, one fact per line."""
     history = result.history
     lines = [
-        *_rank_lines(job, history),
+        *_rank_lines(job, history, rank_in_job),
         *_data_lines(job, history, result.epoch_batches),
         ("protocol", str(result.plan)),
         *([("scale", str(Scale(**history["scale"])))] if "scale" in history else []),
@@ -81,7 +86,7 @@ def format_report(
     return "\n".join([head, *(f"  {name:{width}}  {text}" for name, text in lines)])
 
 
-def _rank_lines(job: Job, history: History) -> Iterator[_Line]:
+def _rank_lines(job: Job, history: History, rank_in_job: Callable[[int], int]) -> Iterator[_Line]:
     """A line for each group of consecutive ranks that are alike."""
     peak = history["peak_memory_bytes"]
     descriptions = [
@@ -99,9 +104,9 @@ def _rank_lines(job: Job, history: History) -> Iterator[_Line]:
         most = format_size(max(peak[str(rank)] for rank in members))
         text = f"{names[several]} on {host}, {device}, {pluralize(threads, 'thread')}, {most} of memory"
         if several:
-            yield f"ranks {members[0]}-{members[-1]}", f"{text} each"
+            yield f"ranks {rank_in_job(members[0])}-{rank_in_job(members[-1])}", f"{text} each"
         else:
-            yield f"rank {members[0]}", text
+            yield f"rank {rank_in_job(members[0])}", text
 
 
 def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_Line]:

@@ -439,7 +439,7 @@ class MPIManager:
             return None
         one_process = isinstance(self.world, VirtualWorld)
         job = replace(self.job, loss=weighted_loss(self.job)).scaled(None)
-        return format_report(job, result, result.layout, dry_run.worker_stats, one_process)
+        return format_report(job, result, result.layout, dry_run.worker_stats, one_process, self.world.rank_in_job)
 
     @property
     def optimizer(self) -> Optimizer:

@@ -108,7 +108,7 @@ async def _train(
     history: History,
 ) -> None:
     files = reporting.files
-    log = RunLogger(job, history)
+    log = RunLogger(job, history, transport.job_ranks)
     aliases = history.get("metric_aliases", ())
     progress = (
         [context.choose(ProgressLogger)(job.epochs, context.train_data.samples, aliases=aliases)]

@@ -222,7 +222,7 @@ class Session:
             return await all_gather_object(transport, torch.get_num_threads())
         masters = [node.rank for node in self.job.topology.nodes if not node.worker]
         if warning := binding_warning(transport.rank, places, masters, os.cpu_count() or 1):
-            LOG.warning(warning, extra={"rank": transport.id})
+            LOG.warning(warning)
         is_guest = transport.shares_process and transport.rank == 0  # it has no threads but the first worker's
         own = 0
         if not is_guest:
@@ -267,10 +267,11 @@ class Session:
 
     async def _run_other_rank(self, transport: Transport, job: Job, context: RankContext, host: str) -> None:
         """Run the role of any rank but 0, then send what `run_rank_zero` collects for the history."""
-        log_extra = {"rank": transport.id}
+        rank = transport.rank_in_job(transport.id)
+        log_extra = {"worker": rank}
         LOG.info("begins on %s, torch threads: %d", host, torch.get_num_threads(), extra=log_extra)
         watchdog = self.state.guard.watchdog
-        watchdog.name = f"rank {transport.id} on {host}"
+        watchdog.name = f"rank {rank} on {host}"
         try:
             await run_role(transport, job, replace(context, watchdog=watchdog))
         finally:

@@ -168,6 +168,8 @@ class TrialDispatcher:
     def _remove_block(self, block: int, cause: PeerLost | str) -> None:
         """Remove a lost block. Another one continues its trial, unless that has lost its ranks too often."""
         del self._channels[block]
+        if isinstance(cause, PeerLost):
+            cause = cause.renumber(self._transport.rank_in_job)
         LOG.warning("block %d is lost: %s", block, cause)
         if assignment := self._assignments.pop(block, None):
             self.search.left(assignment.number, None)

@@ -59,7 +59,7 @@ class Team:
                 await self.transport.wait(pending)
         except PeerLost as lost:
             if self.transport.rank == LEADER:
-                await self.transport.kill_self(f"rank {lost.peer} of its team is lost")
+                await self.transport.kill_self(f"rank {self.transport.rank_in_job(lost.peer)} of its team is lost")
             raise
 
     def close(self) -> None:

@@ -11,8 +11,9 @@ import torch
 from torch import nn
 
 import nnlo
-from nnlo.errors import OptionsError
+from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.roles.peers import reducers, worker
+from nnlo.runtime.watchdog import Watchdog
 from tests.support.jobs import labelled, same_bits
 from tests.support.rank_files import shared_folder
 
@@ -121,3 +122,35 @@ def body_long_vectors_travel_in_pieces(comm: MPI.Intracomm, transport) -> None:
 def body_a_parameter_server_is_refused(comm: MPI.Intracomm) -> None:
     with pytest.raises(OptionsError, match="`master_trains`: in mode='downpour', rank 0 is a parameter server"):
         fit(comm, master_trains=True)
+
+
+def body_a_bad_update_names_the_launchers_rank(comm: MPI.Intracomm) -> None:
+    class Diverging(nn.Linear):
+        def forward(self, x):
+            return super().forward(x) * (torch.nan if comm.rank == 1 else 1.0)
+
+    with pytest.raises(TrainingError, match="the last from rank 1:"):
+        fit(comm, Diverging, mode="allreduce", master_trains=True, max_bad_updates=1)
+
+
+def body_a_stall_would_name_the_launchers_rank(comm: MPI.Intracomm) -> None:
+    names = set()
+
+    class Noting(nn.Linear):
+        def forward(self, x):
+            names.add(Watchdog.current.name.partition(" on ")[0])
+            return super().forward(x)
+
+    fit(comm, Noting, mode="allreduce", master_trains=True, stall_timeout=600)
+    assert names == {f"rank {comm.rank}"}
+
+
+@pytest.mark.parametrize("master_trains", [False, True])
+def body_errors_of_the_set_up_name_the_launchers_ranks(comm: MPI.Intracomm, master_trains) -> None:
+    backwards = comm.Split(0, -comm.rank)
+    options = {"comm": backwards, "mode": "allreduce", "master_trains": master_trains, "verbose": False}
+    with pytest.raises(OptionsError, match="rank 0 built another model than rank 2"):
+        nnlo.fit(nn.Linear(8, 4, bias=comm.rank > 0), DATA, **options)
+    with pytest.raises(DataError, match="rank 0 has other samples than rank 2"):
+        nnlo.fit(nn.Linear(8, 4), DATA if comm.rank else VAL, **options)
+    backwards.Free()

@@ -192,3 +192,24 @@ def test_an_error_of_all_ranks_is_in_the_file_once(
     with pytest.raises(SystemExit):
         run("Tool", fails)
     assert len(told(tmp_path / "log")) == lines
+
+
+@pytest.mark.parametrize(
+    ("set_up", "line"),
+    [
+        ("pass", "nnlo: warning: 5 % are left"),
+        ("logging.basicConfig()", "WARNING:nnlo:5 % are left"),
+        ("LOG.addHandler(logging.StreamHandler())", "5 % are left"),
+    ],
+)
+def test_a_warning_names_nnlo_unless_the_script_has_a_handler(set_up: str, line: str) -> None:
+    program = f"import logging; from nnlo.logs import LOG; {set_up}; LOG.info('no'); LOG.warning('%d %% are left', 5)"
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert result.stderr.splitlines() == [line]
+
+
+def test_the_worker_of_one_process_is_on_rank_zero(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    configure_logging("info", tmp_path / "log", 0)
+    trained(None)
+    assert "worker 0  begins on" in (tmp_path / "log").read_text()
+    assert "begins on" not in capsys.readouterr().err

@@ -80,7 +80,7 @@ class MpiChannel(Channel):
 
     def recv_header(self) -> Header:
         if not self._arrived:
-            raise PeerLost(self.peer) if self.is_lost else ProtocolError(f"no message from rank {self.peer} to take")
+            raise PeerLost(self.peer) if self.is_lost else ProtocolError(f"no message from peer {self.peer} to take")
         self._arrived = False
         return Header.read(self._received)
 

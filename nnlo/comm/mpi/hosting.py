@@ -169,7 +169,7 @@ class LoopbackChannel(Channel):
 
     def recv_header(self) -> Header:
         if not self._inbound.has_arrived:
-            raise ProtocolError(f"no message from rank {self.peer} to take")
+            raise ProtocolError(f"no message from peer {self.peer} to take")
         self._inbound.has_arrived = False
         return Header.read(self.incoming.numpy().data)
 
@@ -218,7 +218,7 @@ class JointTransport(Transport):
         self.shares_process = self.id == FIRST_WORKER
 
     def rank_in_job(self, peer: int) -> int:
-        return self.workers.rank_in_job(max(peer, FIRST_WORKER))
+        return self.workers.rank_in_job(peer)
 
     def clock(self) -> float:
         return self.workers.clock()

@@ -99,11 +99,17 @@ class ProgressEngine:
         liveness: Knows the lost ranks, from `failures` if this rank can survive them.
         has_stray_rank: Whether an evicted rank may still be running.
         prefers_shared_store: See `Transport`.
+        rank_in_job: See `World`.
         has_own_core: Whether no other rank needs the core of this one.
     """
 
     def __init__(
-        self, host: HostEndpoint | None, comm: Any, failures: FailureSource | None = None, direct: bool = False
+        self,
+        host: HostEndpoint | None,
+        comm: Any,
+        failures: FailureSource | None = None,
+        direct: bool = False,
+        rank_in_job: Callable[[int], int] = lambda peer: peer,
     ) -> None:
         self.began = running_time()
         self.host = host
@@ -118,7 +124,8 @@ class ProgressEngine:
         self.channels: list[PendingRecv] = []
         self.requests: list[MpiRequest] = []
         self._unread: list[MpiRequest] = []  # MPI may still read their memory
-        self.liveness = LivenessMonitor(failures, self._lose)
+        self.rank_in_job = rank_in_job
+        self.liveness = LivenessMonitor(failures, self._lose, rank_in_job)
         if host is not None:
             host.on_disconnect = self.liveness.on_disconnect
 

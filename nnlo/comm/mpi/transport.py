@@ -61,9 +61,7 @@ class MpiTransport(CollectiveTransport):
         self._splits = 0
 
     def rank_in_job(self, peer: int) -> int:
-        own = self.comm.Get_group()
-        job = MPI.COMM_WORLD.Get_group()
-        return int(own.Translate_ranks([self.peers.index(peer)], job)[0])
+        return self.engine.rank_in_job(peer)
 
     def clock(self) -> float:
         return self.engine.clock()
@@ -191,7 +189,7 @@ class MpiTransport(CollectiveTransport):
         return True
 
     async def kill_self(self, reason: str) -> NoReturn:
-        text = f"nnlo: rank {self.id} on {MPI.Get_processor_name()} ends: {reason}"
+        text = f"nnlo: rank {MPI.COMM_WORLD.rank} on {MPI.Get_processor_name()} ends: {reason}"
         log_fatal_error(text)
         print(text, file=sys.stderr, flush=True)
         os.kill(os.getpid(), signal.SIGKILL)

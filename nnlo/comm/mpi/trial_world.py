@@ -56,9 +56,8 @@ class TrialWorld(MpiWorld):
         self._number = 0
         setup_comm = comm.Dup()
         failures = MpiFailures(setup_comm) if has_ulfm() else None
-        self._setup_transport = MpiTransport(
-            setup_comm, tuple(range(self.size)), False, ProgressEngine(None, setup_comm, failures)
-        )
+        engine = ProgressEngine(None, setup_comm, failures, rank_in_job=self.rank_in_job)
+        self._setup_transport = MpiTransport(setup_comm, tuple(range(self.size)), False, engine)
         self.has_lost_ranks = False
 
     def run(self, main: Main[T]) -> T | None:
@@ -104,7 +103,7 @@ class TrialWorld(MpiWorld):
             if isinstance(error, NnloError):
                 text = str(error)
             else:
-                text = f"rank {self.comm.rank} failed: {describe_with_location(error)}"
+                text = f"rank {MPI.COMM_WORLD.rank} failed: {describe_with_location(error)}"
         try:
             self._raise_if_any_failed(text)
         except NnloError as fault:
@@ -148,7 +147,7 @@ class TrialWorld(MpiWorld):
             self._send_alarm(transport)
         text = None
         if error is not None and failed:
-            text = f"rank {self.comm.rank} failed: {describe_with_location(error)}"
+            text = f"rank {MPI.COMM_WORLD.rank} failed: {describe_with_location(error)}"
         status = json.dumps([text, count_collectives(transport)]).encode()
         reports = self._all_gather(transport, status, failed)
         texts, counts = zip(*map(json.loads, reports), strict=True)

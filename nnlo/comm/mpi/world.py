@@ -9,6 +9,7 @@ import time
 import traceback
 from collections.abc import Coroutine, Generator
 from contextlib import ExitStack
+from functools import cached_property
 from typing import Any, NoReturn, TypeVar
 
 from nnlo.comm import excepthook
@@ -29,7 +30,7 @@ from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.shm.host import HostEndpoint
 from nnlo.comm.virtual.rng import RandomStates
-from nnlo.errors import LauncherLost, NnloError, OptionsError
+from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost
 from nnlo.logs import LOG, log_fatal_error
 from nnlo.runtime.status import report_error
 
@@ -127,6 +128,13 @@ class MpiWorld(World):
         if MPI.COMM_WORLD.size > 1:
             excepthook.install()
 
+    def rank_in_job(self, peer: int) -> int:
+        return self._job_ranks[max(0, peer - self._first_peer)]
+
+    @cached_property
+    def _job_ranks(self) -> list[int]:
+        return self.comm.Get_group().Translate_ranks(None, MPI.COMM_WORLD.Get_group())
+
     def open(self) -> MpiTransport:
         """Create this rank's transport to all others; every rank calls this."""
         reduce_timer_slack()
@@ -137,7 +145,7 @@ class MpiWorld(World):
         peers = tuple(range(self._first_peer, self.size))
         failures = MpiFailures(comm, self._first_peer) if has_ulfm() else None
         host = _connect_host(self.comm, self.transport, peers[comm.rank])
-        engine = self._engine_class(host, comm, failures, direct=self.transport == "auto")
+        engine = self._engine_class(host, comm, failures, direct=self.transport == "auto", rank_in_job=self.rank_in_job)
         return MpiTransport(comm, peers, self.spin, engine)
 
     def start(self, main: Main[T]) -> Generator[None, Any, T | None]:
@@ -166,7 +174,7 @@ class MpiWorld(World):
         transport.engine.close()
 
     def abandon(self, reason: str) -> None:
-        print(f"nnlo: rank {self.comm.rank}: {reason}", file=sys.stderr, flush=True)
+        print(f"nnlo: rank {MPI.COMM_WORLD.rank}: {reason}", file=sys.stderr, flush=True)
         abort()
 
     def abort(self, error: BaseException) -> NoReturn:
@@ -174,9 +182,11 @@ class MpiWorld(World):
         if isinstance(error, LauncherLost):  # MPI cannot abort without it, but every rank notices by itself
             log_fatal_error(str(error))
             os._exit(1)
+        if isinstance(error, PeerLost):
+            error = error.renumber(self.rank_in_job)
         report_error(error)
         time.sleep(min(self.comm.rank * REPORT_DELAY, MAX_REPORT_DELAY))
-        text = _describe_error(error, f"nnlo: rank {self.comm.rank} on {MPI.Get_processor_name()}")
+        text = _describe_error(error, f"nnlo: rank {MPI.COMM_WORLD.rank} on {MPI.Get_processor_name()}")
         log_fatal_error(text)
         print(text, file=sys.stderr, flush=True)
         abort()

@@ -162,7 +162,7 @@ class SharedChannel(Channel):
         if self._counters[DELIVERED] > self._copied:
             self._accept(self._header_slot)
         if not self._arrived:
-            raise PeerLost(self.peer) if self.is_lost else ProtocolError(f"no message from rank {self.peer} to take")
+            raise PeerLost(self.peer) if self.is_lost else ProtocolError(f"no message from peer {self.peer} to take")
         self._arrived = False
         return Header.read(self._header)
 

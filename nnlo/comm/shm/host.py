@@ -208,7 +208,7 @@ class HostEndpoint:
         Raises ProtocolError if it is open already.
         """
         if name in self._inboxes:
-            raise ProtocolError(f"rank {self.rank} opens a channel to rank {peer} twice")
+            raise ProtocolError(f"peer {self.rank} opens a channel to peer {peer} twice")
         location = self.segments.find(memory)
         assert location is not None
         self.link(peer).send_notice(NOTICE.pack(OPEN, name, location[0].number, 0, nbytes), location[0])

@@ -102,7 +102,7 @@ class SocketLink:
         except (BlockingIOError, BrokenPipeError, ConnectionResetError):
             pass  # a full socket wakes the rank anyway; that it has ended is noticed after its last messages
         except OSError as error:
-            raise ProtocolError(f"rank {self.peer} cannot be reached ({error.strerror})") from None
+            raise ProtocolError(f"peer {self.peer} cannot be reached ({error.strerror})") from None
 
     def close(self) -> None:
         """Close the connection, and drop the messages that waited for it."""

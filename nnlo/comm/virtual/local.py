@@ -18,6 +18,7 @@ from nnlo.comm.virtual.scheduler import VirtualGroup, VirtualProcess
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.runtime.clock import running_time
+from nnlo.runtime.launcher import launched_rank
 
 T = TypeVar("T")
 
@@ -39,6 +40,9 @@ class LocalWorld(VirtualWorld):
         self._running_tasks = 0
         self._executors: dict[int, BackgroundExecutor] = {}
         super()._reset()
+
+    def rank_in_job(self, peer: int) -> int:
+        return launched_rank()
 
     def now(self) -> float:
         return running_time() - self._since
@@ -107,6 +111,9 @@ class LocalTransport(VirtualTransport):
     is_one_process = True
     shares_process = True
     offload_steps = Transport.offload_steps
+
+    def rank_in_job(self, peer: int) -> int:
+        return self.world.rank_in_job(peer)
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         return self.world.start_task(self.trace.wrap(work, name, samples), name, self.process)

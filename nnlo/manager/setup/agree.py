@@ -111,14 +111,14 @@ async def _agree_on_layout(
     if job.config.checkpoints.source is not None or job.config.replay.replay is not None:
         layout = await _adopt_earlier_layout(transport, job, module, layout)
     digests = await all_gather_object(transport, [layout.digest, len(job.sum_names)])
-    differing = [peer for peer, other in zip(transport.peers, digests, strict=True) if other != digests[0]]
+    differing = [rank for rank, other in zip(transport.job_ranks, digests, strict=True) if other != digests[0]]
     if mutated:
         loses = plan.reply is ReplyContent.MERGED_UPDATE or (plan.pulls_first and plan.reply_into_weights)
         facts = {MUTATION: True, LOSES_MUTATION: loses, "parameter": min(mutated)}
         await run_on_all(transport, partial(check_facts, job, facts))
     if differing:
-        fault = f"rank {differing[0]} built another model than rank 0: build_model() must do the same everywhere"
-        await raise_on_all(transport, OptionsError(fault))
+        fault = f"rank {differing[0]} built another model than rank {transport.job_ranks[0]}"
+        await raise_on_all(transport, OptionsError(f"{fault}: build_model() must do the same everywhere"))
     return layout
 
 

@@ -23,7 +23,11 @@ async def check_same_files(transport: Transport, files: Sequence[str], flag: str
     counts, _, hosts = zip(*by_rank, strict=True)
     odd_rank = next((rank for rank, entry in enumerate(by_rank) if entry[:2] != by_rank[0][:2]), None)
     if odd_rank is not None:
-        fault = f"rank {odd_rank} has a list of {counts[odd_rank]} files, and not that of rank 0, which has {counts[0]}"
+        ranks = transport.job_ranks
+        fault = (
+            f"rank {ranks[odd_rank]} has a list of {counts[odd_rank]} files, "
+            f"and not that of rank {ranks[0]}, which has {counts[0]}"
+        )
         await raise_on_all(transport, DataError(f"{flag}: {fault}: give all hosts the same files in the same order"))
     if len(set(hosts)) > 1:
         await check_same_sizes(transport, hosts, files, flag)

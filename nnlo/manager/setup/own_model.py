@@ -206,5 +206,5 @@ async def collect_local_state(transport: Transport, state: LocalState) -> bool:
     payload = serialize(own) if transport.id == senders[0] else b""
     message = b"".join(await transport.all_gather_bytes(payload))
     if message and transport.rank == 0:
-        state.load_state_dict(deserialize(message, f"rank {senders[0]}"))
+        state.load_state_dict(deserialize(message, f"peer {senders[0]}"))
     return bool(message)

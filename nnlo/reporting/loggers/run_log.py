@@ -23,17 +23,18 @@ class RunLogger(Callback):
 
     may_stop = False
 
-    def __init__(self, job: Job, history: History) -> None:
+    def __init__(self, job: Job, history: History, job_ranks: Sequence[int]) -> None:
+        self._job_ranks = job_ranks
         self._job = job
         self._history = history
 
     def on_train_begin(self, logs: Logs) -> None:
         job = self._job
         history = self._history
-        hosts = history["hosts"][:1] if history.get("processes") == 1 else history["hosts"]
-        for host, pairs in groupby(enumerate(hosts), key=lambda pair: pair[1]):
-            ranks = [rank for rank, _ in pairs]
-            threads = ", ".join(str(history["threads"][rank]) for rank in ranks)
+        peers = {rank: peer for peer, rank in enumerate(self._job_ranks)}  # of two in one process, the worker
+        for host, group in groupby(peers, key=lambda rank: history["hosts"][peers[rank]]):
+            ranks = list(group)
+            threads = ", ".join(str(history["threads"][peers[rank]]) for rank in ranks)
             LOG.info("%s on %s, torch threads: %s", _describe_ranks(ranks), host, threads, extra=DETAIL)
         LOG.info("training data: %s", _describe_data(job.train_files, history["train_samples"]), extra=DETAIL)
         LOG.info("validation data: %s", _describe_data(job.val_files, history["val_samples"]), extra=DETAIL)

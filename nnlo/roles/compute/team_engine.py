@@ -202,7 +202,9 @@ class TeamMember(TeamEngine):
             while (header := await self._receive_command()).kind is not Kind.STOP:
                 await self._execute(header)
         except PeerLost as lost:
-            LOG.warning("%s: rank %d stops, since its team is incomplete", lost, self._transport.id)
+            error = lost.renumber(self._transport.rank_in_job)
+            rank = self._transport.rank_in_job(self._transport.id)
+            LOG.warning("%s: rank %d stops, since its team is incomplete", error, rank)
         await self.close()
 
     async def _receive_command(self) -> Header:

@@ -81,12 +81,16 @@ class UpdateFilter:
         recorder: The statistics of the epoch.
         max_in_a_row: The number of non-finite updates in a row that ends the job.
         rate_flag: The option of the learning rate, which the error advises to lower.
+        rank_in_job: Gives the launcher's rank of a peer, for messages.
 
     Attributes:
         failure: The reason to end the job, once there is one.
     """
 
-    def __init__(self, recorder: EpochRecorder, max_in_a_row: int, rate_flag: str) -> None:
+    def __init__(
+        self, recorder: EpochRecorder, max_in_a_row: int, rate_flag: str, rank_in_job: Callable[[int], int]
+    ) -> None:
+        self._rank_in_job = rank_in_job
         self._recorder = recorder
         self._max_in_a_row = max_in_a_row
         self._rate_flag = rate_flag
@@ -140,10 +144,11 @@ class UpdateFilter:
             self.failure = f"{self._describe_row(peer)}, or look for such values in the data"
 
     def _describe_one(self, peer: int) -> str:
-        return f"an update of rank {peer} is inf or nan and refused"
+        return f"an update of rank {self._rank_in_job(peer)} is inf or nan and refused"
 
     def _describe_row(self, peer: int) -> str:
-        return f"{self._in_a_row} updates in a row were inf or nan, the last from rank {peer}: lower {self._rate_flag}"
+        rank = self._rank_in_job(peer)
+        return f"{self._in_a_row} updates in a row were inf or nan, the last from rank {rank}: lower {self._rate_flag}"
 
     def state_dict(self) -> dict[str, int]:
         return {"in_a_row": self._in_a_row, "bad": self._non_finite}

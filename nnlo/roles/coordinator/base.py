@@ -91,7 +91,7 @@ class Coordinator(ABC):
             transport, job.config.fault_tolerance, self.plan.sync_every, history, seconds
         )
         self._update_filter = context.choose(UpdateFilter)(
-            self.recorder, job.config.training.max_bad_updates, job.algorithm.rate_flag
+            self.recorder, job.config.training.max_bad_updates, job.algorithm.rate_flag, transport.rank_in_job
         )
         this = weakref.proxy(self)  # a reference cycle would keep shared memory open after the training
         self.controller = TrainingController(job, context, callbacks, lambda: this._lr_samples())

@@ -93,7 +93,7 @@ class FailureDetector:
         self.history["lost"].extend({"rank": worker, "host": hosts[worker], **when} for worker in workers)
         others = [str(rank_in_job(worker)) for worker in workers if worker != lost.peer]
         behind = f", and with it what trains behind it: {', '.join(others)}" if others else ""
-        error = PeerLost(rank_in_job(lost.peer), lost.reason)
+        error = lost.renumber(rank_in_job)
         LOG.warning("%s (on %s)%s; workers left: %d", error, hosts[lost.peer], behind, remaining)
         if self.options.on_worker_loss == "stop":
             return f"{error}, and the job stops for it (--on-worker-loss stop)"

@@ -132,7 +132,7 @@ class PeerCoordinator(Coordinator):
             self._expects_reports = False
             return
         if header.kind not in (Kind.REPORT, Kind.FULL_REPORT):
-            raise ProtocolError(f"rank 0 got {header.kind.name} from rank {self._reports.peer}")
+            raise ProtocolError(f"peer 0 got {header.kind.name} from peer {self._reports.peer}")
         table = self._arena.sums.view(-1, self._row_size)[: len(self._workers)]
         stats = [RoundStats.from_row(row) for row in table.tolist()]
         self._commit_held_round()

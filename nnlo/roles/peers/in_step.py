@@ -104,8 +104,9 @@ class InStepMean(Exchange):
         rows = table.tolist()
         for peer, row in zip(transport.peers, rows, strict=True):
             if row[:2] != rows[0][:2]:
+                rank = transport.rank_in_job(peer)
                 raise TrainingError(
-                    f"rank {transport.peers[0]} {_describe_call(*rows[0][:2])} where rank {peer} "
+                    f"rank {transport.job_ranks[0]} {_describe_call(*rows[0][:2])} where rank {rank} "
                     f"{_describe_call(*row[:2])}: in --mode allreduce, make the same calls for every batch of a round"
                 )
         return [row[2:] for row in rows]

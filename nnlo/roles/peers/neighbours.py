@@ -86,8 +86,9 @@ class NeighbourChannels:
             self._lost.add(peer)
             return None
         if header.version != self._round:
+            own, other = map(self._transport.rank_in_job, (self._transport.id, peer))
             raise TrainingError(
-                f"graph: ranks {self._transport.id} and {peer} disagree on whether they are neighbours in round "
+                f"graph: ranks {own} and {other} disagree on whether they are neighbours in round "
                 f"{min(header.version, self._round)}: the function must give the same graphs on all ranks"
             )
         return self._channels[peer].incoming[HEADER_BYTES : self._end]

@@ -114,11 +114,11 @@ class Membership:
             return False
         data = await self.channels[peer].receive_all()
         if kind is Kind.STOPPED:
-            self.stopped[peer] = Position(**deserialize(data, f"rank {peer}"))
+            self.stopped[peer] = Position(**deserialize(data, f"peer {peer}"))
         elif kind is Kind.BYE:
             self.remove(peer)
         else:
-            raise ProtocolError(f"rank 0 got {kind.name} from rank {peer}")
+            raise ProtocolError(f"peer 0 got {kind.name} from peer {peer}")
         return True
 
     def remove(self, peer: int) -> None:
@@ -128,7 +128,7 @@ class Membership:
     async def fetch_state(self, peer: int) -> ReplicaState:
         """The state of a worker that has stopped."""
         await self.channels[peer].send_tree({"fetch": True})
-        state: ReplicaState = await self.channels[peer].receive_tree(f"rank {peer}")
+        state: ReplicaState = await self.channels[peer].receive_tree(f"peer {peer}")
         return state
 
     async def announce(self, group: NewGroup | None) -> None:

@@ -111,7 +111,7 @@ class Aggregator:
         try:
             header = self._channels[worker].recv_header()
         except PeerLost as lost:
-            LOG.warning("%s", lost)
+            LOG.warning("%s", lost.renumber(self._transport.rank_in_job))
             header = Header(Kind.BYE, Flag.LOST)
         if header.kind is Kind.BYE:
             del self._channels[worker]

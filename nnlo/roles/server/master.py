@@ -279,7 +279,7 @@ class Master(Coordinator):
                 reply = self._replies.after_step
             self._replies.awaiting_reply[peer] = reply
         else:
-            raise ProtocolError(f"the master got {header.kind.name} from rank {peer}")
+            raise ProtocolError(f"the master got {header.kind.name} from peer {peer}")
 
     def _on_update(self, peer: int, header: Header) -> None:
         if self._pacer and not self._pacer.receive(peer, header):

@@ -174,7 +174,9 @@ class Worker:
         except PeerLost as lost:
             if lost.peer == self._root:
                 raise
-            LOG.warning("%s: worker %d stops, since it cannot reach the master", lost, self.transport.id)
+            error = lost.renumber(self.transport.rank_in_job)
+            rank = self.transport.rank_in_job(self.transport.id)
+            LOG.warning("%s: worker %d stops, since it cannot reach the master", error, rank)
         await self._engine.close()
 
     async def _train_step(self) -> Header:
@@ -387,7 +389,7 @@ class Worker:
     def _apply_reply(self, reply: Header) -> None:
         """Take over the weights and the batches that a reply brings."""
         if reply.kind not in (Kind.REPLY, Kind.WEIGHTS):
-            raise ProtocolError(f"rank {self.transport.id} expected a reply, not {reply.kind.name}")
+            raise ProtocolError(f"peer {self.transport.id} expected a reply, not {reply.kind.name}")
         if reply.has_payload:
             self._adopt_version(reply.version, reply.samples)
             if reply.kind is Kind.WEIGHTS:

@@ -160,7 +160,7 @@ class PieceDispatcher:
         except PeerLost:  # the exchange of updates reports it
             self._usable.remove(peer)
             return
-        answer = deserialize(link.channel.incoming[HEADER_BYTES : header.nbytes].numpy().tobytes(), f"rank {peer}")
+        answer = deserialize(link.channel.incoming[HEADER_BYTES : header.nbytes].numpy().tobytes(), f"peer {peer}")
         fault = answer.get("fault")
         if header.version == shared.version:
             shared.scores.update(enumerate(map(unpack_score, answer.get("scores", ())), header.first))

@@ -105,7 +105,7 @@ def test_ends_of_a_channel_see_each_others_memory(hosts: tuple[HostEndpoint, Hos
 
 def test_a_channel_is_opened_once(hosts: tuple[HostEndpoint, HostEndpoint]) -> None:
     opened(hosts)
-    with pytest.raises(ProtocolError, match="rank 0 opens a channel to rank 1 twice"):
+    with pytest.raises(ProtocolError, match="peer 0 opens a channel to peer 1 twice"):
         hosts[0].open(7, Box(), 1, hosts[0].alloc(100), 100)
 
 

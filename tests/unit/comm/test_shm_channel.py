@@ -143,5 +143,5 @@ def test_a_message_is_taken_once(ends: Ends) -> None:
     ends.receiver.post_recv()
     ends.send(1, MAX_INLINE_BYTES)
     ends.take()
-    with pytest.raises(ProtocolError, match="no message from rank 0"):
+    with pytest.raises(ProtocolError, match="no message from peer 0"):
         ends.receiver.recv_header()

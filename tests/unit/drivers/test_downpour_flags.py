@@ -114,7 +114,7 @@ def test_so_many_bad_updates_end_the_command_with_1(capsys: pytest.CaptureFixtur
         with pytest.raises(SystemExit) as left:
             TrainingDriver.main([*COMMON, "--epochs", "2", "--max-bad-updates", str(most)])
         assert left.value.code == 1
-        assert f"{count} updates in a row were inf or nan, the last from rank 1" in capsys.readouterr().err
+        assert f"{count} updates in a row were inf or nan, the last from rank 0" in capsys.readouterr().err
         assert json.loads(Path("mlp_t_history.json").read_text())["outcome"].startswith(f"failed: {count} updates")
 
 

@@ -139,7 +139,7 @@ class BlockCall:
                 self._poll(gate.has_all_votes, self._progress)
             if gate.is_shut:
                 raise TrialAborted(
-                    f"rank {self._mail.rank} waits for a rank that has returned: make the calls of nnlo and of "
+                    "this rank waits for a rank that has returned: make the calls of nnlo and of "
                     "trial.comm on all ranks of the block"
                 )
         except BaseException as error:
