@@ -13,7 +13,9 @@ import pytest
 import nnlo
 from nnlo.errors import Preempted
 from nnlo.logs import warn_once
+from nnlo.optimize.function import interrupter
 from tests.support.loops import Alone, batches, classify, dataset, network, train, warnings_of_nnlo
+from tests.support.manual_clock import replace_clock
 from tests.support.rank_files import shared_folder
 
 
@@ -160,11 +162,15 @@ def body_an_error_that_has_broken_the_training_fails_the_trial_even_if_it_is_cau
 
 def body_a_rank_that_hangs_is_interrupted(comm):
     def objective(trial):
+        if trial.number == 0:
+            clock.advance(1001)
         if trial.number == 0 and trial.comm.rank == 1:
             time.sleep(1000)
         return trial.comm.allreduce(1)
 
-    assert column(search(comm, objective, 2, trial_timeout=1), "status") == ["failed", "done"]
+    with replace_clock(interrupter) as clock:
+        result = search(comm, objective, 2, trial_timeout=1000)
+    assert column(result, "status") == ["failed", "done"]
 
 
 def body_what_cannot_work_in_a_block_is_refused(comm):

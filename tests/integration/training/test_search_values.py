@@ -19,6 +19,7 @@ from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.python.config import search_options
 from nnlo.runtime import watchdog
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from tests.support.manual_clock import replace_clock
 from tests.support.search_calls import TRAIN, VAL, build, check_best_model, column
 
 MODEL_FILE = """
@@ -187,18 +188,23 @@ def test_no_trial_finds_an_earlier_model_in_memory(options):
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["forward", "build"])
 def test_a_trial_that_waits_from_the_start_fails_alone(place, monkeypatch):
+    def hang(*_):
+        clock.advance(1001)
+        queue.Queue().get()
+
     def build_waiting(waits):
         if waits == "build":
-            queue.Queue().get()
+            hang()
         model = build()
         if waits == "forward":
-            model.register_forward_hook(lambda *_: queue.Queue().get())
+            model.register_forward_hook(hang)
         return model
 
-    search(build, {"width": [4]})  # which imports what is needed
-    monkeypatch.setattr(watchdog, "MIN_SECONDS", 1.0)
+    monkeypatch.setattr(watchdog, "MIN_SECONDS", 0.4)  # for frequent checks
+    monkeypatch.setattr(watchdog, "_count_bytes_read", lambda: 0)  # earlier reads would count as progress
     monkeypatch.setattr(watchdog, "set_alarm", lambda seconds: None)
-    result = search(build_waiting, {"waits": [place, None]}, trial_timeout=1.4, epochs=1)
+    with replace_clock(watchdog) as clock:
+        result = search(build_waiting, {"waits": [place, None]}, trial_timeout=1000, epochs=1)
     assert result.best_params == {"waits": None}
     assert sum("it hangs" in str(reason) for reason in column(result, "reason")) == 1
 

@@ -17,8 +17,10 @@ import torch
 import nnlo
 from nnlo.errors import OptionsError, Preempted, TrainingError
 from nnlo.logs import warn_once
+from nnlo.optimize.function import interrupter
 from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from tests.support.loops import Alone, batches, classify, dataset, network, train
+from tests.support.manual_clock import replace_clock
 
 POINTS = [{"x": x} for x in range(3)]
 
@@ -203,12 +205,16 @@ def test_the_time_limit_interrupts_a_function_that_waits():
     def objective(trial):
         if trial.number == 1:
             trial.report(5)
+        if trial.number < 2:
+            clock.advance(1001)
         while trial.number < 2:
             with suppress(Exception):
                 queue.Queue().get()
         return 1
 
-    assert column(search(objective, trial_timeout=0.3), "status") == ["failed", "pruned", "done"]
+    with replace_clock(interrupter) as clock:
+        result = search(objective, trial_timeout=1000)
+    assert column(result, "status") == ["failed", "pruned", "done"]
 
 
 def test_an_interrupted_trial_begins_again_with_an_empty_folder():
