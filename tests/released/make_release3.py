@@ -21,12 +21,16 @@ RELEASE = "88aec3ff"
 MID_SEARCH = 110
 
 
-def store_interface():
+def add_names():
     make_format2_interface.add_names()
     make_interface.EXPORTING += " nnlo.loop nnlo.mpi.manager nnlo.train.algo nnlo.train.data nnlo.train.model"
     make_interface.NAMES["nnlo.optimize.python.run"] = "SearchResult"
     make_interface.NAMES["nnlo.runtime.worker_info"] = "WorkerInfo"
     make_interface.ALL_MEMBERS += " Run SearchResult WorkerInfo InitContext UpdateInfo"
+
+
+def store_interface():
+    add_names()
     names = make_interface.describe_names()
     del names["nnlo:Run"]["parameters"]  # only `init` creates a run
     make_format2_interface.store_changes(names, [FORMAT1, make_format2_interface.FORMAT2], release3.FOLDER)
@@ -61,7 +65,7 @@ def resume_loop(name):
     return release3.read_loop_result()
 
 
-def store_runs(kind, names, interrupt, resume):
+def store_runs(kind, names, interrupt, resume, folder=release3.FOLDER):
     files = {}
     results = {}
     for name in names:
@@ -69,8 +73,8 @@ def store_runs(kind, names, interrupt, resume):
             interrupt(name)
             files |= read_folder("stored", name)
             results[name] = resume(name)
-    store_archive(kind, files, release3.FOLDER)
-    (release3.FOLDER / f"{kind}.json").write_text(make_interface.as_lines(results) + "\n")
+    store_archive(kind, files, folder)
+    (folder / f"{kind}.json").write_text(make_interface.as_lines(results) + "\n")
 
 
 PARTS = {

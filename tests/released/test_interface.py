@@ -12,7 +12,12 @@ from nnlo.errors import OptionsError
 from tests.released import interface
 from tests.released.trainings import FORMAT1
 
-RELEASES = [FORMAT1, FORMAT1.with_name("format2"), FORMAT1.with_name("format2") / "release3"]
+RELEASES = [
+    FORMAT1,
+    FORMAT1.with_name("format2"),
+    FORMAT1.with_name("format2") / "release3",
+    FORMAT1.with_name("release4"),
+]
 NAMES = interface.read_names(RELEASES)
 FLAGS = json.loads((FORMAT1 / "flags.json").read_text())
 ALL_FLAGS = interface.read_flags(RELEASES)

@@ -1,0 +1,80 @@
+"""Writes release4/. It was run with commit c7343311, version 0.2.0, and only that commit may write these files:
+
+python -m tests.released.make_release4 [interface] [fits] [searches] [loops]
+"""
+
+import sys
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+import torch
+
+from nnlo.errors import Preempted
+from nnlo.roles.peers.encoded import schemes
+from tests.released import make_format2_interface, make_interface, make_release3, release3, release4
+from tests.released.make_format1 import check_release, scratch_folder
+from tests.released.trainings import FORMAT1, MID_EPOCH
+
+RELEASE = "c7343311"
+#: An epoch of a loop has 8 steps.
+MID_LOOP = 11
+INTERRUPTED_TRIAL = 5
+
+
+def store_interface():
+    make_release3.add_names()
+    make_interface.EXPORTING += " nnlo.reporting.loggers"
+    make_interface.NAMES["nnlo.optimize.python.result"] = "SearchResult"
+    make_interface.NAMES["nnlo.optimize.function.trial"] = "Trial"
+    names = make_interface.describe_names()
+    del names["nnlo:Run"]["parameters"]  # only `init` creates a run
+    del names["nnlo:Trial"]["parameters"]  # and only `search` a trial
+    earlier = [FORMAT1, make_format2_interface.FORMAT2, release3.FOLDER]
+    make_format2_interface.store_changes(names, earlier, release4.FOLDER)
+
+
+def interrupt_fit(name):
+    with patch.object(schemes, "SlicedMean", wraps=schemes.SlicedMean) as sliced, pytest.raises(Preempted):
+        release4.fit(name, MID_EPOCH)
+    assert sliced.called, name
+
+
+def interrupt_search(name):
+    with pytest.raises(Preempted):
+        release4.search(name, INTERRUPTED_TRIAL)
+
+
+def interrupt_loop(name):
+    job = release4.launch_loop(name, MID_LOOP, forks=False)
+    assert job.code == Preempted.exit_code, job
+
+
+def finish_loop(name):
+    job = release4.launch_loop(name, forks=False)
+    assert job.code == 0, job
+    return release4.read_loop_result()
+
+
+def resume_loop(name):
+    resumed = finish_loop(name)
+    with scratch_folder():
+        unbroken = finish_loop(name)
+    assert resumed["weights"] == pytest.approx(unbroken["weights"], abs=1e-7), name  # sign differs in the last bit
+    return {**resumed, "weights": unbroken["weights"]}
+
+
+store_runs = partial(make_release3.store_runs, folder=release4.FOLDER)
+PARTS = {
+    "interface": store_interface,
+    "fits": lambda: store_runs("fits", release4.FITS, interrupt_fit, release4.fit),
+    "searches": lambda: store_runs("searches", release4.SEARCHES, interrupt_search, release4.search),
+    "loops": lambda: store_runs("loops", release4.LOOPS, interrupt_loop, resume_loop),
+}
+
+if __name__ == "__main__":
+    check_release(RELEASE)
+    torch.set_num_threads(1)
+    release4.FOLDER.mkdir(exist_ok=True)
+    for part in sys.argv[1:] or PARTS:
+        PARTS[part]()
