@@ -62,9 +62,8 @@ def search(argv: Sequence[str] | None = None) -> None:
     space = config.space = _load_space(config)
     plan = run_on_all_sync(lambda: config.build_plan(space), undo=lambda _: None)
     config.follow_stored_search(comm)
-    servers = user_options.get("n_servers", RanksArguments.n_servers)
     if config.blocks is not None:
-        config.device_options = assign_device(comm, config.blocks, config.devices, servers)
+        config.device_options = assign_device(comm, config.blocks, config.devices, config.servers)
     if config.output.dry_run:
         print_dry_run(comm, config, space, plan.trials)
         return

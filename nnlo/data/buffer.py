@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice
 from typing import Any, Protocol, TypeAlias
 
 import numpy as np
@@ -100,7 +101,7 @@ class ShuffleBuffer:
         self._dtype = dtype
         self._rows_per_read = rows_per_read or order.buffer
         self._cache: OrderedDict[int, PendingWindow] = OrderedDict()
-        self._capacity = KEPT_WINDOWS + data.preloading
+        self._capacity = (KEPT_WINDOWS + data.preloading) * order.streams
         executor = ThreadPoolExecutor(1, "preloading") if data.preloading else None
         self.submit = executor.submit if executor else _run_now
         self._expected: list[int] = []
@@ -158,7 +159,7 @@ class ShuffleBuffer:
         last = next(reversed(self._cache), None)
         in_use = {last, *keep}
         ahead = (window for window in upcoming if window not in in_use)
-        self._expected = [window for window, _ in zip(ahead, range(self._data.preloading), strict=False)]
+        self._expected = list(islice(ahead, self._data.preloading * self._order.streams))
         for window in self._expected:
             if window not in self._cache:
                 self.start_reading(window, {*in_use, *self._expected})

@@ -14,6 +14,7 @@ from nnlo.tensors.structure import list_arrays, map_leaves
 
 #: BatchNorm refuses a single sample, and `squeeze()` removes its batch axis.
 LEAST_PART = 2
+ALL_ROWS = slice(0, None)
 
 
 def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> list[slice]:
@@ -46,6 +47,37 @@ def choose_least_part(batch_size: int, workers: int) -> int:
     if batch_size < workers:
         refuse(SMALL_BATCH, samples=batch_size, workers=workers)
     return min(LEAST_PART, batch_size // workers)
+
+
+class BatchCut:
+    """A worker's part of each global batch. Loaders ask for it by the batch's place, since they read ahead.
+
+    Args:
+        batch_size: The samples of a full batch.
+        worker: The worker, from 0.
+        workers: The number of workers.
+
+    Raises:
+        OptionsError: If a full batch has fewer samples than there are workers.
+    """
+
+    def __init__(self, batch_size: int, worker: int, workers: int) -> None:
+        self._batch_size = batch_size
+        self.resize(worker, workers)
+
+    def resize(self, worker: int, workers: int) -> None:
+        """Cut for another group of workers. Parts that were read ahead have to be read again."""
+        self._worker = worker
+        self._workers = workers
+        self._least = choose_least_part(self._batch_size, workers)
+
+    def shares(self, epoch: int, k: int) -> Sequence[int]:
+        """The shares of all workers in batch k of an epoch."""
+        return [1] * self._workers
+
+    def rows(self, epoch: int, k: int, samples: int) -> slice:
+        """This worker's rows of batch k of an epoch, which has `samples` samples."""
+        return cut_batch(samples, self.shares(epoch, k), self._least)[self._worker]
 
 
 def check_first_axis(batch: Any, samples: int) -> None:

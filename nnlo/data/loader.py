@@ -23,6 +23,7 @@ from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Arrays, Data, are_empty_labels, as_list, count_batch, count_rows, split_batch
 from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
+from nnlo.data.cut import ALL_ROWS, BatchCut, take_part
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
@@ -44,6 +45,10 @@ class Batch:
     y: Any
     samples: int
     fault: str | None = None
+
+
+#: The part of a worker for which a short batch has no sample left.
+EMPTY_PART = Batch([], [], 0)
 
 
 class NumpyFloats(np.ndarray[Any, Any]):
@@ -74,6 +79,11 @@ class BatchLoader(ABC):
     draws_random_numbers = False
     #: Tells the user's code where in the training a batch is; None if the batches are not for training.
     locator: BatchLocator | None = None
+    #: Chooses the rows of each batch to read; None for all.
+    cut: BatchCut | None = None
+
+    def _own_rows(self, epoch: int, k: int, samples: int) -> slice:
+        return self.cut.rows(epoch, k, samples) if self.cut else ALL_ROWS
 
     def _worker_context(self, epoch: int, k: int) -> AbstractContextManager[object]:
         """The context in which the user's code makes batch k of an epoch."""
@@ -144,9 +154,14 @@ class IndexedLoader(BatchLoader):
         self._pending_windows: dict[tuple[int, int], list[int]] = {}
 
     def read(self, epoch: int, k: int) -> Batch | None:
-        return self._assemble(self._order.batch_pieces(epoch, k)) if k < self._order.batches else None
+        return self._assemble(self._pieces(epoch, k)) if k < self._order.batches else None
+
+    def _pieces(self, epoch: int, k: int) -> list[WindowSlice]:
+        return self._order.batch_pieces(epoch, k, self._own_rows(epoch, k, self.batch_size(k)))
 
     def _assemble(self, pieces: Sequence[WindowSlice]) -> Batch:
+        if not pieces:
+            return EMPTY_PART
         parts = [self._gather(piece) for piece in pieces]
         if len(parts) == 1:
             x, y = parts[0]
@@ -155,10 +170,11 @@ class IndexedLoader(BatchLoader):
         return _pair_batch(x, y, sum(piece.stop - piece.start for piece in pieces))
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
-        if self._order.shortest_window < self._order.batch:  # a batch may span more windows than there is room for
+        # A batch may span more windows than there is room for.
+        if self._order.shortest_window * self._order.streams < self._order.batch:
             return super().read_ahead(epoch, k, upcoming, submit)
         self._buffer.submit = submit
-        pieces = self._order.batch_pieces(epoch, k)
+        pieces = self._pieces(epoch, k)
         windows = [piece.window for piece in pieces]
         keep = {*windows, *chain.from_iterable(self._pending_windows.values())}
         reads = [self._buffer.start_reading(window, keep) for window in windows]
@@ -184,7 +200,10 @@ class IndexedLoader(BatchLoader):
 
     def preload(self, upcoming: Sequence[BatchSpan], keep: Collection[int] = ()) -> None:
         if self._preloads:
-            self._buffer.preload((window for span in upcoming for window in self._order.windows_of(span)), keep)
+            self._buffer.preload((window for span in upcoming for window in self._windows_of(span)), keep)
+
+    def _windows_of(self, span: BatchSpan) -> Iterable[int]:
+        return self._order.windows_of(span, self._own_rows(span.epoch, span.first, self._order.batch))
 
     def _gather(self, piece: WindowSlice) -> tuple[Tensors, Tensors]:
         x, y = self._buffer[piece.window]
@@ -247,6 +266,28 @@ class GeneratorLoader(BatchLoader):
         if self.locator and hasattr(self.data, "set_epoch"):
             self.data.set_epoch(epoch)
         yield from islice(self.data.checked_batches(), self.turn[0], None, self.turn[1])
+
+
+class SplitGeneratorLoader(GeneratorLoader):
+    """Reads every batch of a generator, and keeps this worker's rows.
+
+    To read a batch again, as after the loss of a worker, it runs the generator from the start of the epoch.
+    """
+
+    _next = (0, 0)
+
+    def read(self, epoch: int, k: int) -> Batch | None:
+        if (epoch, k) != self._next:
+            self._epoch = None
+        self._next = (epoch, k + 1)
+        batch = super().read(epoch, k)
+        return batch and take_samples(batch, self._own_rows(epoch, k, batch.samples))
+
+
+def take_samples(batch: Batch, rows: slice) -> Batch:
+    """Some samples of a batch. Raises OptionsError unless each of its arrays has a row for each sample."""
+    x, y = (take_part(side, rows, batch.samples) for side in (batch.x, batch.y))
+    return Batch(x, y, len(range(batch.samples)[rows]))
 
 
 def make_batch(data: Data, x: Any, y: Any, dtype: torch.dtype, samples: int | None = None) -> Batch:

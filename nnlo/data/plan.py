@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from nnlo.data.base import Array, Data, as_list, count_rows, describe_form
+from nnlo.data.cut import BatchCut
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, BatchLoader, as_batch, cast_numpy_floats
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
@@ -111,6 +112,8 @@ class TrainingDataPlan:
         locator: Says where in the training a batch of this rank is.
         index: The samples of all ranks, if they are in files.
         generated_batches: About how many batches the generators of all workers make in an epoch; 0 without them.
+        generated_size: The samples in the first batch of a worker's generator; 0 without one.
+        cut: This worker's part of each batch, which its loader follows; None if workers take whole batches.
     """
 
     samples: int
@@ -127,6 +130,8 @@ class TrainingDataPlan:
     locator: BatchLocator = field(kw_only=True)
     index: SampleIndex | None = field(default=None, kw_only=True)
     generated_batches: int = field(default=0, kw_only=True)
+    generated_size: int = field(default=0, kw_only=True)
+    cut: BatchCut | None = field(default=None, kw_only=True)
 
     @property
     def batches(self) -> int:

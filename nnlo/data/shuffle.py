@@ -14,12 +14,13 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, chain, zip_longest
 
 import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.data.base import Span
+from nnlo.data.cut import ALL_ROWS, cut_batch
 from nnlo.data.index import slice_spans
 from nnlo.data.scheduler import BatchSpan
 
@@ -58,6 +59,8 @@ class SampleOrder(ABC):
     samples: int
     batch: int
     buffer: int
+    #: The number of windows that are in use side by side.
+    streams = 1
 
     @property
     def batches(self) -> int:
@@ -89,12 +92,21 @@ class SampleOrder(ABC):
         """The numbers of a window's samples in the file list, in ascending order."""
         return [self.bounds(window)]
 
-    @abstractmethod
-    def batch_pieces(self, epoch: int, k: int) -> list[WindowSlice]:
-        """The pieces of windows that make up batch k, in order."""
+    def batch_pieces(self, epoch: int, k: int, rows: slice = ALL_ROWS) -> list[WindowSlice]:
+        """The pieces of windows that make up these rows of batch k, in order."""
+        spans = slice_spans(self._positions(k), *rows.indices(self.samples)[:2])
+        return [piece for start, stop in spans for piece in self._pieces_between(epoch, start, stop)]
 
-    def windows_of(self, batches: BatchSpan) -> Iterable[int]:
-        """The windows that a span of batches reads, in order, each once."""
+    def _positions(self, k: int) -> list[Span]:
+        """Where the samples of batch k are in an epoch's order."""
+        return [self.span(k)]
+
+    @abstractmethod
+    def _pieces_between(self, epoch: int, start: int, stop: int) -> list[WindowSlice]:
+        """The pieces of windows at the positions [start, stop) of an epoch's order, which belong to one batch."""
+
+    def windows_of(self, batches: BatchSpan, rows: slice = ALL_ROWS) -> Iterable[int]:
+        """The windows that a span of batches reads, in order, each once; at least the windows for their `rows`."""
         start, stop = self.span(batches.first, batches.count)
         return self._windows_between(batches.epoch, start, stop) if start < stop else ()
 
@@ -116,8 +128,7 @@ class SequentialOrder(SampleOrder):
         """With windows of about `buffer` samples."""
         return cls(samples, batch, max(1, buffer // batch) * batch)
 
-    def batch_pieces(self, epoch: int, k: int) -> list[WindowSlice]:
-        start, stop = self.span(k)
+    def _pieces_between(self, epoch: int, start: int, stop: int) -> list[WindowSlice]:
         window = start // self.buffer
         begin = window * self.buffer
         return [WindowSlice(window, identity_order(min(self.buffer, self.samples)), start - begin, stop - begin)]
@@ -141,15 +152,14 @@ class WindowShuffle(SampleOrder):
         self.buffer = buffer
         self.seed = seed
         self._window_order = lru_cache(maxsize=2)(self._permute_windows)
-        self._sample_order = lru_cache(maxsize=4)(self._permute_samples)
+        self._sample_order = lru_cache(maxsize=4 * self.streams)(self._permute_samples)
 
     @property
     def batches(self) -> int:
         return count_training_batches(self.samples, self.batch)
 
-    def batch_pieces(self, epoch: int, k: int) -> list[WindowSlice]:
+    def _pieces_between(self, epoch: int, start: int, stop: int) -> list[WindowSlice]:
         order, ends = self._window_order(epoch)
-        start, stop = self.span(k)
         pieces = []
         i = bisect_right(ends, start)
         while start < stop:
@@ -243,3 +253,40 @@ class StratifiedShuffle(WindowShuffle):
         first = epoch * self.num_windows if self.redraws else 0
         order = [first + window for window in (*full, *range(self._full_windows, self.num_windows))]
         return order, list(accumulate(high - low for low, high in map(self.bounds, order)))
+
+
+class StreamedShuffle(StratifiedShuffle):
+    """A stratified order whose batches can be split without every worker reading all windows.
+
+    An epoch's order is divided into a fixed number of streams, and each stream fills the same rows of every batch. So
+    the order does not depend on the workers, and a worker reads only the streams that its rows touch. A last batch of
+    another size takes the end of the order.
+    """
+
+    streams = 16
+
+    def __init__(self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool) -> None:
+        super().__init__(edges, batch, buffer, seed, redraws)
+        self._full_batches = self.batches - (self.samples % batch > 0)
+        self._stream_rows = cut_batch(batch, [1] * min(batch, self.streams), least=1)
+
+    def _positions(self, k: int) -> list[Span]:
+        if k >= self._full_batches:
+            return [self.span(k)]
+        return [self._stream_span(stream, k, k + 1) for stream in self._stream_rows]
+
+    def _stream_span(self, stream: slice, first: int, stop: int) -> Span:
+        """The positions that the full batches [first, stop) take from the stream that fills these rows."""
+        begin = stream.start * self._full_batches
+        width = stream.stop - stream.start
+        return begin + first * width, begin + stop * width
+
+    def windows_of(self, batches: BatchSpan, rows: slice = ALL_ROWS) -> Iterable[int]:
+        stop = min(batches.stop, self._full_batches)
+        if batches.first >= stop:
+            return super().windows_of(batches)
+        low, high, _ = rows.indices(self.batch)
+        touched = [stream for stream in self._stream_rows if stream.start < high and low < stream.stop]
+        spans = [self._stream_span(stream, batches.first, stop) for stream in touched]
+        in_turn = zip_longest(*(self._windows_between(batches.epoch, *span) for span in spans))
+        return (window for window in chain.from_iterable(in_turn) if window is not None)

@@ -94,7 +94,7 @@ def choose_world(comm: Any, wait: str, transport: str, master_trains: bool = Fal
     """The world in which the ranks of `comm` run: MPI, this process alone, or a virtual clock."""
     if isinstance(comm, World):
         if master_trains and not comm.hosts_coordinator:
-            raise OptionsError("--master-trains is not available in searches and on the virtual clock: drop it")
+            raise OptionsError("--master-trains is not available on the virtual clock: drop it")
         return comm
     if comm is None:
         return LocalWorld(2)

@@ -15,6 +15,7 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
+from nnlo.data.cut import BatchCut
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch, make_evaluation_order
 from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
 from nnlo.data.fold import Fold
@@ -63,11 +64,16 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
     if isinstance(data, DatasetData | IterableData):  # ranks compare their samples, and must see the same stream
         data.processes.set_seed(derive_seed(job.seed, SeedPurpose.LOADERS))
     if data.makes_batches:
-        return await plan_generator(transport, job, data, unsharded_copy(job, data), is_classification(job))
-    if isinstance(data, DatasetData):
-        return await _plan_dataset(transport, job, data)
-    data.file_names = job.train_files
-    return await _plan_files(transport, job, data)
+        plan = await plan_generator(transport, job, data, unsharded_copy(job, data), is_classification(job))
+    elif isinstance(data, DatasetData):
+        plan = await _plan_dataset(transport, job, data)
+    else:
+        data.file_names = job.train_files
+        plan = await _plan_files(transport, job, data)
+    if not job.splits_batches:
+        return plan
+    cut = await run_on_all(transport, partial(BatchCut, job.data.batch_size, data.worker, data.num_workers))
+    return replace(plan, cut=cut)
 
 
 async def index_training_data(
@@ -112,7 +118,8 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     await run_on_all(
         transport, partial(data.processes.set_seed, derive_seed(job.seed, SeedPurpose.LOADERS, data.worker))
     )
-    sample = await run_on_all(transport, partial(read_first_rows, data, index))
+    batch_parts = job.batch_parts if job.splits_batches else 1
+    sample = await run_on_all(transport, partial(read_first_rows, data, index, batch_parts))
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
     if data.sampler:
@@ -181,6 +188,8 @@ def _make_locator(job: Job, data: Data, pools: tuple[int, ...]) -> BatchLocator:
     """The locator for this rank's batches, given those of the common pool or of each worker's own."""
     if len(pools) > 1:
         return BatchLocator(data.worker, data.num_workers, pools[data.worker])
+    if job.splits_batches:
+        return BatchLocator(data.worker, data.num_workers, pools[0])
     is_lockstep = job.algorithm.synchronous or job.algorithm.pattern is Pattern.COLLECTIVE
     return BatchLocator(data.worker, data.num_workers, pools[0], data.num_workers, is_lockstep)
 

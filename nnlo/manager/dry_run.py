@@ -115,6 +115,8 @@ def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_L
     batch = job.data.batch_size
     if job.data.is_full_batch:
         share = f"all in each step, in pieces of {batch}"
+    elif job.splits_batches:
+        share = f"batches of {batch}, each in {pluralize(workers, 'part')}"
     elif UNBOUNDED in pools:
         share = "each worker makes its own batches"
     elif len(pools) > 1:

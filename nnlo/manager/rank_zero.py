@@ -20,6 +20,7 @@ from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure
 from nnlo.manager.result import save_result, watch_all_tensors
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
+from nnlo.reporting.advice import announce_server_wait
 from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.loggers.learning_check import LearningCheck
 from nnlo.reporting.loggers.progress import ProgressLogger
@@ -31,6 +32,7 @@ from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.coordinator.checkpointer import load_callback_states
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import make_coordinator
+from nnlo.roles.plan import Backend
 from nnlo.runtime.status import describe_ending
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.storage.io.export import ModelExporter
@@ -242,6 +244,10 @@ async def _write_results(
         history["workers"] = dict(filter(None, await all_gather_object(transport, None)))
     measurements, spans = await reporting.observation.end(transport)
     history.update(measurements)
+    waits = [seconds for seconds in await all_gather_object(transport, None) if seconds is not None]
+    if coordinator.plan.backend is Backend.MESSAGES and not (failed or transport.is_one_process):
+        earlier = history["restored"][-1]["seconds"] if history.get("restored") else 0.0
+        announce_server_wait(coordinator.job, waits, history["seconds"] - earlier)
     try:
         callbacks.on_train_end(history["epochs"][-1] if history["epochs"] else {})
     finally:

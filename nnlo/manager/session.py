@@ -34,11 +34,13 @@ from nnlo.manager.schedule_check import (
     describe_epoch_steps,
 )
 from nnlo.manager.setup.generator_setup import follow_torch_group
+from nnlo.manager.setup.loader_generator import align_generators
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.setup.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
+from nnlo.reporting.advice import announce_batch_norm, describe_global_batch
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
@@ -131,7 +133,7 @@ class Session:
         job = await run_on_all(transport, partial(self._job_with_files, transport.rank == 0))
         with CachedFiles(job) as cache, ExitStack() as loan:
             with report_if_slow("copying the data files"):
-                job = await _follow_earlier_run(transport, await cache.copy_files(transport))
+                job = await _follow_earlier_run(transport, await cache.copy_files(transport), loan)
             job, context = await prepare_rank(transport, job, assignment.devices[transport.rank], loan)
             if transport.rank == 0:
                 select_saved_tensors(context.module, job.config.output.save_trainable_only)
@@ -273,7 +275,7 @@ class Session:
         watchdog = self.state.guard.watchdog
         watchdog.name = f"rank {rank} on {host}"
         try:
-            await run_role(transport, job, replace(context, watchdog=watchdog))
+            waited = await run_role(transport, job, replace(context, watchdog=watchdog))
         finally:
             watchdog.end()
             if context.team:
@@ -290,6 +292,7 @@ class Session:
                 await raise_on_all(transport, None)
                 await all_gather_object(transport, None)
         await self.reporting.observation.end(transport)
+        await all_gather_object(transport, waited)
         await raise_on_all(transport, None)
 
     def _log_start(self, job: Job, context: RankContext, assignment: DeviceAssignment) -> None:
@@ -308,9 +311,11 @@ class Session:
             if job.loop
             else describe_epoch_steps(job, context.train_data)
         )
+        batch = describe_global_batch(job, context.train_data)
         name = adapter_of(context.module).display_name(job.builder.name)
-        summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, steps]))
-        announce(summary, job.config.verbose and bool(job.scheduler or job.loop or job.counts_batches))
+        summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, batch, steps]))
+        announce(summary, job.config.verbose and bool(job.scheduler or job.loop or job.counts_batches or batch))
+        announce_batch_norm(job, context.module)
         LOG.info("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
 
@@ -356,12 +361,13 @@ def _try_scheduler(job: Job, context: RankContext) -> SchedulerLength | None:
     return None
 
 
-async def _follow_earlier_run(transport: Transport, job: Job) -> Job:
+async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack) -> Job:
     """The job with the seed and the scale of the run that it resumes or repeats, or else with rank 0's own."""
     earlier = await run_on_rank_zero(transport, partial(earlier_fingerprint, job))
     earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
+    job = await align_generators(transport, job, earlier, cleanup)
     return await run_on_all(transport, partial(job.scaled, earlier))
 
 

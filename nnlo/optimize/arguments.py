@@ -29,7 +29,8 @@ class SearchArguments(Options):
 
     block_size: int = option(
         2,
-        help="ranks that train each trial, a master and its workers; rank 0 coordinates and is in no block",
+        help="ranks that train each trial, a master and its workers, or with --split-batches only workers; rank 0 "
+        "coordinates and is in no block",
         metavar="N",
         at_least=2,
     )

@@ -266,6 +266,12 @@ class SearchConfig:
             overrides |= choose_fold_data(self.search, self.resolved, given["train_split"])
         return overrides
 
+    @property
+    def servers(self) -> int:
+        """The number of ranks at the start of a block that are no workers."""
+        given = build_options(RanksArguments, self._options)
+        return 0 if self._options.get("master_trains", given.split_batches) else given.n_servers
+
     def topology(self, ranks: int) -> Topology:
         """The roles of so many ranks in a training of this search. Raises OptionsError if they cannot take them."""
         given = build_options(RanksArguments, self._options)

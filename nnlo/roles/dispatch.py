@@ -49,18 +49,22 @@ def make_coordinator(job: Job, context: RankContext, observers: Observers) -> Co
     return context.choose(role)(context.exchange_group, job, context, observers)
 
 
-async def run_role(transport: Transport, job: Job, context: RankContext) -> None:
-    """Run the role of a rank other than 0 until training ends. `transport` is the group of all ranks."""
+async def run_role(transport: Transport, job: Job, context: RankContext) -> float | None:
+    """Run the role of a rank other than 0 until training ends. `transport` is the group of all ranks.
+
+    Returns:
+        The seconds that a worker has waited for its parameter server; None for other roles.
+    """
     group = context.exchange_group
     if group is not None and group.id in list_assistants(group, job, context):
         assistant = ValidationAssistant(group, job, context)
-        await _run_training(transport, job, replace(context, idle_wait=assistant.wait))
+        waited = await _run_training(transport, job, replace(context, idle_wait=assistant.wait))
         await assistant.serve_until_dismissed()
-    else:
-        await _run_training(transport, job, context)
+        return waited
+    return await _run_training(transport, job, context)
 
 
-async def _run_training(transport: Transport, job: Job, context: RankContext) -> None:
+async def _run_training(transport: Transport, job: Job, context: RankContext) -> float | None:
     group = context.exchange_group
     plan = context.plan
     if group is None:
@@ -70,9 +74,12 @@ async def _run_training(transport: Transport, job: Job, context: RankContext) ->
     elif job.topology.nodes[transport.rank].role is Role.SERVER:
         await SliceServer(group, job, context).run()
     elif plan.pattern is Pattern.SERVER:
-        await _server_worker_class(context)(group, job, context).run()
+        worker = _server_worker_class(context)(group, job, context)
+        await worker.run()
+        return worker.reply_wait
     else:
         await run_peer(context.choose(_peer_worker_class(plan)), group, job, context)
+    return None
 
 
 def _peer_worker_class(plan: ExchangePlan) -> type[PeerWorker]:

@@ -226,13 +226,17 @@ class Algo:
             )
         return algo
 
+    @property
+    def has_user_rate(self) -> bool:
+        """Whether the user's options, optimizer or model file set the learning rate."""
+        name = getattr(self.mode_options, "worker_optimizer", self._given_optimizer)
+        return has_rate(self.chosen) or brings_rate(name) or has_rate(self.recipe_defaults or {})
+
     def auto_scale(self, has_scheduler: bool, has_warmup: bool) -> AutoScale | None:
         """The request to scale a run, which may have a scheduler or a warm-up of the user's; None if it is off."""
-        name = getattr(self.mode_options, "worker_optimizer", self._given_optimizer)
-        gives_rate = has_rate(self.chosen) or has_scheduler or brings_rate(name)
+        gives_rate = has_scheduler or self.has_user_rate
         is_for_recipe = False
         if self.recipe_defaults is not None:
-            gives_rate |= has_rate(self.recipe_defaults)
             is_for_recipe = gives_rate or _is_sgd_with_momentum(self.optimizer)
         keeps_rate = gives_rate and not self._scale
         if self._scale == "off" or (keeps_rate and not is_for_recipe):

@@ -97,6 +97,7 @@ def fingerprint(
         **job.seeds.recorded(),
         "files": files,
         "order": order,
+        **({"generator": job.generator_state} if job.generator_state else {}),
         **({"gem_adaptive": True} if getattr(getattr(algorithm, "options", None), "gem_adaptive", False) else {}),
         **({"scale": job.scale.recorded()} if job.scale else {}),
     }

@@ -17,6 +17,7 @@ from nnlo.algos import Algorithm, CollectiveAlgorithm, GossipAlgorithm, InitCont
 from nnlo.algos.scaling import Situation
 from nnlo.data.base import Data
 from nnlo.data.datasets.samplers import SampledEpochs
+from nnlo.data.datasets.seeded_order import with_seeded_order
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.h5 import H5Data
 from nnlo.data.partition import DataSplit
@@ -59,10 +60,12 @@ class Job:
         rounds_in_epochs: The length of `rounds` in epochs, with a fraction; None without `rounds`.
         has_default_metrics: The user has named no metrics, so a step or a model with a loss of its own has none.
         is_optimizer_chosen: The user or the model file has named the optimizer.
+        has_user_rate: The learning rate is the user's choice.
         auto_scale: The request to fit the job to its number of workers; None if there is none.
         scale: What `scaled` has made of it; None if nothing has changed.
         seeds: What its random numbers follow from.
         loop: The user's own loop, if that computes the gradients.
+        generator_state: The first state of the user's generator that orders split batches, in base64.
         built_modules: What the builder has returned for each rank of this process.
     """
 
@@ -87,10 +90,12 @@ class Job:
     rounds_in_epochs: float | None = None
     has_default_metrics: bool = False
     is_optimizer_chosen: bool = True
+    has_user_rate: bool = False
     auto_scale: AutoScale | None = None
     scale: Scale | None = None
     snapshots_per_epoch: int = 0
     loop: OwnLoop | None = None
+    generator_state: str | None = None
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)
 
     @classmethod
@@ -104,8 +109,12 @@ class Job:
         if loss.step.training or loss.step.prefers_model_loss:
             data = _with_optional_labels(data)
             val_data = None if val_data is None else _with_optional_labels(val_data)
+        chooses_samples = config.train_split is not None or config.data_loading.classes or data.is_full_batch
+        if config.ranks.split_batches and not chooses_samples:
+            data = with_seeded_order(data, val_data)
         if not training.rounds:
             config.schedule.checked(training.epochs)
+        has_scheduler = bool(config.scheduler or builder.get_scheduler)
         return cls(
             config=config,
             data=data,
@@ -127,7 +136,8 @@ class Job:
             data_split=None if data_split is None else DataSplit.of(data_split),
             seeds=JobSeeds(training.seed, training.seed),
             scheduler=choose_scheduler(config.schedule, config.scheduler, builder.get_scheduler),
-            auto_scale=algo.auto_scale(bool(config.scheduler or builder.get_scheduler), config.has_warmup),
+            has_user_rate=has_scheduler or algo.has_user_rate,
+            auto_scale=algo.auto_scale(has_scheduler, config.has_warmup),
             snapshots_per_epoch=sum(each.per_epoch for each in config.callbacks if isinstance(each, SnapshotKeeper)),
         )
 

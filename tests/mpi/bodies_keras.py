@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from torch.utils.data import DataLoader
 
 import nnlo
 from tests.support.keras_models import CASES, callbacks_that_change_things, check_against_keras, two_outputs
@@ -39,3 +40,33 @@ def body_predictions_follow_the_shuffle_of_rank_0(comm: Any, form) -> None:
 
     model = keras.Sequential([keras.Input((1,), name="x"), keras.layers.Dense(1, kernel_initializer="ones")])
     assert np.allclose(nnlo.predict(model, Shuffled(comm.rank), comm=comm), Shuffled(0).rows)
+
+
+@pytest.mark.parametrize("form", ["DataLoader", "PyDataset"])
+def body_split_batches_give_the_weights_of_keras(comm: Any, form) -> None:
+    keras = pytest.importorskip("keras")
+    x = np.random.default_rng(0).normal(size=(23, 4)).astype("float32")
+    y = x[:, :3].argmax(1)
+
+    class Batches(keras.utils.PyDataset):
+        def __len__(self):
+            return 4
+
+        def __getitem__(self, number):
+            return x[7 * number :][:7], y[7 * number :][:7]
+
+    def build():
+        keras.utils.set_random_seed(0)
+        model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(3, "softmax", kernel_regularizer="l2")])
+        rate = keras.optimizers.schedules.CosineDecay(0.05, 8)
+        model.compile(keras.optimizers.Adam(rate), "sparse_categorical_crossentropy")
+        return model
+
+    plain = build()
+    losses = plain.fit(x, y, batch_size=7, epochs=2, shuffle=False, verbose=0).history["loss"]
+    model = build()
+    data = Batches() if form == "PyDataset" else DataLoader(list(zip(x, y, strict=True)), 7)
+    history = nnlo.fit(model, data, epochs=2, split_batches=True, comm=comm, verbose=False)
+    assert [entry["loss"] for entry in history["epochs"]] == pytest.approx(losses, abs=1e-5)
+    for weights, expected in zip(model.get_weights(), plain.get_weights(), strict=True):
+        np.testing.assert_allclose(weights, expected, atol=1e-5)

@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 from nnlo.comm.agreement import all_gather_object, try_call
 from nnlo.comm.backoff import Backoff
@@ -23,7 +23,7 @@ from nnlo.comm.mpi.lifecycle import MPI, has_ulfm
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.mpi.recovery import FATAL, complete_collectives, count_collectives, discard_messages, list_sends
 from nnlo.comm.mpi.transport import MpiTransport
-from nnlo.comm.mpi.world import MpiFailures, MpiWorld
+from nnlo.comm.mpi.world import HostingWorld, MpiFailures, MpiWorld
 from nnlo.errors import (
     LauncherLost,
     NnloError,
@@ -57,7 +57,7 @@ class TrialWorld(MpiWorld):
         setup_comm = comm.Dup()
         failures = MpiFailures(setup_comm) if has_ulfm() else None
         engine = ProgressEngine(None, setup_comm, failures, rank_in_job=self.rank_in_job)
-        self._setup_transport = MpiTransport(setup_comm, tuple(range(self.size)), False, engine)
+        self._setup_transport = MpiTransport(setup_comm, tuple(range(comm.size)), False, engine)
         self.has_lost_ranks = False
 
     def run(self, main: Main[T]) -> T | None:
@@ -71,7 +71,7 @@ class TrialWorld(MpiWorld):
         self._number = self._number % MAX_RUN_NUMBER + 1
         transport.engine.liveness.alarm = partial(self._raise_if_alarmed, transport.engine.liveness)
         try:
-            result = run_coroutine(main(transport))
+            result = run_coroutine(self._run_rank(main, transport))
         except FATAL as fault:
             if transport.engine.liveness.failures and isinstance(fault, PeerLost):
                 transport.engine.close()
@@ -118,7 +118,7 @@ class TrialWorld(MpiWorld):
             reports = run_coroutine(all_gather_object(self._setup_transport, failure))
         except LauncherLost as fault:
             self.abort(fault)
-        if len(reports) < self.size:
+        if len(reports) < self.comm.size:
             self.has_lost_ranks = True
             reports.append("a rank has died")
         if failed := list(dict.fromkeys(filter(None, reports))):
@@ -131,7 +131,8 @@ class TrialWorld(MpiWorld):
         return False
 
     def _others(self, liveness: LivenessMonitor) -> list[int]:
-        return [rank for rank in range(self.comm.size) if rank != self.comm.rank and rank not in liveness.lost]
+        lost = {peer - self._first_peer for peer in liveness.lost}
+        return [rank for rank in range(self.comm.size) if rank != self.comm.rank and rank not in lost]
 
     def _raise_if_alarmed(self, liveness: LivenessMonitor) -> None:
         if self._has_alarm(liveness):
@@ -189,3 +190,11 @@ class TrialWorld(MpiWorld):
         if transport.engine.liveness.failures or not (failed or self._has_alarm(transport.engine.liveness)):
             return
         discard_messages(transport.comms())
+
+
+class HostingTrialWorld(TrialWorld, HostingWorld):
+    """Such a world whose ranks are all workers."""
+
+    def _fail(self, error: BaseException) -> NoReturn:
+        """Raise the error in the first worker, which ends the trial."""
+        raise error

@@ -208,7 +208,7 @@ class HostingWorld(MpiWorld):
             if transport.rank > 0:
                 return await main(JointTransport(transport, loopback))
             random = stack.enter_context(RandomStates())
-            coordinator = HostedCoordinator(main(CoordinatorTransport(transport, loopback)), random, self.abort)
+            coordinator = HostedCoordinator(main(CoordinatorTransport(transport, loopback)), random, self._fail)
             if self.outlives_errors:
                 stack.callback(coordinator.close)
             engine.coordinator = coordinator
@@ -223,6 +223,10 @@ class HostingWorld(MpiWorld):
             await transport.wait([has_ended])
             result: T = coordinator.result
             return result
+
+    def _fail(self, error: BaseException) -> NoReturn:
+        """Called for an error of the coordinator that the workers know nothing of."""
+        self.abort(error)
 
 
 def _describe_error(error: BaseException, where: str) -> str:

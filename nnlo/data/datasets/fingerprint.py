@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from nnlo.data.order_digest import to_numpy
+from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.tensors.structure import is_array, map_leaves
 
 #: The numbers of a fingerprint. Each part of a sample adds to one of them, in turn.

@@ -18,7 +18,7 @@ from nnlo.data.base import split_batch
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
-from nnlo.data.loader import Batch, BatchLoader, PendingBatch, Submit, make_batch, mix_seed
+from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, make_batch, mix_seed
 from nnlo.data.scheduler import BatchLocator, BatchSpan, find_share
 from nnlo.data.shuffle import count_training_batches
 
@@ -146,7 +146,14 @@ class DatasetLoader(BatchLoader):
         return step * self.stride + worker
 
     def _rows(self, epoch: int, k: int) -> Any:
-        return self.order.rows(epoch, self._position(epoch, k))
+        rows = self.order.rows(epoch, self._position(epoch, k))
+        return rows[self._own_rows(epoch, k, len(rows))]
+
+    def _seed(self, epoch: int, k: int) -> int:
+        """The seed of the dataset's random draws, which differs between the parts of a batch."""
+        position = self._position(epoch, k)
+        first_row: int = self._own_rows(epoch, k, len(self.order.rows(epoch, position))).start
+        return self.order.seed(epoch, position) + first_row
 
     def batch_size(self, k: int) -> int | None:
         return self.order.batch_size(self._position(0, k)) if isinstance(self.order, DatasetOrder) else None
@@ -154,27 +161,23 @@ class DatasetLoader(BatchLoader):
     def read(self, epoch: int, k: int) -> Batch | None:
         if k >= self.order.count_batches(epoch):
             return None
+        rows = self._rows(epoch, k)
+        if not len(rows):
+            return EMPTY_PART
         if self.data.processes.count:
-            return self._receive(self._rows(epoch, k), self._take_request(epoch, k))
-        return self.read_part(epoch, k, slice(None))
+            return self._receive(rows, self._take_request(epoch, k))
+        seed = self._seed(epoch, k) if self.draws_random_numbers else None
+        with self._worker_context(epoch, k):
+            return self._make_batch(self.data.read_batch(rows, seed, epoch if self.locator else None), len(rows))
 
     def count_samples(self, epoch: int, k: int) -> int:
         return len(self._rows(epoch, k))
-
-    def read_part(self, epoch: int, k: int, part: slice) -> Batch:
-        """A batch of some of the samples of batch k."""
-        rows = self._rows(epoch, k)[part]
-        seed = None
-        if self.draws_random_numbers or self.data.processes.count:
-            seed = self.order.seed(epoch, self._position(epoch, k)) + (part.start or 0)
-        with self._worker_context(epoch, k):
-            return self._make_batch(self.data.read_batch(rows, seed, epoch if self.locator else None), len(rows))
 
     def _make_batch(self, collated: Any, samples: int) -> Batch:
         return make_batch(self.data, *split_batch(collated), self.dtype, samples)
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch:
-        if not self.data.processes.count:
+        if not (self.data.processes.count and self.count_samples(epoch, k)):
             return PendingBatch([], partial(self.read, epoch, k))
         task = submit(partial(self._receive, self._rows(epoch, k), self._take_request(epoch, k)))
         self.preload(upcoming)
@@ -184,13 +187,16 @@ class DatasetLoader(BatchLoader):
         count = self.order.count_batches
         keys = ((span.epoch, k) for span in upcoming for k in range(span.first, min(span.stop, count(span.epoch))))
         wanted = islice(keys, _PREFETCH_FACTOR * self.data.processes.count)
-        self._requests = {key: self._take_request(*key) for key in wanted}
+        self._requests = {key: self._take_request(*key) for key in wanted if self.count_samples(*key)}
+
+    def cancel_read_ahead(self) -> None:
+        self._requests.clear()
 
     def _take_request(self, epoch: int, k: int) -> Future[Any]:
         """The request for batch k to a loader process, which is made unless `preload` has made it."""
         if (epoch, k) in self._requests:
             return self._requests.pop((epoch, k))
-        seed = self.order.seed(epoch, self._position(epoch, k))
+        seed = self._seed(epoch, k)
         return self.data.request_batch(k, self._rows(epoch, k), seed, self.locator(epoch, k) if self.locator else None)
 
     def _receive(self, rows: Any, request: Future[Any]) -> Batch:

@@ -161,6 +161,7 @@ class DatasetData(Data):
     ) -> None:
         super().__init__(batch_size)
         self.dataset = dataset
+        self.loader = loader
         self.shuffles = shuffles
         self.drop_last = drop_last
         self.sampler = sampler

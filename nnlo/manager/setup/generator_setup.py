@@ -16,13 +16,15 @@ import torch
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
+from nnlo.compatibility import OWN_SHARDS, refuse
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples
+from nnlo.data.cut import cut_batch
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
 from nnlo.data.datasets.wrappers import IterableData
-from nnlo.data.loader import GeneratorLoader, mix_seed
-from nnlo.data.order_digest import OrderDigest, has_same_samples, summarize_samples
+from nnlo.data.loader import Batch, GeneratorLoader, SplitGeneratorLoader, mix_seed, take_samples
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, OptionsError
@@ -33,6 +35,7 @@ from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
+_OTHER_BATCHES = "the training data yield other batches on each worker"
 _SEED_ADVICE = "write random.seed(0); np.random.seed(0); torch.manual_seed(0) before you create the dataset"
 
 
@@ -42,7 +45,7 @@ class _GeneratorProbe:
 
     Attributes:
         sample: The first batch; None if there is none.
-        in_turn: Whether workers take its batches in turn.
+        in_turn: Whether workers share its batches: in turn, or by splitting each.
         samples: The samples of an epoch.
         order: A digest of their order, if that has to be the same on all workers.
         needs_stream: Whether it needs a random stream of its own: it shares torch's with training, or draws an order
@@ -71,6 +74,8 @@ async def plan_generator(
     Raises:
         DataError, OptionsError: On every rank.
     """
+    if job.splits_batches:
+        return await _plan_split_generator(transport, job, unsharded, data.worker, checks_balance)
     data.file_names = job.train_files[data.worker :: data.num_workers]
     if hasattr(data, "set_epoch"):
         await run_on_all(transport, partial(data.set_epoch, 0))
@@ -82,9 +87,7 @@ async def plan_generator(
     by_rank = await all_gather_object(transport, [probe.in_turn, probe.samples, probe.order, probe.needs_stream, size])
     in_turn, counts, orders, need_streams, sizes = zip(*(by_rank[lead] for lead in job.topology.leads), strict=True)
     samples = counts[0] if in_turn[0] else sum(counts)
-    if samples < 1:
-        fault = f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches"
-        await raise_on_all(transport, DataError(fault))
+    await _require_samples(transport, data, samples)
     if not has_warned:
         await _warn_of_rank_shards(transport, job, data)
     if len(set(orders) - {None}) > 1:
@@ -110,8 +113,63 @@ async def plan_generator(
     pools = (UNBOUNDED,) * len(counts)
     batches = -(-samples // max(sizes))
     return TrainingDataPlan(
-        samples, pools, 1, probe.sample, make_loader, measured, locator=locator, generated_batches=batches
+        samples,
+        pools,
+        1,
+        probe.sample,
+        make_loader,
+        measured,
+        locator=locator,
+        generated_batches=batches,
+        generated_size=max(sizes),
     )
+
+
+async def _plan_split_generator(
+    transport: Transport, job: Job, data: Data, worker: int, checks_balance: bool
+) -> TrainingDataPlan:
+    """The plan in which every worker runs the generator as a single worker would, and keeps its rows of each batch."""
+    if hasattr(data, "set_epoch"):
+        await run_on_all(transport, partial(data.set_epoch, 0))
+    if isinstance(data, PyDatasetData):
+        await _align_batches(transport, job, data)
+    elif data.shards_itself:
+        await run_on_all(transport, partial(refuse, OWN_SHARDS, fault="the training data have shards_itself = True"))
+    is_worker = job.topology.nodes[transport.rank].worker
+    probe = await run_on_all(transport, partial(_probe_generator, job, data) if is_worker else _GeneratorProbe)
+    by_rank = await all_gather_object(transport, [probe.samples, probe.order, probe.needs_stream])
+    first, *others = (by_rank[lead] for lead in job.topology.leads)
+    if any(other != first for other in others):
+        await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=_OTHER_BATCHES))
+    samples, _, needs_stream = first
+    await _require_samples(transport, data, samples)
+    workers = job.topology.workers
+    sample = await run_on_all(transport, partial(_cut_sample, probe.sample, min(samples, data.batch_size), workers))
+    batches = -(-samples // data.batch_size)
+    epoch_seed = partial(mix_seed, derive_seed(job.seed, SeedPurpose.SHUFFLE, 0)) if needs_stream else None
+    turn = (worker, workers) if is_worker else (0, 1)
+    measured = BatchRange(partial(GeneratorLoader, copy.copy(data), turn=turn, epoch_seed=epoch_seed))
+    monitor = BalanceMonitor(type(data).__name__) if checks_balance and worker == 0 else None
+    alone = BatchLocator(0, 1, batches)
+    make_loader = partial(SplitGeneratorLoader, data, monitor=monitor, epoch_seed=epoch_seed, locator=alone)
+    locator = BatchLocator(worker, workers, batches)
+    return TrainingDataPlan(
+        samples, (UNBOUNDED,), 1, sample, make_loader, measured, locator=locator, generated_batches=batches
+    )
+
+
+def _cut_sample(sample: ProbeBatch | None, samples: int, workers: int) -> ProbeBatch | None:
+    """A worker's part of the first batch. Raises OptionsError unless the batch's arrays have `samples` rows."""
+    if sample is None:
+        return None
+    part = take_samples(Batch(sample.x, sample.y, samples), cut_batch(samples, [1] * workers)[0])
+    return replace(sample, x=part.x, y=part.y, batch=sample.batch and part)
+
+
+async def _require_samples(transport: Transport, data: Data, samples: int) -> None:
+    if samples < 1:
+        fault = f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches"
+        await raise_on_all(transport, DataError(fault))
 
 
 async def follow_torch_group(
@@ -139,6 +197,8 @@ async def follow_torch_group(
             transport, OptionsError(f"{fault}: let it yield all samples, or give --collective-backend mpi")
         )
     if plan.generated_batches and await differs(job.data):
+        if job.splits_batches:
+            await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=_OTHER_BATCHES))
         return replace(plan, make_loader=partial(plan.make_loader, turn=(0, 1)))  # type: ignore[call-arg]
     return plan
 
@@ -245,11 +305,11 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
     data.reads_worker = False
     with context:
         probe.sample = read_first_batch(data)
-    probe.in_turn = not (data.reads_files or data.shards_itself)
+    probe.in_turn = job.splits_batches or not (data.reads_files or data.shards_itself)
     if probe.in_turn and context.was_asked and data.num_workers > 1:
         probe.in_turn = not _shards_by_worker_info(data)
     is_shared = probe.in_turn and data.num_workers > 1
-    compares_order = is_shared and not data.reads_worker
+    compares_order = job.splits_batches or (is_shared and not data.reads_worker)
     if is_shared and data.reads_worker and data.worker == 0:
         LOG.warning(
             "generate_data() of %s looks at self.worker, but each worker trains only on its share of what it yields: "

@@ -12,10 +12,10 @@ from torch import nn
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.data.loader import Batch
+from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.logs import LOG
-from nnlo.manager.setup.probe import StepFacts, has_sample_rows, take_rows
+from nnlo.manager.setup.probe import StepFacts, has_sample_rows
 from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable, preserve_members
 from nnlo.model.checks import run_step
 from nnlo.model.inspect.state import preserve_state
@@ -91,12 +91,12 @@ def _is_no_mean(job: Job, module: nn.Module, data: TrainingDataPlan) -> bool:
         return False
     size = min(batch.samples, _MOST_SAMPLES)
     with preserve_members(members, module):  # once for both runs, so that the user's own generators advance
-        whole, again = (_compute_loss(job, module, take_rows(batch, 0, size), seed) for seed in (0, 1))
+        whole, again = (_compute_loss(job, module, take_samples(batch, slice(size)), seed) for seed in (0, 1))
     noise = _NOISE_FACTOR * abs(whole.value - again.value)
 
     def compute_part(start: int, stop: int) -> _BatchLoss:
         with preserve_members(members, module):
-            return _compute_loss(job, module, take_rows(batch, start, stop), 0)
+            return _compute_loss(job, module, take_samples(batch, slice(start, stop)), 0)
 
     cuts = [size // 2, size // 3] if size >= 6 else [size // 2]  # halves may have equal numbers of masked labels
     splits = [(compute_part(0, cut), compute_part(cut, size)) for cut in cuts]

@@ -6,11 +6,11 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from torch import Tensor, nn
 
-from nnlo.data.loader import Batch
+from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
@@ -30,7 +30,7 @@ from nnlo.model.step import eval_mode, training_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges
 from nnlo.tensors.named import parameter_dtype
-from nnlo.tensors.structure import is_array, list_arrays, map_leaves
+from nnlo.tensors.structure import list_arrays
 from nnlo.training.job import Job
 from nnlo.training.recorder import NON_METRIC_KEYS
 
@@ -286,22 +286,12 @@ def list_trial_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:
         return [Batch(rows, None, len(rows)), batch] if len(rows) < len(batch.x) == batch.samples else [batch]
     if batch.samples <= SAMPLE_ROWS or not has_sample_rows(batch):
         return [batch]
-    return [take_rows(batch, 0, SAMPLE_ROWS), batch]
+    return [take_samples(batch, slice(SAMPLE_ROWS)), batch]
 
 
 def has_sample_rows(batch: Batch) -> bool:
     """Whether every array of a batch has a row for each sample."""
     return all(array.shape[:1] == (batch.samples,) for array in list_arrays([batch.x, batch.y]))
-
-
-def take_rows(batch: Batch, start: int, stop: int) -> Batch:
-    """The samples [start, stop) of a batch that `has_sample_rows`."""
-
-    def has_rows(part: Any) -> bool:
-        return is_array(part) or (isinstance(part, list) and len(part) == batch.samples and not list_arrays(part))
-
-    x, y = map_leaves((batch.x, batch.y), has_rows, lambda rows: rows[start:stop])
-    return Batch(x, y, stop - start)
 
 
 def _try_in_turn(attempt: Callable[[Batch], T], batches: list[Batch]) -> T:

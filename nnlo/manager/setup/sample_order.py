@@ -15,7 +15,7 @@ from nnlo.data.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.plan import FileSource, TrainingDataPlan
-from nnlo.data.shuffle import StratifiedShuffle, WindowShuffle
+from nnlo.data.shuffle import StratifiedShuffle, StreamedShuffle, WindowShuffle
 from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.errors import DataError
 from nnlo.logs import LOG
@@ -91,11 +91,16 @@ async def _mix(transport: Transport, job: Job, context: RankContext, source: Fil
         return replace(plan, make_loader=make_loader, order=_WHOLE)
 
     chunk_rows = await _share_chunk_rows(transport, source)
+    # A file that can only be loaded whole would be loaded for each stream.
+    has_streams = job.splits_batches and not (stays_in_memory or source.data.whole_files)
+    shuffle = StreamedShuffle if has_streams else StratifiedShuffle
+    window = -(-source.order.buffer // shuffle.streams)
+    windows = WindowShuffle(source.order.samples, batch, window, source.order.seed)
     candidates = []
     for level in MIXING_LEVELS:
-        edges = stretch_edges(source.index, chunk_rows, source.order, level)
+        edges = stretch_edges(source.index, chunk_rows, windows, level)
         redraws = not stays_in_memory
-        order = StratifiedShuffle(edges, source.order.batch, source.order.buffer, source.order.seed, redraws)
+        order = shuffle(edges, batch, window, source.order.seed, redraws)
         skew = await _measure_skew(transport, job, context, order)
         candidates.append((skew, level, order))
         if skew <= level.tolerance:
@@ -105,7 +110,7 @@ async def _mix(transport: Transport, job: Job, context: RankContext, source: Fil
     cuts_chunks = level.reads > 1 and any(
         not 0 < rows * level.stretches <= order.buffer for rows in chunk_rows.values()
     )
-    if skew > HARMFUL_SKEW:
+    if skew / order.streams > HARMFUL_SKEW:  # a batch joins the windows of all streams
         _warn(transport, job, f"raise --shuffle-buffer, {fix}, or shuffle them once beforehand")
     elif cuts_chunks and transport.rank == 0:
         LOG.info("--train-data: sorted samples are read several times to mix them; to read faster, %s", fix)

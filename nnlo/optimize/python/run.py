@@ -23,7 +23,6 @@ from nnlo.optimize.python.result import run_to_result
 from nnlo.optimize.trial import Trial
 from nnlo.runtime.status import report_success
 from nnlo.training.config.faults import FaultToleranceArguments
-from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.seeds import read_script_seed
 
 
@@ -50,8 +49,7 @@ def run_python_search(
     config, plan = run_everywhere(world, prepare)
     config.follow_stored_search(comm)
     if config.blocks is not None:
-        servers = options.get("n_servers") or RanksArguments.n_servers
-        config.device_options = assign_device(comm, config.blocks, config.devices, servers)
+        config.device_options = assign_device(comm, config.blocks, config.devices, config.servers)
     if config.rank == 0 and config.search.n_fold > 1 and config.resolved.val_set is not None:
         LOG.warning("n_fold divides train_data, and does not use val_data: drop that, or join the two")
     launch = partial(_launch, world, comm, config, plan, options)

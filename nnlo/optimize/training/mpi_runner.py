@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from nnlo.comm.mpi.trial_world import TrialWorld
+from nnlo.comm.mpi.trial_world import HostingTrialWorld, TrialWorld
 from nnlo.comm.mpi.world import MpiWorld
 from nnlo.manager import MPIManager
 from nnlo.optimize.training.trainer import ManagerFactory, TrainingRunner
@@ -17,14 +17,19 @@ class MpiTrainingRunner(TrainingRunner):
 
     def __init__(self, comm: Any, build: ManagerFactory, signals: SignalCatcher) -> None:
         super().__init__(comm, build, signals)
-        self._world = TrialWorld(comm)
+        self._open_worlds()
+
+    def _open_worlds(self) -> None:
+        self._world = TrialWorld(self.comm)
+        self._hosting_world = HostingTrialWorld(self.comm)
 
     def _build_on_all(self, build: Callable[[], MPIManager]) -> MPIManager:
         manager = self._world.run_on_all(build, MPIManager.close)
         if isinstance(manager.world, MpiWorld):
-            self._world.spin = manager.world.spin
-            self._world.transport = manager.world.transport
-            manager.world = self._world
+            world = self._hosting_world if manager.world.hosts_coordinator else self._world
+            world.spin = manager.world.spin
+            world.transport = manager.world.transport
+            manager.world = world
         return manager
 
     @property
@@ -33,9 +38,9 @@ class MpiTrainingRunner(TrainingRunner):
 
     @property
     def has_lost_rank(self) -> bool:
-        return self._world.has_lost_ranks
+        return self._world.has_lost_ranks or self._hosting_world.has_lost_ranks
 
     def shrink_to(self, ranks: int) -> None:
         if ranks < self.comm.size:
             self.comm = self.comm.Shrink()
-            self._world = TrialWorld(self.comm)
+            self._open_worlds()

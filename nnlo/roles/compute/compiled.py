@@ -42,7 +42,8 @@ class CompiledGradient(BatchGradient):
             self._compiled = (module, loss.with_step(replace(loss.step, training=torch.compile(function))))
         else:
             self._compiled = (cast(nn.Module, torch.compile(module)), loss)
-        full_size = min(job.data.batch_size, context.train_data.samples // job.topology.workers)
+        sharers = 1 if job.splits_batches else job.topology.workers
+        full_size = min(job.data.batch_size, context.train_data.samples // sharers)
         if job.data.makes_batches:
             self._least_samples = 0
         else:

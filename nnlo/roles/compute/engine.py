@@ -112,9 +112,9 @@ class GradientEngine:
         self._locator = context.train_data.locator
         self._updates = 0
         self._loss: Tensor | float = 0.0  # that of the last batch, as it was differentiated
-        self.prefetcher = Prefetcher(
-            transport, context.train_data.make_loader(context.layout.input_dtype), self._skips_bad_batches
-        )
+        loader = context.train_data.make_loader(context.layout.input_dtype)
+        loader.cut = context.train_data.cut
+        self.prefetcher = Prefetcher(transport, loader, self._skips_bad_batches)
 
     def _make_step(self, job: Job, context: RankContext) -> BatchGradient | ManualStep:
         loss, metrics = job.loss, job.metrics
@@ -183,7 +183,7 @@ class GradientEngine:
                 break
             began = transport.clock()
             await self._compute_batch(batch, before, after)
-            if self._staging and (ahead := self.prefetcher.prepare()) and not ahead.fault:
+            if self._staging and (ahead := self.prefetcher.prepare()) and ahead.samples and not ahead.fault:
                 self._staged = (ahead, self._staging.start_batch(self._own_part(ahead)))
             if self._delay is not None:
                 await transport.wait([], transport.clock() + self._delay(transport.id))
@@ -221,7 +221,8 @@ class GradientEngine:
         return await self.prefetcher.next()
 
     async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
-        await self._transport.compute(partial(self._forward_backward, batch, before, after), batch.samples)
+        if batch.samples:
+            await self._transport.compute(partial(self._forward_backward, batch, before, after), batch.samples)
 
     def _own_part(self, batch: Batch) -> tuple[Any, Any]:
         """The features and labels of a batch that this rank computes."""

@@ -45,6 +45,8 @@ class PausingEngine(GradientEngine):
 
     async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         self.step_samples = batch.samples
+        if not batch.samples:
+            return
         await self._transport.compute(lambda: None, batch.samples)  # the time of the step on a virtual clock
         await self._thread.run(partial(self._forward_backward, batch, before, after))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
@@ -41,13 +42,15 @@ from nnlo.roles.peers.reducers import (
     Sum,
     wait_for,
 )
-from nnlo.roles.peers.stats import RoundStats
+from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsWithBuffers
 from nnlo.roles.peers.sync_norm import SyncNorms
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
 #: The default size of a bucket on a device, where each has a larger fixed cost; it is that of torch's DDP.
 DEVICE_BUCKET_BYTES = 25 << 20
+#: The statistics are doubles, so for more numbers a collective of the buffers' own type is cheaper.
+_MOST_BUFFERS_IN_STATS = 1 << 16
 
 
 class CollectiveWorker(PeerWorker):
@@ -80,6 +83,13 @@ class CollectiveWorker(PeerWorker):
         algorithm = self._job.collective
         model = self.model
         return lambda updates: algorithm.merge(updates, model.x, model.state)
+
+    def _make_stats_gather(self) -> StatsAllGather:
+        buffers = self.model.arena.buffers
+        is_between_cpu_hosts = not (self._link or self._workers.has_shared_memory)
+        if self._cut and is_between_cpu_hosts and 0 < buffers.numel() <= _MOST_BUFFERS_IN_STATS:
+            return StatsWithBuffers(self._workers, len(self._job.sum_names), self.model.full_report.sums, buffers)
+        return super()._make_stats_gather()
 
     def _make_exchange(self) -> Exchange:
         reducer = self._make_reducer()
@@ -234,6 +244,10 @@ class CollectiveWorker(PeerWorker):
         buffer_bytes = round(2 * (1 - 1 / self._workers.size) * self.model.arena.buffers.nbytes)
         stats.bytes_up += buffer_bytes
         stats.bytes_down += buffer_bytes
+        if self._cut and self._workers.rank:  # a split batch counts once
+            stats.batches = 0
+        if self._cut and stats.non_finite:  # one process would drop the whole batch
+            return replace(stats, samples=stats.non_finite, non_finite=0, poisoned_sum=True)
         return stats
 
     def _make_update(self) -> Tensor:
@@ -269,7 +283,9 @@ class CollectiveWorker(PeerWorker):
         if not sum(samples) or any(worker.poisoned_sum for worker in stats):
             return None
         buffers = self.model.arena.buffers
-        if buffers.numel():  # they become their mean, weighted by samples
+        if isinstance(self._stats_gather, StatsWithBuffers):
+            buffers.copy_(self._stats_gather.buffer_sum / sum(samples))
+        elif buffers.numel():  # they become their mean, weighted by samples
             if self._buffer_sum:
                 buffers.copy_(self._buffer_sum.total)
             else:
@@ -290,6 +306,8 @@ class CollectiveWorker(PeerWorker):
             if not bad_updates:  # else the round has been counted already
                 self._count_bad_updates(1)
             self._reducer.on_dropped()
+            if self._cut:
+                self._engine.restore_buffers()
             self._roll_back()
         else:
             if (loop := self._job.loop) and loop.sends_settings:  # the loops may differ in their steps

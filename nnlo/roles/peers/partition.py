@@ -45,6 +45,10 @@ class StaticPartition:
             return (0, batches)
         return even_share(batches, self._index, self._workers)
 
+    def own_spans(self, assigned: Sequence[Spans]) -> Spans:
+        """This worker's batches, once rank 0 has divided the rest of an epoch."""
+        return assigned[self._index]
+
     def begin_epoch(self, assigned: Sequence[Spans] | None = None) -> None:
         """Start or resume an epoch with the spans of each worker; None for equal shares of the whole epoch."""
         self._assigned = assigned
@@ -62,6 +66,24 @@ class StaticPartition:
             assigned = self._assigned[index] if self._assigned else [[epoch, first, stop - first]]
             spans += _slice_spans(assigned, done, UNBOUNDED)
         return sorted(spans)
+
+
+class SplitPartition(StaticPartition):
+    """The batches under --split-batches: each worker takes part in all of them, and the first worker counts them."""
+
+    def own_share(self, epoch: int) -> tuple[int, int]:
+        return 0, self._count_batches(epoch)
+
+    def own_spans(self, assigned: Sequence[Spans]) -> Spans:
+        spans = [span for share in assigned for span in share]
+        if not spans:
+            return []
+        epoch, first, _ = min(spans)
+        return [[epoch, first, self._count_batches(epoch) - first]]
+
+    def remaining(self, epoch: int) -> Spans:
+        spans = self.own_spans(self._assigned or [[[epoch, 0, self._count_batches(epoch)]]])
+        return _slice_spans(spans, self._done[0], UNBOUNDED)
 
 
 def split_evenly(spans: Sequence[Sequence[int]], workers: int) -> list[Spans]:

@@ -93,3 +93,29 @@ class StatsAllGather:
     def result(self) -> list[RoundStats]:
         """The statistics of all workers, once the exchange is complete."""
         return [RoundStats.from_row(row) for row in self.table.tolist()]
+
+
+class StatsWithBuffers(StatsAllGather):
+    """Sums the model's float buffers in the same collective. Each worker adds its row to a table of zeros.
+
+    Attributes:
+        buffer_sum: After the exchange, the sum of the workers' `buffers`, each times its samples.
+    """
+
+    def __init__(self, transport: CollectiveTransport, sums: int, memory: Tensor, buffers: Tensor) -> None:
+        super().__init__(transport, sums, memory)
+        self._buffers = buffers
+        self._message = torch.zeros(self.table.numel() + buffers.numel(), dtype=torch.float64)
+        self._rows = self._message[: self.table.numel()].view_as(self.table)
+        self.buffer_sum = self._message[self.table.numel() :]
+
+    def start(self, stats: RoundStats) -> Waitable:
+        self._message.zero_()
+        self._rows.numpy()[self._transport.rank] = stats.to_row()
+        if stats.samples:
+            self.buffer_sum.add_(self._buffers, alpha=stats.samples)
+        return self._transport.all_reduce(self._message)
+
+    def result(self) -> list[RoundStats]:
+        self.table.copy_(self._rows)
+        return super().result()

@@ -28,7 +28,7 @@ from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
-from nnlo.roles.peers.partition import StaticPartition
+from nnlo.roles.peers.partition import SplitPartition, StaticPartition
 from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_new_group
 from nnlo.roles.peers.reducers import PIECE_BYTES, Exchange, wait_for
 from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
@@ -70,7 +70,9 @@ class PeerWorker(ABC):
         self._is_on_device = not self.model.x.is_cpu
         sync_points = schedule_sync_points(job, self._epoch_samples)
         self.progress = RoundState(sync_points)
-        self._partition = StaticPartition(
+        self._cut = context.train_data.cut
+        partition = SplitPartition if self._cut else StaticPartition
+        self._partition = partition(
             context.train_data.epoch_batches, workers.rank, workers.size, context.train_data.locator.count_batches
         )
         self._set_group(workers)
@@ -91,9 +93,14 @@ class PeerWorker(ABC):
     def _set_group(self, workers: CollectiveTransport) -> None:
         """Continue with the group `workers`; the state of reductions and codecs is reset."""
         self._workers = workers
-        self._stats_gather = StatsAllGather(workers, len(self._job.sum_names), self.model.full_report.sums)
+        self._stats_gather = self._make_stats_gather()
         self._reducer = self._make_exchange()
         self._partition.resize(workers.rank, workers.size)
+        if self._cut:
+            self._cut.resize(workers.rank, workers.size)
+
+    def _make_stats_gather(self) -> StatsAllGather:
+        return StatsAllGather(self._workers, len(self._job.sum_names), self.model.full_report.sums)
 
     def _open_reporter(self) -> None:
         if self._workers.rank == 0 and self._reporter is None:
@@ -352,7 +359,7 @@ class PeerWorker(ABC):
         if assigned is None:
             self._assign_batches(self.progress.epoch)
         else:
-            for span in assigned[self._workers.rank]:
+            for span in self._partition.own_spans(assigned):
                 self._engine.assign(BatchSpan(*span))
         self._load_replicated(replicated)
         self._reducer.load_state_dict({}, replicated["reducing"])
@@ -426,7 +433,7 @@ class PeerWorker(ABC):
             self._reducer.set_lr_factor(progress.lr_factor)
         self._partition.begin_epoch(group.spans)
         if group.spans is not None:
-            await self._engine.reassign([BatchSpan(*span) for span in group.spans[workers.rank]])
+            await self._engine.reassign([BatchSpan(*span) for span in self._partition.own_spans(group.spans)])
         self._open_reporter()
 
     def _adopt_weights(self, parts: Mapping[str, Tensor]) -> None:

@@ -66,6 +66,8 @@ class Worker:
         self._plan = plan
         self._algorithm = job.server
         self._signals = context.signals
+        #: The seconds that this worker has waited for replies.
+        self.reply_wait = 0.0
         self._idle_wait = partial(context.idle_wait, transport)
         self._resuming = context.resuming
         self._epoch_samples = context.train_data.samples
@@ -363,7 +365,10 @@ class Worker:
         """Wait for the reply to a message, and until the memory that it was sent from may be written again."""
         trace = self.transport.trace
         began = trace.now()
+        asked = self.transport.clock()
         await self._channel.complete_reply(self._idle_wait)
+        if request.header.samples:
+            self.reply_wait += self.transport.clock() - asked
         trace.add("reply wait", began)
         if not request.send.ready:
             began = trace.now()

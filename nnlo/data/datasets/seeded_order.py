@@ -1,0 +1,84 @@
+"""The order that a DataLoader with a `generator` has in a plain loop, which --split-batches keeps."""
+
+from __future__ import annotations
+
+import copy
+from collections import deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader, SubsetRandomSampler
+
+from nnlo.data.base import Data
+from nnlo.data.datasets.samplers import SampledEpochs, set_sampler_epoch
+from nnlo.data.datasets.wrappers import DatasetData
+
+
+@dataclass
+class _PlainPasses:
+    """A batch sampler, with all that a plain loop draws from its generator in an epoch.
+
+    Attributes:
+        sampler: Yields the batches.
+        loader: The training loader.
+        val_loader: A loader that shares the generator, and is read once after each epoch.
+    """
+
+    sampler: Iterable[Any]
+    loader: DataLoader[Any]
+    val_loader: DataLoader[Any] | None
+    epoch: int = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+        set_sampler_epoch(self.sampler, epoch)
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from self._begin_pass(self.loader, self.sampler)
+        if self.val_loader is not None:
+            deque(self._begin_pass(self.val_loader, self.val_loader.batch_sampler or ()), maxlen=0)
+
+    def _begin_pass(self, loader: DataLoader[Any], sampler: Iterable[Any]) -> Iterator[Any]:
+        """`iter(loader)` draws a seed for the loader's processes, unless they persist from the epoch before."""
+        batches = iter(sampler)
+        if loader.generator is not None and not (self.epoch and loader.persistent_workers):
+            torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
+        return batches
+
+
+def find_generator(data: Data | None) -> torch.Generator | None:
+    """The `generator` of the sampler in the user's DataLoader; None if there is none."""
+    if not isinstance(data, DatasetData) or data.loader is None:
+        return None
+    sampler: Any = data.loader.sampler if data.loader.batch_sampler is None else data.loader.batch_sampler
+    while sampler is not None:
+        if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+            return generator
+        sampler = getattr(sampler, "sampler", None)
+    return None
+
+
+def with_seeded_order(data: Data, val_data: Data | None) -> Data:
+    """A copy of the training data in the order that their `generator` gives; without a generator, `data` itself."""
+    generator = find_generator(data)
+    if generator is None:
+        return data
+    assert isinstance(data, DatasetData) and data.loader is not None
+    loader: Any = data.loader
+    val_loader = val_data.loader if isinstance(val_data, DatasetData) else None
+    if val_loader is not None and generator not in (val_loader.generator, find_generator(val_data)):
+        val_loader = None
+    if data.sampler:
+        batches = data.sampler.source
+    elif data.is_loaders_subset:
+        batches = BatchSampler(
+            SubsetRandomSampler(range(len(data.dataset)), generator), data.batch_size, data.drop_last
+        )
+    else:
+        batches = BatchSampler(loader.batch_sampler.sampler, data.batch_size, data.drop_last)
+    data = copy.copy(data)
+    data.sampler = SampledEpochs(batches)
+    data.sampler.source = _PlainPasses(batches, loader, val_loader)
+    return data

@@ -1,0 +1,58 @@
+"""What the log says about the effect of the number of workers on a run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch import nn
+
+from nnlo.adapter import adapter_of
+from nnlo.data.cut import LEAST_PART
+from nnlo.data.plan import TrainingDataPlan
+from nnlo.logs import announce
+from nnlo.torch_compat import BATCH_NORMS
+from nnlo.training.job import Job
+
+_OPTION = "--split-batches (split_batches=True)"
+#: From this share of a run on, the wait for a server is worth a line.
+_LONG_WAIT = 0.25
+
+
+def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
+    """The global batch, for the first line of the log; empty if it is unknown, or needs no attention."""
+    workers = job.topology.workers
+    batch = data.generated_size or job.data.batch_size
+    if workers == 1 or job.data.is_full_batch or (job.loop and not job.loop.has_dataset):
+        return ""
+    if job.splits_batches and batch // workers < LEAST_PART:
+        return f"global batch {batch}, with parts of one sample, on which BatchNorm and squeeze() may fail"
+    if job.splits_batches:
+        return f"global batch {batch}, in {workers} parts"
+    if job.has_user_rate:
+        return f"global batch {job.step_batches * batch}: for the steps of one process, give {_OPTION}"
+    return ""
+
+
+def announce_batch_norm(job: Job, module: nn.Module) -> None:
+    """Name `SyncBatchNorm` if BatchNorm keeps split batches from giving the weights of one process."""
+    if not job.splits_batches or job.topology.workers == 1 or adapter_of(module).is_keras:
+        return
+    if any(isinstance(part, BATCH_NORMS) and not isinstance(part, nn.SyncBatchNorm) for part in module.modules()):
+        announce(
+            "BatchNorm normalises each worker's part of a batch by itself: for the weights of one process, call "
+            "nn.SyncBatchNorm.convert_sync_batchnorm(model)",
+            job.config.verbose,
+        )
+
+
+def announce_server_wait(job: Job, waits: Sequence[float], seconds: float) -> None:
+    """Say so if workers have waited long for the server in a run of so many `seconds`.
+
+    The shortest of their `waits` counts, since the others include waiting for slower workers.
+    """
+    if waits and min(waits) > _LONG_WAIT * seconds > 0:
+        announce(
+            f"workers spent {min(1, min(waits) / seconds):.0%} of the run waiting for the server: train without one "
+            f"by {_OPTION}, or relieve it by --n-servers, --compress or --sync-every",
+            job.config.verbose,
+        )

@@ -1,0 +1,75 @@
+"""Bodies for test_split_batches.py: any number of ranks trains as one process does."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+
+import nnlo
+from tests.combinations.oracles import wait_for_all
+from tests.support.rank_files import on_rank_0, shared_folder
+from tests.support.split_cases import FIXED, FORMS, Case, assert_same_training, assert_same_weights
+
+SEEDS = [len(FORMS) + list(FORMS).index(form) for form in ("generator", "processes", "shuffled stream", "large file")]
+
+
+@pytest.mark.parametrize("seed", list(range(int(os.environ.get("NNLO_TEST_JOBS", "0")))) or SEEDS)
+def body_a_run_is_resumed_on_more_ranks(comm, seed):
+    alone = comm.Split(comm.rank)
+    is_early = comm.rank < 2 + seed % 2
+    early = comm.Split(is_early)
+    with shared_folder(comm) as folder:
+        case = Case(seed, folder)
+        on_rank_0(comm, case.write_file)
+        options = case.interrupt(early, generator_seed=comm.rank) if is_early else None
+        wait_for_all(comm)
+        resumed = case.fit(comm, transport=("auto", "mpi")[seed % 2], **comm.bcast(options))
+        expected = case.fit(alone)
+    assert len(resumed[1]["epochs"][-1]["ranks"]) == comm.size
+    assert_same_training(resumed, expected)
+    if case.form in FIXED:
+        assert_same_weights(resumed[0], case.train_plainly())
+
+
+@pytest.mark.parametrize(("block_size", "transport"), [(2, "auto"), (4, "mpi")])
+def body_all_ranks_of_a_block_train_and_outlive_errors(comm, block_size, transport):
+    case = Case(0, None)
+    loader = FIXED["generator"](case)
+
+    def build(fault):
+        model = nn.Linear(4, 3).double()
+        model.fault = fault
+        return model
+
+    def step(model, batch, workers):
+        info = nnlo.get_worker_info()
+        if model.training and info.step:
+            assert info.num_workers == workers
+        place = "validation"
+        if model.training:
+            place = "last worker" if info.id + 1 == info.num_workers else "other worker"
+        if info.epoch and model.fault == place:
+            raise ValueError(place)
+        return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    def search(comm, **options):
+        torch.manual_seed(0)
+        space = {"fault": ["none", "last worker", "validation"], "lr": [0.1, 0.01]}
+        options |= {
+            "step": partial(step, workers=options.get("block_size", 1)),
+            "epochs": 2,
+            "hyper_opt": "grid",
+            "trials": 6,
+            "max_failures": 6,
+            "verbose": False,
+        }
+        result = nnlo.search(build, space, loader, case.load(), split_batches=True, comm=comm, **options)
+        assert sorted(trial["status"] for trial in result.trials) == ["done"] * 2 + ["failed"] * 4
+        return result.best_model.state_dict()
+
+    weights = search(comm, block_size=block_size, transport=transport)
+    assert_same_weights(weights, search(comm.Split(comm.rank)))

@@ -1,0 +1,7 @@
+"""Split batches over real MPI, where every rank trains."""
+
+from __future__ import annotations
+
+from tests.mpi.bodies import bodies_test
+
+test_split_batches = bodies_test("bodies_split_batches.py", ranks=(5,), seconds=90.0, sampled=True)
