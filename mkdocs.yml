@@ -45,6 +45,7 @@ nav:
   - Bring your code:
       - Train with fit: howto/pytorch.md
       - Keep your own loop: howto/loop.md
+      - Any number of ranks: howto/split.md
       - Large models: howto/large.md
       - Write your own step: howto/steps.md
       - Train a Keras model: howto/keras.md

@@ -1,4 +1,6 @@
-"""A Keras model for handwritten digits: mpirun -np 3 TrainingDriver --model examples/example_mnist.py
+"""A Keras model for handwritten digits.
+
+    mpirun -np 3 TrainingDriver --model examples/example_mnist.py --split-batches
 
 Without --train-data it trains on MNIST if GetData has prepared it, else on scikit-learn's digits.
 """

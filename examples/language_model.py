@@ -23,7 +23,7 @@ PROVERBS = [
     "A rolling stone gathers no moss.",
     "Every cloud has a silver lining.",
 ]
-BATCH = 2
+BATCH = 4
 EPOCHS = 3
 
 parser = argparse.ArgumentParser(description=__doc__)
@@ -50,12 +50,12 @@ def collate(texts):
     return {**batch, "labels": batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)}
 
 
-def compare_with_plain_loop(trained, workers):
+def compare_with_plain_loop(trained):
     model = load_model()
     before = parameters_to_vector(model.parameters()).detach()
     optimizer = torch.optim.AdamW(model.parameters(), lr=arguments.lr)
     for _ in range(EPOCHS):
-        for batch in DataLoader(PROVERBS, batch_size=workers * BATCH, collate_fn=collate):
+        for batch in DataLoader(PROVERBS, batch_size=BATCH, collate_fn=collate):
             optimizer.zero_grad()
             model(**batch).loss.backward()
             optimizer.step()
@@ -66,7 +66,9 @@ def compare_with_plain_loop(trained, workers):
 
 model = load_model()
 loader = DataLoader(PROVERBS, batch_size=BATCH, collate_fn=collate)
-history = nnlo.fit(model, loader, loader, optimizer=torch.optim.AdamW, lr=arguments.lr, mode="allreduce", epochs=EPOCHS)
+history = nnlo.fit(
+    model, loader, loader, optimizer=torch.optim.AdamW, lr=arguments.lr, split_batches=True, epochs=EPOCHS
+)
 
 if world_comm().rank == 0:
     first, *_, last = (epoch["val_loss"] for epoch in history["epochs"])
@@ -74,4 +76,4 @@ if world_comm().rank == 0:
     text = model.eval().generate(**prompt, max_new_tokens=4, do_sample=False, pad_token_id=tokenizer.pad_token_id)[0]
     print(f"validation loss from {first:.3f} to {last:.3f} and it writes: {tokenizer.decode(text)}")
     if arguments.compare:
-        compare_with_plain_loop(model, workers=len(history["epochs"][0]["ranks"]))
+        compare_with_plain_loop(model)

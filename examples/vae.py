@@ -31,7 +31,9 @@ def step(model, batch):
 images = (torch.tensor(load_digits().data) > 7).float()
 train_set = TensorDataset(images[:1500])
 val_set = TensorDataset(images[1500:])
-history = nnlo.fit(VAE(), train_set, val_set, step=step, optimizer=torch.optim.Adam, lr=0.002, batch=50, epochs=20)
+history = nnlo.fit(
+    VAE(), train_set, val_set, step=step, optimizer=torch.optim.Adam, lr=0.002, batch=50, epochs=20, split_batches=True
+)
 
 first, *_, last = history["epochs"]
 print(f"validation loss from {first['val_loss']:.2f} to {last['val_loss']:.2f} with a KL term of {last['val_kl']:.2f}")
