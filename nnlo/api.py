@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nnlo.training.seeds import EARLIER_FITS
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -58,8 +59,6 @@ _PREDICTION_OPTIONS = (
     "label_columns",
     "sample_axis",
 )
-#: How often `fit` has trained each model, and the seed that has divided its samples.
-_FITS: WeakKeyDictionary[object, tuple[int, int]] = WeakKeyDictionary()
 
 
 @name_keywords(training_options)
@@ -134,7 +133,7 @@ def fit(
         output = build_options(OutputArguments, options)
         configure_logging(output.level, output.log_file, launched_rank())
     seeds = JobSeeds.of_script()
-    earlier_fits, split_seed = _FITS.get(given, (0, seeds.split))
+    earlier_fits, split_seed = EARLIER_FITS.get(given, (0, seeds.split))
     with keep_random_state(), ExitStack() as at_end:
         at_end.callback(adapter_of(model).unwrap)  # a Keras model may be left with the weights of a copy
         manager = build_fit_manager(option_set, options, model, (train_data, val_data), comm, verbose=verbose)
@@ -142,7 +141,7 @@ def fit(
             manager.job = replace(manager.job, seeds=replace(seeds, split=split_seed, earlier_fits=earlier_fits))
         history = manager.train_in_place(model)
     adapter_of(model).keep_history(history)
-    _FITS[given] = (earlier_fits + 1, history["split_seed" if "earlier_fits" in history else "seed"])
+    EARLIER_FITS[given] = (earlier_fits + 1, history["split_seed" if "earlier_fits" in history else "seed"])
     return history
 
 

@@ -360,22 +360,22 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "data_split={split} divides the samples of the first loader, which has to shuffle or go in order: drop "
              "it"),
         Rule(NO_MODEL, "training begins: first give run.prepare() a model and its optimizer"),
-        Rule(NO_OPTIMIZER, "--mode {mode} needs an optimizer: give run.prepare() one, or choose allreduce"),
+        Rule(NO_OPTIMIZER, "mode='{mode}' needs an optimizer: give run.prepare() one, or choose allreduce"),
         Rule(OWN_STEPS,
-             "--mode {mode} takes steps of its own, and only the learning rate from the optimizer: prepare a "
+             "mode='{mode}' takes steps of its own, and only the learning rate from the optimizer: prepare a "
              "torch.optim.SGD with one group and without momentum or weight decay"),
         Rule(SEVERAL_OPTIMIZERS,
-             "--mode {mode} works with one optimizer: join them as parameter groups, or choose allreduce, local or "
+             "mode='{mode}' works with one optimizer: join them as parameter groups, or choose allreduce, local or "
              "easgd"),
-        Rule(STEP_CLOSURE, "optimizer.step(): --mode {mode} takes no closure: choose allreduce, local or easgd"),
+        Rule(STEP_CLOSURE, "optimizer.step(): mode='{mode}' takes no closure: choose allreduce, local or easgd"),
         Rule(EXTRA_STEP,
-             "optimizer.step(): --mode {mode} takes one step after run.backward(), before the next batch: choose "
+             "optimizer.step(): mode='{mode}' takes one step after run.backward(), before the next batch: choose "
              "allreduce"),
         Rule(LATE_PARAMETERS,
-             "--mode {mode} exchanges only the parameters that an optimizer had, unfrozen, at run.prepare(): give "
+             "mode='{mode}' exchanges only the parameters that an optimizer had, unfrozen, at run.prepare(): give "
              "it all, and freeze some after that call; or choose allreduce without compress"),
         Rule(LATE_LOAD,
-             "--mode {mode} loses the weights that run.load() gives during the training: load them before it, or "
+             "mode='{mode}' loses the weights that run.load() gives during the training: load them before it, or "
              "choose allreduce"),
         Rule(OWN_BACKWARD, "the loop calls loss.backward() itself: call run.backward(loss) instead"),
         Rule(STEP_IN_BACKWARD,
@@ -386,23 +386,23 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(UNPREPARED_STEP,
              "a {kind} steps a prepared model, but was not prepared itself: give it to run.prepare() too"),
         Rule(UNEVEN_MEETING,
-             "a worker {call} within a pass over the training data, of which the workers of --mode {mode} get "
+             "a worker {call} within a pass over the training data, of which the workers of mode='{mode}' get "
              "unequal shares: move it behind the pass, call run.log() there, or count steps with run.steps()"),
         Rule(MEETING_IN_STEP,
-             "a worker {call} within a step, and the workers of --mode {mode} meet only between steps: call "
+             "a worker {call} within a step, and the workers of mode='{mode}' meet only between steps: call "
              "run.log() there, or choose allreduce"),
         Rule(ENDED,
              "{call}: training has ended with run.finish(), run.epochs() or run.steps(): give all but the last of "
              "these loops finish=False"),
         Rule(RANGE_RESUME,
-             "--restore: to resume, write `for epoch in run.epochs(n)` or `for step in run.steps(n)` instead of "
+             "restore: to resume, write `for epoch in run.epochs(n)` or `for step in run.steps(n)` instead of "
              "range(n)"),
-        Rule(OTHER_CHECKPOINT, "--restore: {folder} is not from a loop with nnlo.init(): name another folder"),
+        Rule(OTHER_CHECKPOINT, "restore: {folder} is not from a loop with nnlo.init(): name another folder"),
         Rule(OTHER_OBJECTS,
-             "--restore: its loop has prepared {saved} where this one has {prepared}: prepare the same objects, or "
-             "train without --restore"),
+             "restore: its loop has prepared {saved} where this one has {prepared}: prepare the same objects, or "
+             "train without restore="),
         Rule(OTHER_GROUPS,
-             "--restore: its loop had given the optimizer parameters of another model: give them to it before "
+             "restore: its loop had given the optimizer parameters of another model: give them to it before "
              "run.prepare(), and train anew"),
     ),
     "Models that torch distributes": (
@@ -444,7 +444,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "checkpoint='{folder}': each worker writes its own shard, and not all see this folder: name one on a "
              "shared file system"),
         Rule(DIVIDED_STATE,
-             "--restore: each worker's optimizer has a state of its own, which cannot be divided anew: resume with "
+             "restore: each worker's optimizer has a state of its own, which cannot be divided anew: resume with "
              "{workers} workers"),
     ),
     "A search of a function": (

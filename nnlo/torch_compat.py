@@ -130,6 +130,11 @@ def mark_stepped(optimizer: Optimizer) -> None:
     vars(optimizer)["_opt_called"] = True
 
 
+def has_scheduler(optimizer: Optimizer) -> bool:
+    """Whether a scheduler of torch's, other than `ReduceLROnPlateau`, was made for the optimizer."""
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched")
+
+
 def detach_schedulers(optimizer: Optimizer) -> None:
     """Remove the wrapper by which schedulers notice the optimizer's steps, unless it wraps another wrapper."""
     step = vars(optimizer).get("step")

@@ -38,6 +38,21 @@ def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> l
     return [slice(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
 
 
+def cut_batches(sizes: Sequence[int], workers: int, least: float) -> list[tuple[int, slice]]:
+    """Cut batches of these sizes into one part for each worker, as far as parts keep `least` samples.
+
+    Returns:
+        The number of the batch and the rows within it, for each part in the order of the samples.
+    """
+    counts = [1] * len(sizes)
+    while sizes and sum(counts) < workers:
+        largest = max(range(len(sizes)), key=lambda index: sizes[index] // (counts[index] + 1))
+        if sizes[largest] // (counts[largest] + 1) < least:
+            break
+        counts[largest] += 1
+    return [(index, rows) for index, size in enumerate(sizes) for rows in cut_batch(size, [1] * counts[index], 1)]
+
+
 def choose_least_part(batch_size: int, workers: int) -> int:
     """The `least` of `cut_batch` for a run: 1 if full batches have parts of one sample.
 

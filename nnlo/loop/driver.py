@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import astuple
+from enum import Enum, auto
+from nnlo.training.seeds import JobSeeds
+from nnlo.resolve.keywords import name_keywords
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -16,9 +20,9 @@ from nnlo.comm.base import Transport, World
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.errors import Finished, NnloError, Preempted, TrainingError
 from nnlo.logs import LOG
-from nnlo.loop.data.deals import Place
+from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.distributed.process_group import start_process_group
-from nnlo.loop.group import ServerLink, WorkerGroup
+from nnlo.loop.group import ScriptRelay, WorkerGroup
 from nnlo.loop.handover import Handover, Request, Stage
 from nnlo.loop.objects import LoopObjects
 from nnlo.loop.roles.engine import LoopEngine
@@ -39,6 +43,12 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.history import History
 
 
+class RoleState(Enum):
+    PAUSED = auto()  # the script runs
+    RUNNING = auto()
+    CLOSED = auto()
+
+
 class RoleDriver:
     """Holds the paused roles of this process. Every rank creates one, which returns once all have their devices.
 
@@ -46,13 +56,13 @@ class RoleDriver:
         world: The ranks.
         topology: Their roles.
         devices: The options that choose their devices.
-        handover: Where the script and its worker meet.
         objects: What the script prepares.
         build_manager: Builds the manager for a length and the script's seed.
         group_timeout: The seconds that a collective of torch's default group may take, or 0; None to start no group.
 
     Attributes:
-        device: That of this rank's worker; the CPU on a server.
+        handover: Where the script and its worker meet.
+        device: The device of this rank's worker; the CPU on a server.
         group: The workers; None on a server.
         servers: The link between the first worker's script and those of the servers.
         stream: The number of this worker's random stream.
@@ -62,11 +72,9 @@ class RoleDriver:
         files: The output files, if there are any.
         at_end: Is closed when training ends, however it does.
         at_close: Is closed once the workers can no longer meet.
-        is_open: Whether the roles can still be resumed.
-        is_running: Whether one of them is running.
     """
 
-    servers: ServerLink
+    servers: ScriptRelay
     roles: LoopRoles
 
     def __init__(
@@ -74,9 +82,8 @@ class RoleDriver:
         world: World,
         topology: Topology,
         devices: DeviceArguments,
-        handover: Handover,
         objects: LoopObjects,
-        build_manager: Callable[[Length, int], MPIManager],
+        build_manager: Callable[[Length, JobSeeds], MPIManager],
         group_timeout: float | None,
     ) -> None:
         self._group_timeout = group_timeout
@@ -87,9 +94,9 @@ class RoleDriver:
         self._objects = objects
         self._build_manager = build_manager
         self._session: Session | None = None
-        self._wanted: tuple[Length, int] | None = None
+        self._wanted: tuple[Length, tuple[Any, ...]] | None = None
         self._swallowed: BaseException | None = None
-        self.handover = handover
+        self.handover = Handover()
         self.at_end = ExitStack()
         self.at_close = ExitStack()
         self.device = torch.device("cpu")
@@ -99,8 +106,7 @@ class RoleDriver:
         self.has_remote_server = not world.hosts_coordinator
         self.history: History | None = None
         self.files: OutputFiles | None = None
-        self.is_open = True
-        self.is_running = False
+        self._state = RoleState.PAUSED
         self._parent_only = ParentOnly(self._detach)
         self._coroutines = world.start(self._run_rank)
         self._send(None)
@@ -108,13 +114,23 @@ class RoleDriver:
     # The script's side.
 
     @property
-    def place(self) -> Place:
+    def is_open(self) -> bool:
+        """Whether the roles can still be resumed."""
+        return self._state is not RoleState.CLOSED
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a call comes from a role, and not from the script."""
+        return self._state is RoleState.RUNNING
+
+    @property
+    def worker(self) -> WorkerRank:
         """This worker among those that are known not to be lost; a server has the place of the first."""
         if self.group is None:
-            return Place(0, self._topology.workers)
+            return WorkerRank(0, self._topology.workers)
         if worker := self.allreduce:
-            self.group.peers = [peer for peer in self.group.peers if peer in worker.collectives.transport.peers]
-        return Place(self.group.index, len(self.group.peers))
+            self.group.peers = [peer for peer in self.group.peers if peer in worker.rendezvous.transport.peers]
+        return WorkerRank(self.group.index, len(self.group.peers))
 
     @property
     def is_like_torchrun(self) -> bool:
@@ -124,8 +140,7 @@ class RoleDriver:
     @property
     def has_scripts_group(self) -> bool:
         """Whether there is a group in torch.distributed that the script has started or asked for."""
-        is_training = self.handover.stage in (Stage.TRAINING, Stage.SYNC_POINT)
-        return self._had_group if is_training else count_group_ranks() > 0
+        return self._had_group if self.handover.is_training else count_group_ranks() > 0
 
     @property
     def engine(self) -> LoopEngine:
@@ -145,9 +160,9 @@ class RoleDriver:
         self.handover.answer = None
         return answer
 
-    def start(self, length: Length, seed: int) -> None:
-        """Set the training up, and let the worker run until it waits for its first turn."""
-        self._wanted = (length, seed)
+    def start(self, length: Length, seeds: JobSeeds) -> None:
+        """Set the training up, and let the worker run until it waits for its first micro-step."""
+        self._wanted = (length, astuple(seeds))
         self._had_group = self.has_scripts_group
         self.resume()
 
@@ -185,9 +200,10 @@ class RoleDriver:
             raise self._swallowed
 
     def _send(self, request: Request | None) -> None:
-        self.is_running = True
+        self._state = RoleState.RUNNING
         try:
             self._coroutines.send(request)
+            self._state = RoleState.PAUSED
         except StopIteration:
             self._release()
         except BaseException as error:
@@ -196,17 +212,15 @@ class RoleDriver:
                 self._swallowed = TrainingError(f"the loop goes on after its training has failed: {error}")
                 raise
             self._swallowed = SystemExit(error.exit_code)
-            if self.place.worker == 0:
+            if self.worker.rank == 0:
                 LOG.warning("%s", spell_as_keywords(str(error), training_options()))
             sys.exit(error.exit_code)
-        finally:
-            self.is_running = False
 
     def _detach(self) -> None:
         """From now on, the script's calls find a training that has ended, and do not reach the roles."""
-        self.is_open = False
+        self._state = RoleState.CLOSED
         self.handover.stage = Stage.DONE
-        self.handover.turn = None
+        self.handover.micro_step = None
 
     def _release(self, error: BaseException | None = None) -> None:
         self._parent_only.release()
@@ -234,11 +248,11 @@ class RoleDriver:
             device = self.device if is_worker else torch.device("cpu")
             await start_process_group(transport, is_worker, has_script, device, self._group_timeout)
         if has_script:
-            self.servers = ServerLink(transport, self._list_linked_peers(transport))
+            self.servers = ScriptRelay(transport, self._list_linked_peers(transport))
             await self.handover.pause(Stage.SETUP)
         wanted = next(filter(None, await all_gather_object(transport, self._wanted if is_worker else None)), None)
         if wanted:
-            await self._train(transport, Length(*wanted[0]), wanted[1])
+            await self._train(transport, Length(*wanted[0]), JobSeeds(*wanted[1]))
         if has_script:
             await self.handover.pause(Stage.DONE)
 
@@ -251,8 +265,8 @@ class RoleDriver:
             return [transport.peers[rank] for rank in servers]
         return []
 
-    async def _train(self, transport: Transport, length: Length, seed: int) -> None:
-        session = await run_on_all(transport, partial(self._open_session, length, seed))
+    async def _train(self, transport: Transport, length: Length, seeds: JobSeeds) -> None:
+        session = await run_on_all(transport, partial(self._open_session, length, seeds))
         module = self._objects.module
         if not self._world.hosts_coordinator:
             await broadcast_model(transport, module, module, root=self._topology.leads[0])
@@ -275,9 +289,10 @@ class RoleDriver:
             save = partial(save_weights, self._objects.module, self.files.weights.safetensors, transport.rank == 1)
             await run_on_all(transport, save if transport.rank else lambda: None)
 
-    def _open_session(self, length: Length, seed: int) -> Session:
+    def _open_session(self, length: Length, seeds: JobSeeds) -> Session:
         if self._session is None:  # two roles may share this process
-            manager = self._build_manager(length, seed)
+            self.at_end.enter_context(name_keywords(training_options))
+            manager = self._build_manager(length, seeds)
             assert isinstance(manager.job.loop, LoopRoles)
             self.roles = manager.job.loop
             self.files = manager.files

@@ -35,7 +35,7 @@ class GatheredRows(torch.autograd.Function):
 
 
 def join_rows(parts: list[Tensor], index: int, counts: list[bool]) -> Tensor:
-    """The rows of the workers whose batch counts. One with a filler batch gets all, since its loop expects its own."""
+    """The rows of the workers whose batch counts. One with a padding batch gets all, since its loop expects its own."""
     if counts[index]:
         parts = [part for part, is_counted in zip(parts, counts, strict=True) if is_counted]
     return torch.cat(parts)

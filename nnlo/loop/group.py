@@ -30,7 +30,7 @@ class Answer(NamedTuple):
         call: What its script does, in words.
         value: What the call needs.
         loader: Stands for the loader whose batch it has; 0 without one.
-        counts: False if that is a filler batch.
+        samples: The size of the batch: 0 for a padding batch, and 1 without a batch.
         is_resumable: Whether its script could go on from a checkpoint that is saved now.
         has_read: Whether it has gone through its share of a loader since the last call, other than to train.
         logs: What it has logged after the training.
@@ -40,7 +40,7 @@ class Answer(NamedTuple):
     call: str
     value: Tree
     loader: int
-    counts: bool
+    samples: int
     is_resumable: bool
     has_read: bool
     logs: Totals
@@ -68,9 +68,8 @@ class WorkerGroup:
         self._is_first = transport.rank == 0
         others = self.peers[1:] if self._is_first else self.peers[:1]
         self._notices = [transport.channel(peer, tags.WAITING_STEP, HEADER_BYTES) for peer in others]
-        self._is_listening = False
         self._calls = 0
-        self._waiting = Header(Kind.IDLE, version=-1)
+        self._waiting: Header | None = None  # the last notice; None until this worker listens
 
     @property
     def index(self) -> int:
@@ -120,17 +119,16 @@ class WorkerGroup:
             return False
         channel = self._notices[0]
         try:
-            while not self._is_listening or channel.ready:
-                if self._is_listening:
-                    self._waiting = channel.recv_header()
-                self._is_listening = True
+            while self._waiting is None or channel.ready:
+                self._waiting = Header(Kind.IDLE, version=-1) if self._waiting is None else channel.recv_header()
                 channel.post_recv()
         except PeerLost:
             self._notices = []
+            return False
         return self._waiting.version == self._calls and self._waiting.first < step
 
 
-class ServerLink:
+class ScriptRelay:
     """Lets the script of a parameter server follow the first worker's, up to the last `prepare` that it needs.
 
     Args:

@@ -2,16 +2,16 @@
 
     SETUP -> TRAINING -> TRAINING -> ... -> SYNC_POINT -> TRAINING -> ... -> SYNC_POINT -> DONE
 
-The roles know nothing of data or epochs. In TRAINING, the script gives its role a `Turn`, or tells it to idle. Once all
-workers idle, they are at a sync point, and the scripts' `Report`s tell rank 0 what that means. While the role is
-paused, the script can have it await things, such as the mean of the gradients.
+The roles know nothing of data or epochs. In TRAINING, the script gives its role a `MicroStep`, or tells it to idle.
+Once all workers idle, they are at a sync point, and the scripts' `Report`s tell rank 0 what the sync point means. While
+the role is paused, the script can have it await things, such as the mean of the gradients.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from enum import Enum, auto
+from enum import Enum, IntEnum, auto
 from typing import Any, TypeAlias
 
 from torch import Tensor
@@ -31,39 +31,23 @@ class Stage(Enum):
     """Where the role has paused."""
 
     SETUP = auto()  # before training: the script prepares its objects
-    TRAINING = auto()  # it waits for the next turn
+    TRAINING = auto()  # it waits for the next micro-step
     SYNC_POINT = auto()  # all updates have arrived, and rank 0 waits for the scripts
     DONE = auto()
 
 
-class Stepping(Enum):
-    """What the script's `optimizer.step()` does."""
-
-    AVERAGED = auto()  # it steps, with gradients that `backward` has averaged
-    OWN = auto()  # it steps, and the weights are exchanged afterwards
-    GUIDED = auto()  # the algorithm gets the gradient, and has the optimizer step as it needs
-    SENT = auto()  # the gradient is sent, and a copy of the optimizer steps where the updates are merged
-
-    @classmethod
-    def of(cls, algorithm: Algorithm) -> Stepping:
-        if isinstance(algorithm, Allreduce):
-            return cls.AVERAGED
-        if algorithm.worker_optimizer is not None:
-            return cls.OWN
-        return cls.GUIDED if algorithm.pattern is Pattern.GOSSIP else cls.SENT
-
-    @property
-    def is_by_role(self) -> bool:
-        """Whether the role takes the step, which therefore ends the turn."""
-        return self in (Stepping.GUIDED, Stepping.SENT)
+class CheckpointStatus(IntEnum):
+    NONE = 0
+    WANTED = 1  # rank 0 asks for a sync point from which the scripts could resume
+    SAVING = 2  # the last sync point has a checkpoint, and the scripts have not gone on since
 
 
 @dataclass(slots=True)
-class Turn:
+class MicroStep:
     """What the script has done with one batch.
 
     Attributes:
-        samples: The samples of the batch; 0 for a filler batch.
+        samples: The samples of the batch; 0 for a padding batch.
         weight: What its gradient counts with in means.
         loss: The sum of the losses that were differentiated; None if the script has skipped the batch.
         steps: The optimizer of each step.
@@ -99,24 +83,27 @@ class Handover:
     """What the script and its worker's role pass to each other.
 
     Attributes:
-        stepping: What the script's steps do.
         stage: Where the role has paused.
-        turn: The turn under way, which the role takes when it is resumed. Without one, it idles until a sync point.
+        micro_step: The work under way, which the role takes when it is resumed. With None, the role idles.
         has_stepped: Whether the script has applied gradients since rank 0 was last told, in `allreduce`.
         report: What the role takes when it is resumed at a sync point.
-        wants_checkpoint: Whether rank 0 asks for a sync point from which the scripts could resume.
+        checkpoint: Whether a checkpoint is wanted or being saved.
         is_over: Whether the option `rounds` has ended the training, so that only the end of the epoch is left.
         answer: The result of the last request.
     """
 
-    stepping: Stepping
     stage: Stage = Stage.SETUP
-    turn: Turn | None = None
+    micro_step: MicroStep | None = None
     has_stepped: bool = False
     report: Report = field(default_factory=Report)
-    wants_checkpoint: bool = False
+    checkpoint: CheckpointStatus = CheckpointStatus.NONE
     is_over: bool = False
     answer: Any = None
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the training has begun, and not ended."""
+        return self.stage in (Stage.TRAINING, Stage.SYNC_POINT)
 
     async def pause(self, stage: Stage) -> None:
         """Pause the role until the script resumes it, and await its requests meanwhile."""

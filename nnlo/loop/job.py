@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sized
 from dataclasses import replace
 from typing import Any
 
@@ -13,7 +14,8 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.sources import as_data
 from nnlo.loop.data.reading import is_plain
 from nnlo.loop.data.source import LoaderSource
-from nnlo.loop.handover import Handover, Stepping
+from nnlo.loop.stepping.base import Stepping
+from nnlo.loop.data.contents import describe_contents
 from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.options import describe_optimizer
 from nnlo.loop.roles.setup import Length, LoopRoles
@@ -32,29 +34,31 @@ def build_loop_manager(
     world: World,
     options: dict[str, Any],
     keywords: dict[str, Any],
-    handover: Handover,
-    state: LoopState,
+    stepping: Stepping,
     first: LoaderSource | None,
     length: Length,
-    seed: int,
+    seeds: JobSeeds,
 ) -> MPIManager:
     """The manager of a loop whose first loader is `first`. Raises OptionsError if the mode cannot train its objects."""
+    state = stepping.state
     objects = state.objects
     trained = objects.list_trained()
     if not objects.list_optimized():
         refuse(NO_MODEL)
-    if not objects.optimizers and handover.stepping is not Stepping.AVERAGED:
-        refuse(NO_OPTIMIZER, mode=options["mode"])
+    stepping.begin_training()
     objects.begin_training()
     if options.get("checkpoint"):
-        with user_code("--checkpoint: state_dict() of a prepared object"):
+        state.save_values()
+        with user_code("checkpoint: state_dict() of a prepared object"):
             SerializedTree(split_shards(objects.state_dict(), {}))
     data = None
     if first is not None:
         first.orders.epochs = length.epochs
-        data = _describe_data(first, seed)
+        data = _describe_data(first, seeds.training)
+    if data is not None and not data.indexes_arrays:
+        state.contents = describe_contents(data.dataset)
     optimizers = OptimizerLink(objects.optimizers)
-    roles = LoopRoles(handover, state, optimizers, length, data is not None, "log_every" in options)
+    roles = stepping.roles(stepping.handover, state, optimizers, length, data is not None, "log_every" in options)
     options = options | describe_optimizer(options["mode"], optimizers.first, objects.module)
     options |= {"epochs": length.epochs, "scale": "off"}
     model = trained[0] if trained else objects.module
@@ -63,7 +67,6 @@ def build_loop_manager(
     option_set = training_options()
     resolved = ResolvedConfig.of(option_set, options, source)
     manager = build_manager(option_set, options, world, resolved, output=options.get("output"), **keywords)
-    seeds = JobSeeds(seed, seed, is_from_script="seed" not in options)
     manager.job = replace(manager.job, loop=roles, metrics=(), seeds=seeds)
     if data is not None:
         manager.job = replace(manager.job, data=data, val_data=data)
@@ -75,10 +78,12 @@ def _describe_data(first: LoaderSource, seed: int) -> DatasetData | None:
     loader = first.loader
     if first.is_stream or loader.batch_sampler is None or not is_plain(loader):
         return None
+    if isinstance(loader.dataset, Sized) and not len(loader.dataset):  # the loop fills it
+        return None
     data = as_data(loader)
     assert isinstance(data, DatasetData)
     if data.sampler is not None:
-        batches = first.orders.preview(seed)
+        batches = first.orders.preview(seed, first.first_generator)
         if batches is None:
             return None
         data.sampler.source = batches

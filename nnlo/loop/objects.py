@@ -28,6 +28,7 @@ class LoopObjects:
 
     Attributes:
         module: From the start of the training, one module with all that is trained then.
+        parts: The other objects and their attributes, as a GradScaler or a scheduler in a wrapper.
         distributed: The parts of the models that torch distributes.
         is_internal: Whether it is nnlo that saves or loads a state.
     """
@@ -38,6 +39,7 @@ class LoopObjects:
         self.modules: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
         self.others: list[Any] = []
+        self.parts: list[Any] = []
         self.distributed = DistributedModels()
         self.is_internal = False
         self._sharded_parameters: dict[nn.Module, list[nn.Parameter]] = {}  # a forward pass swaps those of the module
@@ -46,22 +48,23 @@ class LoopObjects:
         self._late: dict[str, dict[str, list[Any]]] = {}  # prepared during the training, by class and moment
         self._saved_late: dict[str, Tree] = {}
 
-    def __contains__(self, one: object) -> bool:
-        return any(one is other for other in (*self.modules, *self.optimizers, *self.others))
+    def __contains__(self, item: object) -> bool:
+        return any(item is other for other in (*self.modules, *self.optimizers, *self.others))
 
-    def add(self, one: Any, moment: str) -> None:
+    def add(self, item: Any, moment: str) -> None:
         """Add an object, which the script prepares at this moment of its loop."""
-        if isinstance(one, nn.Module):
-            self.modules.append(one)
-            if has_shards(one):
-                self._sharded_parameters[one] = list(one.parameters())
-        elif isinstance(one, Optimizer):
-            self._note_settings(one)
-            self.optimizers.append(one)
+        if isinstance(item, nn.Module):
+            self.modules.append(item)
+            if has_shards(item):
+                self._sharded_parameters[item] = list(item.parameters())
+        elif isinstance(item, Optimizer):
+            self._note_settings(item)
+            self.optimizers.append(item)
         else:
-            self.others.append(one)
+            self.others.append(item)
+            self.parts += [item, *getattr(item, "__dict__", {}).values()]
         if self._at_start:
-            self._late.setdefault(type(one).__name__, {}).setdefault(moment, []).append(one)
+            self._late.setdefault(type(item).__name__, {}).setdefault(moment, []).append(item)
 
     def _note_settings(self, optimizer: Optimizer) -> None:
         first = sum(len(known.param_groups) for known in self.optimizers)
@@ -76,8 +79,8 @@ class LoopObjects:
         saved = state.get("initial_settings", {})
         if names := find_changed_params(saved, self._initial_settings):
             LOG.warning(
-                "--restore: %s has no effect, since the optimizer goes on as in the checkpoint, whose run began with "
-                "%s: write to param_groups within the loop, or train without --restore",
+                "restore: %s has no effect, since the optimizer goes on as in the checkpoint, whose run began with "
+                "%s: write to param_groups within the loop, or train without restore=",
                 format_params(self._initial_settings, names),
                 format_params(saved, names),
             )
@@ -85,9 +88,11 @@ class LoopObjects:
     def list_optimized(self) -> list[nn.Parameter]:
         """The parameters of all optimizers; without an optimizer, those of all models."""
         if not self.optimizers:
-            return list(dict.fromkeys(one for module in self.modules for one in self._list_parameters(module)))
-        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
-        return [parameter for group in groups for parameter in group["params"]]
+            return list(dict.fromkeys(part for module in self.modules for part in self._list_parameters(module)))
+        return list_parameters(*self.optimizers)
+
+    def read_loss_scale(self) -> float:
+        return next((part.get_scale() for part in self.parts if isinstance(part, torch.amp.GradScaler)), 1.0)
 
     def list_trained(self) -> list[nn.Module]:
         """The models that are trained, unlike a teacher or a moving average."""
@@ -99,11 +104,11 @@ class LoopObjects:
 
     def list_replicated(self) -> list[nn.Parameter]:
         """The parameters that an optimizer trains, and that each worker holds whole."""
-        return [one for one in self.list_optimized() if one.requires_grad and not is_sharded(one)]
+        return [part for part in self.list_optimized() if part.requires_grad and not is_sharded(part)]
 
     def measure_optimizer_states(self) -> list[float]:
         """The norm of each tensor that the optimizers hold whole."""
-        states = [state for one in self.optimizers for state in one.state.values() if isinstance(state, dict)]
+        states = [state for item in self.optimizers for state in item.state.values() if isinstance(state, dict)]
         values = (value for state in states for value in state.values())
         return [sum_tensors([value])[0][1] for value in values if type(value) is Tensor]
 
@@ -126,7 +131,7 @@ class LoopObjects:
 
     def name(self, parameter: nn.Parameter) -> str:
         """A parameter in words."""
-        names = (name for module in self.modules for name, one in module.named_parameters() if one is parameter)
+        names = (name for module in self.modules for name, item in module.named_parameters() if item is parameter)
         return next((f"'{name}'" for name in names), f"a parameter of the shape {tuple(parameter.shape)}")
 
     def list_attached(self) -> dict[str, Tensor]:
@@ -161,8 +166,8 @@ class LoopObjects:
         self.is_internal = True
         state: Tree = {"initial_settings": self._initial_settings}
         for kind, objects in self._at_start.items():
-            state[kind] = [[type(one).__name__, one.state_dict()] for one in objects]
-        state["meters"] = [[type(one).__name__, one.state_dict()] for one in self._list_meters()]
+            state[kind] = [[type(item).__name__, item.state_dict()] for item in objects]
+        state["meters"] = [[type(item).__name__, item.state_dict()] for item in self._list_meters()]
         state["late"] = {name: _describe_late(moments) for name, moments in self._late.items()}
         state["attached"] = self.list_attached()
         state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
@@ -185,15 +190,15 @@ class LoopObjects:
             self._add_groups(optimizer, groups[len(optimizer.param_groups) :])
         for kind, objects in self._at_start.items():
             if kind == "modules" and "meters" not in state:  # such a checkpoint has no module that overloads ==
-                objects = [one for one in objects if isinstance(one == self.module, bool)]
+                objects = [item for item in objects if isinstance(item == self.module, bool)]
             saved_names = ", ".join(name for name, _ in state[kind]) or "nothing"
-            names = ", ".join(type(one).__name__ for one in objects) or "nothing"
+            names = ", ".join(type(item).__name__ for item in objects) or "nothing"
             if names != saved_names:
                 refuse(OTHER_OBJECTS, saved=saved_names, prepared=names)
-            for one, (_, saved) in zip(objects, state[kind], strict=True):
-                self._load(one, saved)
-        for one, (_, saved) in zip(self._list_meters(), state.get("meters", ()), strict=False):
-            self._load(one, saved)
+            for item, (_, saved) in zip(objects, state[kind], strict=True):
+                self._load(item, saved)
+        for item, (_, saved) in zip(self._list_meters(), state.get("meters", ()), strict=False):
+            self._load(item, saved)
         self._saved_late = dict(state.get("late", {}))
         for path, value in state.get("attached", {}).items():
             name, _, key = path.rpartition(".")
@@ -217,11 +222,14 @@ class LoopObjects:
         for name, (saved, _) in self._saved_late.items():
             moments = self._match_moments(name)
             for moment, states in saved.items():
-                for one, state in zip(moments.get(moment, ()), states, strict=False):
-                    self._load(one, state)
+                for item, state in zip(moments.get(moment, ()), states, strict=False):
+                    self._load(item, state)
 
     def _match_moments(self, name: str) -> dict[str, list[Any]]:
-        """The objects of a class by their saved moments: a new object stands for one that the loop prepares once."""
+        """The late objects of the class `name`, by the moments under which the checkpoint has their states.
+
+        An object that the loop prepares only once, as `if epoch >= 5`, comes at a later moment after a resume.
+        """
         saved, is_renewed = self._saved_late[name]
         moments = dict(self._late.get(name, {}))
         last = next(reversed(saved))
@@ -247,13 +255,17 @@ class LoopObjects:
         self._saved_late = {}
         return warnings
 
-    def _load(self, one: Any, saved: Tree) -> None:
+    def _load(self, item: Any, saved: Tree) -> None:
         self.is_internal = True
-        if isinstance(one, nn.Module | Optimizer):
-            one.load_state_dict(saved)
+        if isinstance(item, nn.Module | Optimizer):
+            item.load_state_dict(saved)
         else:
-            load_object_state(one, saved)
+            load_object_state(item, saved)
         self.is_internal = False
+
+
+def list_parameters(*optimizers: Optimizer) -> list[nn.Parameter]:
+    return [parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def sum_tensors(tensors: Iterable[Tensor]) -> list[list[float]]:
@@ -270,4 +282,4 @@ def _describe_late(moments: dict[str, list[Any]]) -> Tree:
     """
     within = [moment for moment in moments if moment != OUTSIDE_LOOP]
     kept = {moment: objects for moment, objects in moments.items() if moment not in within[:-1]}
-    return [{moment: [one.state_dict() for one in objects] for moment, objects in kept.items()}, len(within) > 1]
+    return [{moment: [item.state_dict() for item in objects] for moment, objects in kept.items()}, len(within) > 1]

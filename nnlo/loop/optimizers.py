@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nnlo.loop.objects import list_parameters
 import copy
 import math
 from collections import defaultdict
@@ -67,7 +68,7 @@ class LoopOptimizer(FlatOptimizer):
                 yield from ((state, name, value) for name, value in state.items() if isinstance(value, Tensor))
 
     def reset(self) -> None:
-        """Clear the state. That of a loop which steps by itself is the user's, and is cleared only if it is spoilt."""
+        """Clear the state. That of a loop which steps by itself is the user's, and is cleared only if it is not finite."""
         if self.take_step or not all(value.isfinite().all() for _, _, value in self.state_tensors()):
             for optimizer in self._optimizers:
                 optimizer.state.clear()
@@ -100,7 +101,7 @@ class OptimizerLink:
     def note_step(self, optimizer: Optimizer) -> None:
         """An optimizer of the same parameters takes over from the first one, as in a second phase."""
         first = self.first.param_groups[0]["params"][:1]
-        if any(one is own for group in optimizer.param_groups for one in group["params"] for own in first):
+        if any(parameter is own for parameter in list_parameters(optimizer) for own in first):
             self.first = optimizer
         if optimizer is self.first:
             self._last_rate = optimizer.param_groups[0].get("lr")

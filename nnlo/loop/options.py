@@ -10,8 +10,8 @@ from torch.optim import Optimizer
 from nnlo.algos import MODES, Algorithm, Pattern
 from nnlo.compatibility import FIT_OPTION, LOOP_ACCUMULATION, OWN_STEPS, refuse
 from nnlo.data.partition import DataSplit
-from nnlo.loop.data.deals import Place
-from nnlo.loop.data.source import Sharing
+from nnlo.loop.data.shards import WorkerRank
+from nnlo.loop.data.source import ShardingOptions
 from nnlo.loop.optimizers import make_cloner
 from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -56,13 +56,13 @@ def check_options(options: dict[str, Any]) -> None:
         refuse(LOOP_ACCUMULATION)
 
 
-def choose_sharing(options: dict[str, Any], algorithm: Algorithm, place: Place) -> Sharing:
+def choose_sharding(options: dict[str, Any], algorithm: Algorithm, worker: WorkerRank) -> ShardingOptions:
     """How the workers share the first loader. Nodes of a graph always have samples of their own."""
     on_graph = algorithm.pattern is Pattern.GOSSIP
     split = DataSplit.of(options.get("data_split", "even" if on_graph else "shared"))
     has_parts = on_graph or split.name != "shared"
     graph_batches = algorithm.sync_every if on_graph else 0
-    return Sharing(split if has_parts else None, place, graph_batches, "checkpoint" in options)
+    return ShardingOptions(split if has_parts else None, worker, graph_batches)
 
 
 def describe_optimizer(mode: str, optimizer: Optimizer, module: torch.nn.Module) -> dict[str, Any]:

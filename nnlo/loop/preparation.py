@@ -16,77 +16,79 @@ from nnlo import compatibility as terms
 from nnlo.adapter import is_keras
 from nnlo.compatibility import refuse
 from nnlo.errors import OptionsError
-from nnlo.loop.course import Course
+from nnlo.loop.progress import Progress
 from nnlo.loop.distributed.adoption import Adoption
 from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.gathering import NormForward
 from nnlo.loop.handover import Stage
-from nnlo.loop.joins import Joins
+from nnlo.loop.collectives import Collectives
 from nnlo.loop.loaders import Fetcher, PreparedLoader
-from nnlo.loop.meetings import PREPARE, START
+from nnlo.loop.rendezvous import PREPARE, START
 from nnlo.loop.objects import LoopObjects
 from nnlo.loop.seeding import Seeding
-from nnlo.loop.steps import Steps
+from nnlo.loop.stepping.base import Stepping
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
 
+_LOADERS = (DataLoader, PreparedLoader)
 
-@dataclass(eq=False)
+
 class Preparation:
     """Makes the script's objects a part of the run."""
 
-    driver: RoleDriver
-    objects: LoopObjects
-    seeding: Seeding
-    course: Course
-    fetcher: Fetcher
-    steps: Steps
-    joins: Joins
-    adoption: Adoption
-    _moved: dict[Tensor, Tensor] = field(default_factory=dict)
+    def __init__(self, collectives: Collectives, stepping: Stepping) -> None:
+        self._collectives = collectives
+        self._stepping = stepping
+        self._progress = collectives.progress
+        self._driver = collectives.driver
+        self._objects = collectives.state.objects
+        self._fetcher = collectives.fetcher
+        self._adoption = Adoption(self._driver, self._objects, collectives, collectives.options)
+        self._progress.before_start.append(self._adoption.check_at_start)
+        self._moved: dict[Tensor, Tensor] = {}
 
     def prepare(self, given: Sequence[Any], trains: bool | None, ahead: int | None) -> list[Any]:
         """See `Run.prepare`."""
         if ahead is not None and (not isinstance(ahead, int) or ahead < 0):
             raise OptionsError(f"run.prepare(): ahead must be a whole number, 0 or more, not {ahead!r}")
-        if (trains, ahead) != (None, None) and not any(isinstance(one, DataLoader) for one in given):
+        if (trains, ahead) != (None, None) and not any(isinstance(item, _LOADERS) for item in given):
             raise OptionsError("run.prepare(): train= and ahead= describe a DataLoader: give it in the same call")
-        self.joins.tell_servers(PREPARE)
-        if self.fetcher.first is None:  # the script of a server has come this far too
-            self.steps.has_loaded_state = False
-        for one in sorted(given, key=lambda one: not isinstance(one, nn.Module)):
-            if isinstance(one, nn.Module):
-                self.adoption.adopt(one)
-                one = unwrap(one)
-            if not (one is None or isinstance(one, DataLoader | PreparedLoader) or one in self.objects):
-                self._add(one)
-        prepared = [self.fetcher.prepare(one, trains, ahead) if isinstance(one, DataLoader) else one for one in given]
+        self._collectives.tell_servers(PREPARE)
+        if self._fetcher.first is None:  # the script of a server has come this far too
+            self._stepping.note_prepare()
+        for item in sorted(given, key=lambda item: not isinstance(item, nn.Module)):
+            if isinstance(item, nn.Module):
+                self._adoption.adopt(item)
+                item = unwrap(item)
+            if not (item is None or isinstance(item, _LOADERS) or item in self._objects):
+                self._add(item)
+        prepared = [self._fetcher.prepare(item, trains, ahead) if isinstance(item, _LOADERS) else item for item in given]
         self._serve_if_complete()
         return prepared
 
     def _serve_if_complete(self) -> None:
         """A server's script ends at the call that completes a model, an optimizer and a loader, or else at the last."""
-        driver = self.driver
-        if self.objects.modules and self.objects.optimizers and self.fetcher.first:
+        driver = self._driver
+        if self._objects.modules and self._objects.optimizers and self._fetcher.first:
             driver.servers.close()
             if driver.group is None:
                 driver.serve()
         elif driver.group is None and driver.ask(partial(driver.servers.foresee, PREPARE, START)) == START:
             driver.serve()
 
-    def _add(self, one: Any) -> None:
-        if isinstance(one, nn.Module):
-            self._place_model(one)
-        elif isinstance(one, Optimizer):
-            if isinstance(one, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())):
+    def _add(self, item: Any) -> None:
+        if isinstance(item, nn.Module):
+            self._place_model(item)
+        elif isinstance(item, Optimizer):
+            if isinstance(item, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())):
                 refuse(terms.ZERO_OPTIMIZER)
-            self._follow_move(one)
-            if self.driver.handover.stage is not Stage.DONE:
-                self.steps.adopt(one)
-        elif not (hasattr(one, "state_dict") and hasattr(one, "load_state_dict")):
-            refuse(terms.UNKNOWN_OBJECT, kind=type(one).__name__)
-        self.objects.add(one, self.course.moment)
+            self._follow_move(item)
+            if self._driver.handover.stage is not Stage.DONE:
+                self._stepping.adopt(item)
+        elif not (hasattr(item, "state_dict") and hasattr(item, "load_state_dict")):
+            refuse(terms.UNKNOWN_OBJECT, kind=type(item).__name__)
+        self._objects.add(item, self._progress.policy.moment)
 
     def _place_model(self, model: nn.Module) -> None:
         if is_keras(model, "Model"):
@@ -94,16 +96,17 @@ class Preparation:
         if isinstance(model, nn.DataParallel):
             refuse(terms.WRAPPED_MODEL, kind=type(model).__name__)
         before = list(model.parameters())
-        place_model(model, self.driver.device)
+        place_model(model, self._driver.device)
         self._moved |= {old: new for old, new in zip(before, model.parameters(), strict=True) if new is not old}
-        group = self.driver.group
+        group = self._driver.group
         if group is None or len(group.peers) == 1:
             return
-        self.seeding.agree(self.joins.exchange("prepares a model", self.seeding.seed)[0].value)
-        self.driver.ask(partial(broadcast_model, group.transport, model, model))
+        seeding = self._progress.seeding
+        seeding.agree(self._collectives.exchange("prepares a model", seeding.seeds.base)[0].value)
+        self._driver.ask(partial(broadcast_model, group.transport, model, model))
         for layer in model.modules():
             if isinstance(layer, nn.SyncBatchNorm):
-                self.steps.replace_method(layer, "forward", NormForward(layer, self.joins.normalize))
+                self._stepping.replace_method(layer, "forward", NormForward(layer, self._collectives.normalize))
 
     def _follow_move(self, optimizer: Optimizer) -> None:
         """On some kinds of device, a model that moves there gets new parameters."""

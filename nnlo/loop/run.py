@@ -19,22 +19,31 @@ from nnlo.comm import choose_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.compatibility import DISTRIBUTED_LOSS, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
 from nnlo.logs import configure_logging
-from nnlo.loop.course import Clock, Course
+from nnlo.loop.progress import Progress
 from nnlo.loop.distributed.adoption import Adoption
 from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.driver import RoleDriver
-from nnlo.loop.handover import Handover, Stage, Stepping
+from nnlo.loop.handover import OPEN_END, Stage
 from nnlo.loop.job import build_loop_manager
-from nnlo.loop.joins import Joins
+from nnlo.loop.collectives import Collectives
 from nnlo.loop.loaders import Fetcher
-from nnlo.loop.meetings import EXIT, Meetings
-from nnlo.loop.options import check_options, choose_sharing
+from nnlo.loop.rendezvous import EXIT, Rendezvous
+from nnlo.loop.options import check_options, choose_sharding
 from nnlo.loop.preparation import Preparation
 from nnlo.loop.roles.setup import Length
-from nnlo.loop.schedules import check_schedulers
+from nnlo.loop.diagnostics.schedules import check_schedulers
 from nnlo.loop.seeding import Seeding
 from nnlo.loop.state import LoopState
-from nnlo.loop.steps import Steps
+from nnlo.loop.stepping.averaged import AveragedStepping
+from nnlo.loop.stepping.base import Stepping
+from nnlo.loop.stepping.local import GuidedStepping, LocalStepping, SentStepping
+from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
+from nnlo.loop.diagnostics.batches import BatchWarnings
+from nnlo.algos import Algorithm
+from nnlo.algos.allreduce import Allreduce
+from nnlo.training.seeds import JobSeeds
+from collections.abc import Generator
+from weakref import WeakSet
 from nnlo.loop.weight_files import read_weights, save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
@@ -96,9 +105,8 @@ def init(
         ...         optimizer.step()
         >>> run.finish()
     """
-    options = training_options().checked(
-        {"mode": "allreduce"} | {name: one for name, one in options.items() if one is not None}
-    )
+    given = {name: value for name, value in options.items() if value is not None}
+    options = training_options().checked({"mode": "allreduce"} | given)
     options["mode"] = MODES.canonical(options["mode"])
     check_options(options)
     options = adapt_to_trial(options)
@@ -109,8 +117,8 @@ def init(
         configure_logging(output.level, output.log_file, launched_rank())
     for earlier in list(_open_runs):
         if read_script_seed() is None:
-            if earlier._driver.handover.stage in (Stage.TRAINING, Stage.SYNC_POINT):
-                earlier._meetings.warn(
+            if earlier._driver.handover.is_training:
+                earlier._progress.warnings.warn(
                     "the last run was not finished, so random numbers since then differ between workers, and may "
                     "repeat from run to run: call run.finish() after a break, or write `with nnlo.init() as run`"
                 )
@@ -120,6 +128,14 @@ def init(
     if "seed" in options:
         seed_everything(derive_seed(options["seed"], SeedPurpose.MODEL))
     return Run(choose_comm(comm), options, {"callbacks": callbacks, "verbose": verbose}, process_group)
+
+
+def _choose_stepping(algorithm: Algorithm) -> type[Stepping]:
+    if isinstance(algorithm, Allreduce):
+        return AveragedStepping
+    if algorithm.worker_optimizer is not None:
+        return LocalStepping
+    return GuidedStepping if algorithm.pattern is Pattern.GOSSIP else SentStepping
 
 
 class Run:
@@ -150,62 +166,52 @@ class Run:
         devices = options_for_algorithm(build_options(DeviceArguments, options), algo.algorithm, warns=False)
         self._options = options
         self._keywords = keywords
-        self._state = state = LoopState()
-        handover = Handover(Stepping.of(algo.algorithm))
+        state = self._state = LoopState()
         group_timeout = build_options(FaultToleranceArguments, options).stall_timeout if process_group else None
-        self._driver = driver = RoleDriver(
-            self._world, topology, devices, handover, state.objects, self._build_manager, group_timeout
-        )
-        seeding = Seeding(options.get("seed"), driver.stream)
-        sharing = choose_sharing(options, algo.algorithm, driver.place)
-        self._meetings = meetings = Meetings(driver, state)
-        self._course = course = Course(driver, state, meetings, seeding, options.get("epochs"))
-        self._fetcher = fetcher = Fetcher(driver, state, meetings, course, seeding, sharing)
-        self._steps = steps = Steps(driver, state, meetings, course, fetcher, options)
-        self._joins = joins = Joins(driver, state, meetings, course, fetcher, steps, options, keywords["verbose"])
-        adoption = Adoption(driver, state.objects, joins, options)
-        self._preparation = Preparation(driver, state.objects, seeding, course, fetcher, steps, joins, adoption)
-        course.before_start = adoption.check_at_start
-        steps.mean = joins.mean
+        driver = RoleDriver(self._world, topology, devices, state.objects, self._build_manager, group_timeout)
+        stepping = _choose_stepping(algo.algorithm)
+        warnings = BatchWarnings(driver, state, "checkpoint" in options)
+        rendezvous = Rendezvous(driver, state, warnings, stepping.is_lockstep)
+        seeding = Seeding(options.get("seed"), driver.stream, state.objects)
+        self._driver = driver
+        self._progress = Progress(rendezvous, seeding, partial(PlainLoop, epochs=options.get("epochs")))
+        self._fetcher = Fetcher(self._progress, choose_sharding(options, algo.algorithm, driver.worker))
+        self._collectives = Collectives(self._progress, self._fetcher, options)
+        self._stepping = stepping(self._collectives)
+        self._preparation = Preparation(self._collectives, self._stepping)
+        self._left_loops: WeakSet[Generator[int, None, None]] = WeakSet()
         if self._world.outlives_errors:  # the function of a trial may join its results by trial.comm
-            comm.call.on_join.append(joins.note_join)
-            driver.at_close.callback(comm.call.on_join.remove, joins.note_join)
-        course.on_start += [self._check_schedulers, self._check_trackers]
+            comm.call.on_join.append(self._collectives.note_join)
+            driver.at_close.callback(comm.call.on_join.remove, self._collectives.note_join)
         self.device = driver.device
         _open_runs.append(self)
 
-    def _build_manager(self, length: Length, seed: int) -> MPIManager:
-        for parameter in self._steps.trainable:  # one that the loop has frozen since may be trained later
-            parameter.requires_grad = True
+    def _build_manager(self, length: Length, seeds: JobSeeds) -> MPIManager:
         if self.num_workers > 1 and self._driver.is_like_torchrun:
             self._options["on_worker_loss"] = "stop"
-        arguments = (self._world, self._options, self._keywords, self._driver.handover, self._state)
-        return build_loop_manager(*arguments, self._fetcher.first, length, seed)
+        first = self._fetcher.first
+        return build_loop_manager(self._world, self._options, self._keywords, self._stepping, first, length, seeds)
 
-    def _check_schedulers(self, length: Length) -> None:
-        roles = self._driver.roles
-        if self.is_main and roles.restored is None:
-            batches = -(-roles.batches // self.num_workers)
-            check = check_schedulers(self._state, length, batches, self.num_workers, is_paced=roles.claims is None)
-            self._driver.at_end.enter_context(check)
+    @property
+    def state(self) -> dict[str, Any]:
+        """A dict of numbers, text, tensors, lists and dicts that checkpoints keep for each worker.
 
-    def _check_trackers(self, length: Length) -> None:
-        for tracker in self._options.get("track", ()):
-            if self._driver.has_remote_server and find_open_run(tracker):
-                self._meetings.warn(
-                    f"track='{tracker}' records on the parameter server, and so not in the run that this worker has "
-                    "opened: for one run, drop track, or choose a mode without a server"
-                )
+        Set the first values before the loop: a resumed run replaces them when `epochs` or `steps` begins.
+
+        Example:
+            >>> run.state["best_loss"] = math.inf
+        """
+        return self._state.values
 
     @property
     def worker(self) -> int:
         """The number of this worker, from 0. A parameter server, whose script ends in `prepare`, has 0 too."""
-        return self._driver.place.worker
+        return self._driver.worker.rank
 
     @property
     def num_workers(self) -> int:
         """The number of workers. After one is lost, this and `worker` change, by the end of the epoch at the latest."""
-        return self._driver.place.workers
+        return self._driver.worker.world_size
 
     @property
     def is_main(self) -> bool:
@@ -214,7 +220,7 @@ class Run:
 
     @property
     def samples(self) -> int:
-        """The samples in the current batch of a prepared loader; 0 without one, and for a filler batch."""
+        """The samples in the current batch of a prepared loader; 0 without one, and for a padding batch."""
         return self._fetcher.count_samples()
 
     @property
@@ -232,14 +238,17 @@ class Run:
 
         Without a prepared loader, it counts the steps of the epoch.
         """
-        one = self._fetcher.find_training() or self._fetcher.find_reading()
-        return one.index if one else self._course.turns - (self._driver.handover.turn is not None)
+        if iterator := self._fetcher.find_training() or self._fetcher.find_reading():
+            self._progress.warnings.check_guess(iterator)
+            return iterator.current.index
+        return self._progress.micro_steps - (self._driver.handover.micro_step is not None)
 
     def prepare(self, *objects: Any, train: bool | None = None, ahead: int | None = None) -> Any:
         """Make objects a part of the run. All workers call this, at any time and as often as needed.
 
         Models move to `device`, and get the first worker's weights. They stay the objects that they are, as do
-        optimizers. A DataLoader yields this worker's share of its batches. Checkpoints hold all of these, and any other
+        optimizers, which in `allreduce` get the first worker's state. A DataLoader, or the prepared loader of an
+        earlier run, yields this worker's share of its batches. Checkpoints hold all of these, and any other
         object with `state_dict` and `load_state_dict`. In `allreduce`, a model may be one of `fully_shard` or
         `DistributedDataParallel`, whose gradients torch then averages. Each worker keeps its own shards.
 
@@ -262,22 +271,24 @@ class Run:
             >>> model, optimizer, loader, val_loader = run.prepare(model, optimizer, loader, val_loader)
         """
         prepared = self._preparation.prepare(objects, train, ahead)
-        if any(unwrap(one) in self._state.objects for one in objects):
+        if any(unwrap(item) in self._state.objects for item in objects):
             self._state.objects.load_late_objects()
         return prepared[0] if len(prepared) == 1 else tuple(prepared)
 
     # The loop.
 
-    def epochs(self, count: int | None = None, *, finish: bool = True) -> Iterator[int]:
-        """Like `range(count)`, but a resumed run begins with the epoch that it has reached, and a stop ends it.
+    def epochs(self, count: int | None = None, *, start: int = 0, finish: bool = True) -> Iterator[int]:
+        """Like `range(start, count)`, but a resumed run begins with the epoch that it has reached, and a stop ends it.
 
         A checkpoint is loaded when the iteration starts. When it ends, all workers have the final weights.
 
         Args:
-            count: The number of epochs; by default that of the option `epochs`, and without that no limit.
+            count: The number of epochs, with those before `start`; by default the option `epochs`, or else no limit.
+            start: The first epoch, as after a checkpoint of your own. Samplers and datasets get the same numbers.
             finish: False if more training follows this loop.
         """
-        return self._course.iterate(Clock.EPOCHS, count, finish)
+        count = self._options.get("epochs", OPEN_END) if count is None else count
+        return LoopNumbers(self._progress, EpochLoop(self._progress, start, count, finish).run(), self._left_loops)
 
     def steps(self, count: int | None = None, *, finish: bool = True) -> Iterator[int]:
         """Like `epochs`, for a loop that counts steps. A checkpoint can follow any of them.
@@ -295,21 +306,24 @@ class Run:
             ...     run.backward(model.loss(*draw_batch()))
             ...     optimizer.step()
         """
-        return self._course.iterate(Clock.STEPS, count, finish)
+        loop = StepLoop(self._progress, 0, OPEN_END if count is None else count, finish)
+        return LoopNumbers(self._progress, loop.run(), self._left_loops)
 
-    def backward(self, loss: Tensor, samples: float | Tensor | None = None, **keywords: Any) -> None:
+    def backward(self, loss: Tensor, samples: float | Tensor | None = None, *, batch: Any = None, **keywords: Any) -> None:
         """Call this in the place of `loss.backward()`. It adds to `.grad`: in `allreduce`, the mean of all workers.
 
         Args:
             loss: The mean loss of this worker's batch.
             samples: What that is the mean of, such as the number of tokens. Workers count by it in the mean, and with
                 0 the batch is left out. By default, it is the samples of the current batch of a prepared loader, or 1.
+            batch: The batch of the loss, if the loop holds several: the object that a prepared loader has yielded, or
+                any tensor of it. By default, it is the batch that was fetched last, or `ahead` batches before that.
             **keywords: Those of `Tensor.backward`, such as `retain_graph`.
 
         Raises:
             OptionsError: If the script has ended the training.
         """
-        self._steps.backward(loss, None if samples is None else float(samples), keywords)
+        self._stepping.backward(loss, None if samples is None else float(samples), batch, keywords)
 
     @contextmanager
     def no_sync(self, is_active: bool = True) -> Iterator[None]:
@@ -322,7 +336,7 @@ class Run:
             >>> with run.no_sync(run.batch_index % 4 < 3):
             ...     run.backward(loss / 4)
         """
-        with self._steps.no_sync() if is_active else nullcontext():
+        with self._stepping.no_sync() if is_active else nullcontext():
             yield
 
     def log(self, **values: float | Tensor) -> None:
@@ -336,7 +350,7 @@ class Run:
             >>> run.log(acc=(output.argmax(1) == y).float().mean())
         """
         for name, value in values.items():
-            self._joins.log(name, value)
+            self._collectives.log(name, value)
         if self not in _open_runs and isinstance(self._world, LocalWorld):  # so that these are written at the end
             _open_runs.append(self)
 
@@ -365,7 +379,19 @@ class Run:
         Example:
             >>> accuracy = run.mean(correct / max(1, count), count)
         """
-        return self._joins.mean(value, weight)
+        mean: float | Tensor = self._collectives.mean(value, weight)
+        return mean
+
+    def sum(self, value: T) -> T:
+        """The sum of a number or a tensor over the workers, all of which have to call this.
+
+        Whole numbers stay whole, and the result has no gradient. A worker that has a padding batch adds nothing.
+
+        Example:
+            >>> accuracy = run.sum(correct) / run.sum(count)
+        """
+        total: T = self._collectives.sum(value)
+        return total
 
     def gather(self, tensor: T) -> T:
         """The tensors of all workers, joined along axis 0 in their order; all have to call this.
@@ -377,7 +403,7 @@ class Run:
         Example:
             >>> logits = queries @ run.gather(keys).T
         """
-        gathered: T = map_leaves(tensor, lambda part: not isinstance(part, tuple | list | Mapping), self._joins.gather)
+        gathered: T = map_leaves(tensor, lambda part: not isinstance(part, tuple | list | Mapping), self._collectives.gather)
         return gathered
 
     def broadcast(self, value: T) -> T:
@@ -386,12 +412,27 @@ class Run:
         Example:
             >>> folder = run.broadcast(time.strftime("runs/%H-%M-%S"))
         """
-        first: T = self._joins.broadcast(value, "calls run.broadcast()")
+        first: T = self._collectives.broadcast(value, "calls run.broadcast()")
         return first
 
     def barrier(self) -> None:
         """Wait until all workers have come here, as after the first has written a file that the others read."""
-        self._joins.broadcast(None, "calls run.barrier()")
+        self._collectives.broadcast(None, "calls run.barrier()")
+
+    @contextmanager
+    def main_first(self) -> Iterator[None]:
+        """A context whose body the first worker runs before all others; all workers have to enter it.
+
+        Example:
+            >>> with run.main_first():
+            ...     dataset = MNIST("data", download=True)
+        """
+        is_first = self.is_main
+        if is_first:
+            yield
+        self._collectives.broadcast(None, "waits in run.main_first()")
+        if not is_first:
+            yield
 
     def centre(self) -> AbstractContextManager[object]:
         """A context in which the model has the weights to evaluate and to save, instead of this worker's own.
@@ -403,7 +444,8 @@ class Run:
             >>> with run.centre():
             ...     torch.save(model.state_dict(), "model.pt")
         """
-        return self._joins.use_centre()
+        self._progress.settle()
+        return self._stepping.use_centre()
 
     # Files of weights.
 
@@ -425,16 +467,16 @@ class Run:
             with self.centre():
                 save_weights(model, Path(path), self.is_main)
 
-        self._joins.run_together("calls run.save()", write)
+        self._collectives.run_together("calls run.save()", write)
 
     def load(self, model: nn.Module, path: str | os.PathLike[str]) -> None:
         """Give a model the weights of a file, before or after `prepare`; all workers have to call this.
 
         A sharded model needs a .safetensors file, of which each worker reads only its own part.
         """
-        self._joins.run_together("calls run.load()", partial(read_weights, model, Path(path)))
-        is_training = self._driver.handover.stage in (Stage.TRAINING, Stage.SYNC_POINT)
-        self._steps.has_loaded_weights |= is_training and id(model) in map(id, self._state.objects.list_trained())
+        self._collectives.run_together("calls run.load()", partial(read_weights, model, Path(path)))
+        if self._driver.handover.is_training and id(model) in map(id, self._state.objects.list_trained()):
+            self._stepping.note_loaded_weights()
 
     # The end.
 
@@ -447,8 +489,10 @@ class Run:
         Returns:
             The history, on every worker; None if nothing was trained.
         """
-        self._course.finish()
-        self._joins.publish_late_logs()
+        while self._left_loops:
+            self._left_loops.pop().close()
+        self._progress.finish()
+        self._collectives.publish_late_logs(self._keywords["verbose"])
         if isinstance(self._world, LocalWorld):
             self._close_world()
         return self._driver.history
@@ -457,14 +501,14 @@ class Run:
         if self in _open_runs:
             _open_runs.remove(self)
         if self._driver.is_open:
-            self._meetings.meet(EXIT)
-            self._meetings.warn_of_unjoined()
+            self._progress.rendezvous.meet(EXIT)
+            self._progress.warnings.check_joined()
             self._driver.resume()
 
     def _disconnect(self) -> None:
         self.finish()
         self._close_world()
-        self._joins.publish_late_logs()
+        self._collectives.publish_late_logs(self._keywords["verbose"])
 
     def __enter__(self) -> Self:
         return self

@@ -2,15 +2,30 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
+from typing import Any
+import numpy as np
+from nnlo.model import user_code
+from nnlo.storage.checkpoint.serialize import SerializedTree
+from nnlo.tensors.structure import map_leaves
+from nnlo.loop.data.contents import Contents
 import copy
 from dataclasses import dataclass, field
 
-from nnlo.loop.data.passes import Passes
+from nnlo.loop.data.iterators import Iterators
 from nnlo.loop.logs import VALIDATION_PREFIX, Means
 from nnlo.loop.objects import LoopObjects
 from nnlo.storage.checkpoint.serialize import Tree
 
-_POSITION = ("step", "phase", "first_epoch", "first_step", "is_within_epoch")
+_POSITION = ("step", "phase", "first_epoch", "first_step", "is_within_epoch", "start")
+
+
+class Gradients(Enum):
+    """What `.grad` has got since the last step."""
+
+    CLEAN = auto()
+    LOCAL = auto()  # gradients of this worker, which still have to be averaged
+    REDUCED = auto()  # gradients that are ready for the step
 
 
 @dataclass(eq=False)
@@ -19,7 +34,9 @@ class LoopState:
 
     Attributes:
         objects: What the script has prepared.
-        passes: Its loaders.
+        iterators: Its loaders.
+        values: See `Run.state`.
+        contents: The dataset of the first loader, as it was when the run began.
         logs: What it has logged in this epoch.
         recent_logs: With `log_every`, what it has logged for training batches since the last update.
         epoch: The current epoch, from 0.
@@ -28,13 +45,17 @@ class LoopState:
         phase: The number of the current phase, from 0: a call of `Run.epochs` or `Run.steps`, or training outside them.
         first_epoch: The epoch at which the phase has begun.
         first_step: The step at which the phase has begun.
+        start: The `start` that the phase has given `Run.epochs`.
         is_within_epoch: Whether the script has trained in this epoch.
         epoch_random: The random state with which this epoch of `Run.epochs` has begun, for its first lines to repeat.
-        has_pending_gradients: Whether there has been a backward pass since the last step.
+        gradients: What the backward passes since the last step have left.
+        has_gathered: Whether backward passes may lead through `Run.gather` or a `SyncBatchNorm`.
     """
 
     objects: LoopObjects = field(default_factory=LoopObjects)
-    passes: Passes = field(default_factory=Passes)
+    iterators: Iterators = field(default_factory=Iterators)
+    values: dict[str, Any] = field(default_factory=dict)
+    contents: Contents = field(default_factory=dict)
     logs: Means = field(default_factory=Means)
     recent_logs: Means = field(default_factory=Means)
     epoch: int = 0
@@ -43,9 +64,20 @@ class LoopState:
     phase: int = 0
     first_epoch: int = 0
     first_step: int = 0
+    start: int = 0
     is_within_epoch: bool = False
     epoch_random: Tree = None
-    has_pending_gradients: bool = False
+    gradients: Gradients = Gradients.CLEAN
+    has_gathered: bool = False
+
+    @property
+    def has_pending_gradients(self) -> bool:
+        return self.gradients is not Gradients.CLEAN
+
+    @property
+    def data_epoch(self) -> int:
+        """The epoch for samplers and datasets, which counts the epochs that `start` leaves out."""
+        return self.epoch + max(0, self.start - self.first_epoch)
 
     @property
     def has_validated(self) -> bool:
@@ -57,33 +89,45 @@ class LoopState:
         self.step += self.has_stepped
         self.has_stepped = False
 
-    def begin_phase(self, number: int) -> None:
+    def begin_phase(self, number: int, start: int = 0) -> None:
         self.phase = number
+        self.start = start
         self.first_epoch = self.epoch
         self.first_step = self.step
+
+    def save_values(self) -> Tree:
+        """`values` with plain numbers for those of numpy. Raises OptionsError if a checkpoint cannot hold them."""
+        values = map_leaves(self.values, lambda value: isinstance(value, np.generic), lambda value: value.item())
+        with user_code("run.state"):
+            SerializedTree(values)
+        return values
 
     def state_dict(self) -> Tree:
         """The keys are part of the file format."""
         state = {
             "objects": self.objects.state_dict(),
+            "values": self.save_values(),
+            "contents": self.contents,
             "logs": self.logs.read(),
             "recent_logs": self.recent_logs.read(),
             "epoch_random": self.epoch_random,
-            "position": {name: getattr(self, name) for name in _POSITION} | self.passes.state_dict(),
+            "position": {name: getattr(self, name) for name in _POSITION} | self.iterators.state_dict(),
         }
         if self.has_pending_gradients:
             gradients = [parameter.grad for parameter in self.objects.module.parameters()]
-            state["gradients"] = [one.to_dense() if one is not None and one.is_sparse else one for one in gradients]
+            state["gradients"] = [None if gradient is None else gradient.to_dense() for gradient in gradients]
         return state
 
     def load_state_dict(self, state: Tree) -> None:
-        """Load all but the passes. Raises OptionsError if the state is that of other objects."""
+        """Load all but the iterators. Raises OptionsError if the state is that of other objects."""
         self.objects.load_state_dict(state["objects"])
+        self.values.update(copy.deepcopy(state.get("values", {})))
+        self.iterators.load_draws(state["position"])
         self.logs = Means(copy.deepcopy(state["logs"]))
         self.recent_logs = Means(copy.deepcopy(state.get("recent_logs", {})))
         self.epoch_random = state.get("epoch_random")
         for name in _POSITION:
             setattr(self, name, state["position"].get(name, 0))
-        self.has_pending_gradients = "gradients" in state
+        self.gradients = Gradients.REDUCED if "gradients" in state else Gradients.CLEAN
         for parameter, gradient in zip(self.objects.module.parameters(), state.get("gradients", ()), strict=False):
             parameter.grad = None if gradient is None else gradient.to(parameter.device, copy=True)

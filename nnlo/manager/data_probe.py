@@ -5,6 +5,7 @@ Each rank inspects its share of the files. The results are shared, so each fault
 
 from __future__ import annotations
 
+from nnlo.data.datasets.samplers import digest_batches
 import os
 import socket
 from collections.abc import Iterator, Sequence
@@ -179,17 +180,23 @@ def _make_probe(data: Data, x: Any, y: Any, samples: int | None = None) -> Probe
     return ProbeBatch(batch.x, batch.y, batch=batch, feature_names=names if batch.x is x else ())
 
 
-async def count_dataset(transport: Transport, data: DatasetData, flag: str) -> SampleIndex:
-    """The index of a dataset's samples. Raises DataError on every rank if it is empty or differs between ranks."""
+async def count_dataset(transport: Transport, data: DatasetData, flag: str, may_read: bool = True) -> SampleIndex:
+    """The index of a dataset's samples. Raises DataError on every rank if it is empty or differs between ranks.
+
+    Without `may_read`, ranks are compared only by the length of the dataset and the indices of a `Subset`.
+    """
     name = type(data.dataset).__name__
 
     def describe() -> list[Any]:
         with user_code(f"{flag}: counting the samples of {name}"):
             place = f"{socket.gethostname()} {os.getpid()} {id(data.dataset)}"
-            return [place, data.count_epoch_samples(), data.sampler and data.sampler.digest(0)]
+            rows = None if may_read or data.subset_rows is None else digest_batches([data.subset_rows])
+            return [place, data.count_epoch_samples(), data.sampler and data.sampler.digest(0), rows]
 
-    places, counts, digests = zip(*await run_and_gather(transport, describe), strict=True)
     ranks = transport.job_ranks
+    places, counts, digests, subsets = zip(*await run_and_gather(transport, describe), strict=True)
+    may_read = may_read and bool(_find_other(places))
+    sizes = list(zip(counts, subsets, strict=True))
     fault = None
     if data.sampler and (rank := _find_other(digests)):
         fault = (
@@ -198,7 +205,7 @@ async def count_dataset(transport: Transport, data: DatasetData, flag: str) -> S
         )
     elif not counts[0]:
         fault = f"the {name} has no sample"
-    elif rank := _find_other(counts) or (_find_other(places) and await compare_samples(transport, data, name)):
+    elif rank := _find_other(sizes) or (may_read and await compare_samples(transport, data, name)):
         fault = (
             f"rank {ranks[rank]} has other samples than rank {ranks[0]}, and nnlo shards them itself: give every rank "
             "all of them, and seed what makes or splits them, as with torch.manual_seed(0) before random_split"

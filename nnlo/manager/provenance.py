@@ -34,13 +34,13 @@ _PLACE_BYTES = 16 << 10
 def with_provenance(job: Job, context: RankContext) -> RankContext:
     """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that.
 
-    Samples are read only in a run that writes files.
+    Samples are read only in a run that writes files, and under a user's own loop only from arrays.
     """
     config = job.config
     layout = context.layout
     initial = job.builder.weights if isinstance(job.builder, ModelPytorch) else None
     is_stored = config.folder or config.checkpoints.checkpoint or config.checkpoints.source
-    has_data = job.loop is None or job.loop.has_dataset
+    has_data = job.loop is None or (job.loop.has_dataset and isinstance(job.data, DatasetData) and job.data.indexes_arrays)
     provenance = {
         "model": job.builder.name,
         "model_params": describe_params(job.builder),

@@ -1,7 +1,10 @@
-"""Gives all ranks the tensors of one: a model's state before and after a training, and predictions."""
+"""Gives all ranks the tensors of one: the state of a model or an optimizer, and predictions."""
 
 from __future__ import annotations
 
+from torch.optim import Optimizer
+from nnlo.comm.torch_group import count_group_ranks
+from nnlo.tensors.structure import map_leaves
 import io
 from collections.abc import Iterator
 from functools import partial
@@ -52,6 +55,45 @@ async def broadcast_model(transport: Transport, source: nn.Module | None, target
         state = extra | outline | {name: memory[first] for name, first in names.items()}
     await broadcast_tensors(transport, [state[name] for name in dict.fromkeys(names.values())], root)
     await run_on_all(transport, partial(set_model_state, target, state))
+
+
+async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> None:
+    """Give every rank's optimizer the state and the settings of rank 0's, unless they are sharded or divided.
+
+    They count as divided if the ranks optimize different parameters. With a process group, so does a state that
+    several ranks have in an optimizer that is not torch's, which may keep only a rank's part.
+    """
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    shapes = [tuple(parameter.shape) for parameter in parameters]
+    all_shapes, have_state = zip(*await all_gather_tensors(transport, (shapes, bool(optimizer.state))), strict=True)
+    may_divide = count_group_ranks() and type(optimizer) not in vars(torch.optim).values() and any(have_state[1:])
+    if may_divide or any(map(is_sharded, parameters)) or any(other != shapes for other in all_shapes):
+        return
+    tensors: list[Tensor] = []
+
+    def describe(tensor: Tensor) -> Tensor:
+        tensors.append(tensor.detach().contiguous())
+        return torch.empty_like(tensor, device="meta")
+
+    def allocate(wanted: Tensor) -> Tensor:
+        tensors.append(_find_room(wanted, None))
+        return tensors[-1]
+
+    own = optimizer.state_dict()
+    outline = map_leaves(own, _is_dense, describe) if transport.rank == 0 else None
+    first = (await all_gather_tensors(transport, outline if _can_pickle(outline) else None))[0]
+    if first is None:
+        return
+    if transport.rank:
+        first = map_leaves(first, lambda part: isinstance(part, Tensor) and part.is_meta, allocate)
+    await broadcast_tensors(transport, tensors, 0)
+    if transport.rank and (any(have_state) or _list_numbers(first) != _list_numbers(own)):
+        optimizer.load_state_dict(first)
+
+
+def _list_numbers(optimizer_state: dict[str, Any]) -> list[Any]:
+    groups = optimizer_state.get("param_groups", ())
+    return [value for group in groups for value in group.values() if isinstance(value, int | float)]
 
 
 def _outline_state(state: dict[str, Any]) -> tuple[dict[str, str], dict[str, Any]]:

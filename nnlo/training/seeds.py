@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from weakref import WeakKeyDictionary
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -16,6 +17,8 @@ from nnlo.runtime.accelerator import global_generators
 
 #: torch does not tell whether it was seeded. The seed that it draws itself has 64 bits, and those of nnlo have 63.
 _SCRIPT_SEED_LIMIT = 2**44
+#: How often `fit` or an own loop has trained each model, and the seed that has divided its samples.
+EARLIER_FITS: WeakKeyDictionary[object, tuple[int, int]] = WeakKeyDictionary()
 
 
 class SeedPurpose(IntEnum):
@@ -26,7 +29,7 @@ class SeedPurpose(IntEnum):
     ALGORITHM = 4  # random choices of modes and codecs: one stream per rank, and one common to all
     PARTS = 5  # which samples belong to which worker, if they are split: the same on every rank
     VALIDATION = 6  # whatever user code draws in a validation: the same in each, so that they can be compared
-    LATER_FIT = 7  # the seed of a whole job, if `fit` has trained its model before
+    LATER_FIT = 7  # the seed of a whole job, if its model was trained before
     LOADERS = 8  # generators that a dataset seeds in its loader processes
 
 
@@ -48,7 +51,7 @@ class JobSeeds:
     Attributes:
         base: The option `seed`, or else the script's seed.
         split: The seed that divides the samples. A later `fit` of a model keeps it, so held-out samples stay unseen.
-        earlier_fits: How often `fit` has trained the model before; 0 if the user has given a seed.
+        earlier_fits: How often the model was trained before; 0 if the user has given a seed.
         is_from_script: Whether `base` is the script's seed, which gives way to the seed of a resumed run.
     """
 

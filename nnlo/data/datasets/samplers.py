@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from torch.utils.data import BatchSampler
 import copy
 import zlib
 from bisect import bisect_right
@@ -160,3 +162,19 @@ def without_shards(sampler: Any) -> Any:
     outer = copy.copy(sampler)
     outer.sampler = whole
     return outer
+
+
+def find_distributed_sampler(batch_sampler: Any, ranks: int) -> DistributedSampler[Any] | None:
+    """The sampler within a `BatchSampler`, if it gives each of so many ranks every n-th sample, as torch's does."""
+    sampler: Any = batch_sampler.sampler if type(batch_sampler) is BatchSampler else None
+    is_strided = isinstance(sampler, DistributedSampler) and type(sampler).__iter__ is DistributedSampler.__iter__
+    return sampler if is_strided and sampler.num_replicas == ranks > 1 else None
+
+
+def restore_shards(batches: Sequence[Any], sampler: DistributedSampler[Any]) -> list[Any]:
+    """Regroup the batches of `without_shards` into those that the sampler gives the ranks, in turn, without repeats."""
+    ranks = sampler.num_replicas
+    keys = [key for batch in batches for key in batch][: sampler.total_size]
+    size = ranks * max(map(len, batches), default=1)
+    steps = (keys[start : start + size] for start in range(0, len(keys), size))
+    return [step[rank::ranks] for step in steps for rank in range(min(ranks, len(step)))]

@@ -175,6 +175,7 @@ class DatasetData(Data):
         self.collate_fn = self._reader.collate_fn
         #: Whether batches are cut from arrays, so that no code of the user's runs.
         self.indexes_arrays = self._reader.indexes_arrays
+        self.subset_rows = self._reader.subset_rows
         self.keeps_types = all(isinstance(array, Tensor) for array in list_leaves(self._reader.arrays))
         self.marks_numpy_floats = is_marking(self._reader.collate_fn) and not self.indexes_arrays
         self.processes = LoaderProcesses(self._reader, None if self.indexes_arrays else loader)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nnlo.data.datasets.generators import draw_base_seed, with_generator
 import copy
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence, Sized
@@ -44,16 +45,18 @@ _TORCHS_SAMPLERS = (RandomSampler, WeightedRandomSampler, DistributedSampler)
 class PassOrder:
     """The keys of each batch of a pass. The dataset's random draws for a batch follow from `seed` and `number`.
 
-    Of a sampler that is too long to be listed, `batches` are only the first, and `later` yields further lists.
+    `noise` tells evaluations apart that have the same order. Of a sampler that is too long to be listed, `batches` are
+    only the first, and `later` yields further lists.
     """
 
     batches: Sequence[Any]
     seed: int
     number: int
     later: Iterator[list[Any]] | None = None
+    noise: int = 0
 
     def batch_seed(self, index: int) -> int:
-        return mix_seed(self.seed, self.number, index + 1)
+        return mix_seed(self.seed + self.noise, self.number, index + 1)
 
 
 def count_keys(keys: Any) -> int:
@@ -83,16 +86,18 @@ def find_rows(loader: DataLoader[Any]) -> Rows | None:
 class LoaderOrders:
     """Draws the order of a pass from the run's seed and the number of the pass.
 
-    nnlo shuffles by itself, as `fit` does. Any other sampler is the user's object, and is asked anew for each pass.
+    Without a generator, nnlo shuffles by itself, as `fit` does. Any other sampler is asked anew for each pass.
 
     Attributes:
         epochs: The length of the training, once it is known.
+        loader_generator: The generator from which `iter()` of the loader draws, before a sampler that has it too.
     """
 
     epochs: int | None = None
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         self._loader = loader
+        self.loader_generator = loader.generator
         self._drawn = 0  # the passes that the sampler has gone through
         self._generator_states: dict[int, torch.Tensor] = {}
         self._repetition_states: list[torch.Tensor] = []  # of the sampler's generator, before each repetition
@@ -107,10 +112,8 @@ class LoaderOrders:
     def has_users_sampler(self) -> bool:
         """Whether the user's code or indices choose the samples."""
         batching: Any = self._loader.batch_sampler
-        return type(batching) is not BatchSampler or type(batching.sampler) not in (
-            SequentialSampler,
-            *_TORCHS_SAMPLERS,
-        )
+        is_in_order = type(batching) is BatchSampler and type(batching.sampler) is SequentialSampler
+        return not (is_in_order or self._has_torchs_sampler)
 
     def describe_start(self) -> list[float]:
         """A digest of the first batches of a copy of the sampler; empty if it cannot be copied."""
@@ -123,9 +126,11 @@ class LoaderOrders:
             batches = [list(keys) if np.iterable(keys) else [keys] for keys in islice(sampler, _COMPARED_BATCHES)]
         return list(digest_batches(batches).to_bytes(4))
 
-    def draw(self, seed: int, number: int) -> PassOrder:
-        """The batches of all workers."""
+    def draw(self, seed: int, number: int, generator: torch.Generator | None = None) -> PassOrder:
+        """The batches of all workers. `generator` stands for that of a sampler of torch's."""
         seed = derive_seed(seed, SeedPurpose.SHUFFLE)
+        if generator is not None:
+            return self._list_order(with_generator(find_batch_sampler(self._loader), generator), seed, number)
         rows = find_rows(self._loader)
         if rows is not None:
             return self._batch_rows(rows, seed, number)
@@ -133,9 +138,9 @@ class LoaderOrders:
             self._ask_sampler(seed, self._drawn)
         return self._ask_sampler(seed, number)
 
-    def preview(self, seed: int) -> Sequence[Any] | None:
+    def preview(self, seed: int, generator: torch.Generator | None) -> Sequence[Any] | None:
         """The batches of the first pass; None for a sampler of the user's own, which may count its passes."""
-        order = self.draw(seed, 0) if self._has_torchs_sampler else None
+        order = self.draw(seed, 0, generator) if self._has_torchs_sampler else None
         return order.batches if order and not order.later else None
 
     def draw_repetition(self, whole: PassOrder, repetition: int) -> PassOrder:
@@ -207,7 +212,12 @@ class LoaderOrders:
             generator.set_state(state)
             self._generator_states = {number: state}
             self._repetition_states = self._repetition_states or [state]
+            if generator is self.loader_generator and not (number and self._loader.persistent_workers):
+                draw_base_seed(generator)
         self._drawn = max(self._drawn, number + 1)
+        return self._list_order(sampler, seed, number)
+
+    def _list_order(self, sampler: Any, seed: int, number: int) -> PassOrder:
         lists = iterate_isolated(self._list_batches(sampler), mix_seed(seed, number))
         batches, is_all = next(lists)
         return PassOrder(batches, seed, number, None if is_all else (batches for batches, _ in lists if batches))
@@ -242,18 +252,3 @@ def count_graph_batches(parts: Sequence[PassOrder], samples: float, passes: int,
 
     wanted = passes * int(min(samples, sum(sums[-1] for sums in totals)))
     return sync_every * max(passes, bisect_left(range(wanted + 1), wanted, key=count_samples))
-
-
-def cut_batches(sizes: Sequence[int], workers: int, least: float) -> list[tuple[int, slice]]:
-    """Cut batches of these sizes into one part for each worker, as far as parts keep `least` samples.
-
-    Returns:
-        The number of the batch and the rows within it, for each part in the order of the samples.
-    """
-    counts = [1] * len(sizes)
-    while sizes and sum(counts) < workers:
-        largest = max(range(len(sizes)), key=lambda index: sizes[index] // (counts[index] + 1))
-        if sizes[largest] // (counts[largest] + 1) < least:
-            break
-        counts[largest] += 1
-    return [(index, rows) for index, size in enumerate(sizes) for rows in cut_batch(size, [1] * counts[index], 1)]

@@ -32,12 +32,12 @@ from nnlo.training.seeds import seed_everything
 _END = object()
 
 
-class Ticket(NamedTuple):
-    """A batch that is dealt to this worker.
+class BatchMetadata(NamedTuple):
+    """A batch that is assigned to this worker.
 
     Attributes:
         number: Its place among the batches of the pass.
-        samples: Its samples; 0 for a filler batch, which only keeps the worker in step with the others.
+        samples: Its samples; 0 for a padding batch, which only keeps the worker in step with the others.
         share: Its samples, relative to the mean of all workers in that step.
         rows: The part of the batch that this worker gets; None for all of it.
         order: Has its keys; None in a stream.
@@ -60,7 +60,7 @@ class Ticket(NamedTuple):
         assert self.order is not None
         return self.order.batch_seed(self.number) + (self.rows.start if self.rows else 0)
 
-    def has_same_samples(self, other: Ticket) -> bool:
+    def has_same_samples(self, other: BatchMetadata) -> bool:
         return self.order is other.order and (self.number, self.rows) == (other.number, other.rows)
 
 
@@ -152,7 +152,7 @@ class Feed:
 
 @dataclass(eq=False)
 class BatchReader:
-    """Reads the batches of one pass. Loader processes read ahead, and start anew if the tickets change meanwhile.
+    """Reads the batches of one pass. Loader processes read ahead, and start anew if the plan changes meanwhile.
 
     Args:
         loader: The copy of the user's loader whose sampler is `feed`.
@@ -170,7 +170,7 @@ class BatchReader:
 
     def __post_init__(self) -> None:
         self._batches: Iterator[Any] = iter(())
-        self._requested: deque[Ticket | None] = deque([None])
+        self._requested: deque[BatchMetadata | None] = deque([None])
         self._start = 0
         self._arrays: DatasetData | None = None
         if is_plain(self.original) and self.original.batch_sampler is not None:
@@ -182,18 +182,18 @@ class BatchReader:
         """The batches that are requested before they are needed."""
         return 0 if self._arrays else self.loader.num_workers * (self.loader.prefetch_factor or 0)
 
-    def read(self, tickets: list[Ticket], position: int) -> Any:
-        """The batch of the ticket at `position`; the following tickets are likely to be read next."""
-        ticket = tickets[position]
+    def read(self, plan: list[BatchMetadata], position: int) -> Any:
+        """The batch at `position` of the plan; the following batches are likely to be read next."""
+        metadata = plan[position]
         if self._arrays is not None:
-            return self._arrays.read_batch(ticket.keys)
-        coming = self._requested[0] if self._requested else ticket
-        if coming is None or not coming.has_same_samples(ticket) or self._start != self.feed.starts:
-            self._restart(tickets, position)
+            return self._arrays.read_batch(metadata.keys)
+        coming = self._requested[0] if self._requested else metadata
+        if coming is None or not coming.has_same_samples(metadata) or self._start != self.feed.starts:
+            self._restart(plan, position)
         with ExitStack() as contexts:
             contexts.enter_context(WorkerContext(_locate_batch, *self.info, position))
             if self.isolates and not self.loader.num_workers:
-                contexts.enter_context(isolated_rng(ticket.seed))
+                contexts.enter_context(isolated_rng(metadata.seed))
             batch = next(self._batches, _END)
         if batch is _END or not self._requested or self._requested.popleft() is None:
             refuse(OWN_ITERATOR, loader=type(self.loader).__name__)
@@ -210,28 +210,28 @@ class BatchReader:
         self._batches = iter(())
         self._requested = deque([None])
 
-    def _restart(self, tickets: list[Ticket], position: int) -> None:
+    def _restart(self, plan: list[BatchMetadata], position: int) -> None:
         self.close()
         feed = self.feed
         self._requested = deque()
         feed.starts += 1
         self._start = feed.starts
-        feed.length = len(tickets) - position
-        feed.generator.manual_seed(tickets[position].seed)
-        feed.keys = self._request_keys(tickets, position, self._requested)
+        feed.length = len(plan) - position
+        feed.generator.manual_seed(plan[position].seed)
+        feed.keys = self._request_keys(plan, position, self._requested)
         self._batches = iter(self.loader)
 
-    def _request_keys(self, tickets: list[Ticket], start: int, requested: deque[Ticket | None]) -> Iterator[Any]:
+    def _request_keys(self, plan: list[BatchMetadata], start: int, requested: deque[BatchMetadata | None]) -> Iterator[Any]:
         processes = self.loader.num_workers
         position = start
-        while position < len(tickets):
-            ticket = tickets[position]
-            requested.append(ticket)
-            keys = ticket.keys.tolist() if isinstance(ticket.keys, np.ndarray) else ticket.keys
+        while position < len(plan):
+            metadata = plan[position]
+            requested.append(metadata)
+            keys = metadata.keys.tolist() if isinstance(metadata.keys, np.ndarray) else metadata.keys
             if processes:
                 has_old_epoch = self.isolates and self._start > 1 and position < start + processes
                 new_epoch = self.info.epoch if has_old_epoch and self.loader.persistent_workers else None
-                keys = _Request(keys, ticket.seed, _locate_batch(*self.info, position), new_epoch)
+                keys = _Request(keys, metadata.seed, _locate_batch(*self.info, position), new_epoch)
             yield keys
             position += 1
         requested.append(None)

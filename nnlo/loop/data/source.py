@@ -1,7 +1,18 @@
-"""A user's DataLoader as the source of passes: how a pass is dealt out, and what the passes so far have shown."""
+"""A user's DataLoader as the source of passes: how a pass is sharded, and what the passes so far have shown."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+from torch import Tensor
+import sys
+from nnlo.data.cut import LEAST_PART
+from nnlo.data.datasets.generators import GeneratorPass, SharedGenerator, find_generator
+from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards
+from nnlo.data.datasets.self_sharding import FirstBatches
+from nnlo.loop.data.queue import FetchedBatch
+from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard
+from nnlo.storage.checkpoint.serialize import Tree
+from torch.utils.data import DistributedSampler
 import copy
 import math
 from collections.abc import Iterator
@@ -20,7 +31,7 @@ from nnlo.data.datasets.samplers import set_sampler_epoch
 from nnlo.data.datasets.wrappers import set_dataset_epoch
 from nnlo.data.loader import iterate_isolated, mix_seed
 from nnlo.data.partition import DataSplit
-from nnlo.loop.data.deals import Deal, GraphDeal, LongDeal, PartDeal, Place, SharedDeal, StreamDeal
+from nnlo.loop.data.shards import Shard, GraphShard, EndlessShard, PartitionShard, WorkerRank, RoundRobinShard
 from nnlo.loop.data.orders import LoaderOrders, PassOrder, count_graph_batches, find_batch_sampler, find_rows
 from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, is_plain
 from nnlo.runtime.rng import isolated_rng
@@ -30,63 +41,116 @@ from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: The key of the first loader that is prepared to train on.
 FIRST = "0"
+#: More batches than a sampler has that comes to an end.
+_ALL_BATCHES = 1 << 22
 
 
 @dataclass(frozen=True)
-class Sharing:
+class ShardingOptions:
     """How the mode shares the samples of the first training loader.
 
     Attributes:
         split: Gives each worker a part of its own; None if workers take the batches in turn.
-        place: This worker's part, which stays the same when others are lost.
+        worker: This worker's part, which stays the same when others are lost.
         graph_batches: On a graph, the batches of a round; else 0.
-        has_checkpoints: Whether the position in a pass is saved.
     """
 
     split: DataSplit | None
-    place: Place
+    worker: WorkerRank
     graph_batches: int
-    has_checkpoints: bool
+
+
+@dataclass
+class PassSeeds:
+    """What the order of a pass and the dataset's random numbers follow from.
+
+    Attributes:
+        seed: The seed of the run.
+        number: The number of the pass. Only training on a pass gives the next pass another number.
+        evaluated: For an evaluation, the whole passes and the batches that earlier evaluations with the same number
+            have read; else None.
+        draws: What the pass draws from the loader's generator, if the loader has one.
+    """
+
+    seed: int
+    number: int
+    evaluated: tuple[int, int] | None
+    draws: GeneratorPass | None = None
+
+    def state_dict(self) -> Tree:
+        """The keys are part of the file format."""
+        generator = self.draws and [self.draws.start, self.draws.drawn]
+        return {"number": self.number, "evaluated": self.evaluated, "generator": generator}
 
 
 class LoaderSource:
     """A prepared DataLoader.
 
     Args:
-        loader: The user's.
-        key: Names it alike on all workers, and in checkpoints.
-        trains: Whether the loop trains on it; None until that shows.
-        ahead: How many batches the loop fetches before it needs them; None until that shows.
+        loader: The user's loader.
+        key: Names the loader alike on all workers, and in checkpoints.
+        trains: Whether the loop trains on the loader; None until that shows.
+        prefetch_depth: How many batches the loop fetches before it needs them; None until that shows.
+        options: How the workers share the batches.
+        is_like_torchrun: Whether the script may count on the batches that it would get under torchrun.
 
     Attributes:
-        passes: The number of its next pass, from which the order follows. Only training on a pass raises it.
-        last_samples: The samples of the last batch that it has given.
+        passes: The number of the next pass.
+        last_batch: The batch that was fetched last.
         spans_epochs: Whether the loop has carried a pass from one epoch into the next; None until that shows.
-        drops_last_step: Whether a last step is left out unless it has a batch for each worker.
-        is_resumed: Whether one of its passes has gone on from a checkpoint.
         caches: The tables of the dataset that have changed within a pass, and so may differ between workers.
+        generator: Stands for the loader's generator; None if the order follows from the run's seed.
+        first_generator: A copy of the generator as it was prepared.
     """
 
-    def __init__(self, loader: DataLoader[Any], key: str, trains: bool | None, ahead: int | None) -> None:
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        key: str,
+        trains: bool | None,
+        prefetch_depth: int | None,
+        options: ShardingOptions,
+        is_like_torchrun: bool,
+    ) -> None:
         self.loader = loader
         self.key = key
         self.trains = trains
-        self.ahead = ahead
+        self.prefetch_depth = prefetch_depth
+        self.options = options
         self.passes = 0
-        self.last_samples = 0
+        self.last_batch: FetchedBatch | None = None
         self.spans_epochs: bool | None = None
-        self.drops_last_step = False
-        self.is_resumed = False
         self.caches: set[str] = set()
         self.orders = LoaderOrders(loader)
+        self.sharding = SelfSharding(loader.dataset)
+        self.generator: SharedGenerator | None = None
+        self.first_generator: torch.Generator | None = None
+        self._is_like_torchrun = is_like_torchrun
+        self._evaluated: dict[int, tuple[int, int]] = {}  # by the number of the pass
         self._copy: tuple[DataLoader[Any], Feed] | None = None
-        self._shards_itself: bool | None = getattr(loader.dataset, "shards_itself", None)
-        self._shards_by_group = False
 
     @property
     def is_stream(self) -> bool:
         """Whether the batches are known only by reading them."""
-        return isinstance(self.loader.dataset, IterableDataset) or self._shards_by_group
+        return isinstance(self.loader.dataset, IterableDataset) or self.sharding.kind is Sharding.BY_GROUP
+
+    @property
+    def drops_last_step(self) -> bool:
+        """Whether a last step is left out unless it has a batch for each worker."""
+        drops_last = getattr(self.loader.batch_sampler, "drop_last", False)
+        return drops_last and self._is_like_torchrun and not (self.is_stream or self.options.split)
+
+    @property
+    def least_part(self) -> float:
+        """The smallest part into which a batch is cut. A loop with `drop_last` expects whole batches."""
+        return math.inf if self.loader.drop_last else LEAST_PART
+
+    @property
+    def kept_sampler(self) -> DistributedSampler[Any] | None:
+        """The `DistributedSampler` of a validation loader whose shards stay as they are under torchrun."""
+        if self.trains or not self._is_like_torchrun:
+            return None
+        return find_distributed_sampler(self.loader.batch_sampler, self.options.worker.world_size)
 
     @property
     def batch_size(self) -> int:
@@ -94,51 +158,112 @@ class LoaderSource:
         size = getattr(self.loader.batch_sampler, "batch_size", None)
         return size if isinstance(size, int) else 0
 
-    def count_batches(self, place: Place) -> int:
+    def count_batches(self, worker: WorkerRank) -> int:
         """The batches of this worker; for training, the most that any worker gets."""
         batches = len(self.loader if self.is_stream else find_batch_sampler(self.loader))
-        if self._shards_by_group:
+        if self.sharding.kind is Sharding.BY_GROUP:
             return batches
         if self.drops_last_step:
-            return batches // place.workers
-        return len(range(0 if self.trains else place.worker, batches, place.workers))
+            return batches // worker.world_size
+        if (sampler := self.kept_sampler) is not None:
+            samples = min(sampler.total_size, len(sampler.dataset))  # type: ignore[arg-type]
+            return len(range(worker.rank, samples, worker.world_size * self.batch_size))
+        return len(range(0 if self.trains else worker.rank, batches, worker.world_size))
 
     def follow_group(self, workers: int, is_scripts: bool) -> None:
-        """Find out whether the stream or the sampler takes its share by torch.distributed; all workers call this.
+        """A stream or a sampler may take its share by torch.distributed; all workers call this.
 
-        Args:
-            workers: Their number.
-            is_scripts: Whether the script has the group already. If nnlo has started it later, the script may have
-                been written without one, and a stream that is merely unseeded is still dealt out.
+        `is_scripts` is False for a group that nnlo has started later, of which the script may know nothing.
         """
-        loader = self.loader
+        dataset = self.loader.dataset
         if workers == 1 or count_group_ranks() != workers:
             return
-        if is_scripts and self._shards_itself and self.orders.has_users_sampler and not self.is_stream:
-            self._shards_by_group = True
-        if self.has_own_batches or hasattr(loader.dataset, "shards_itself"):
-            return
-        if self.is_stream:
-            loader = copy_loader(loader, None, dataset=copy.copy(loader.dataset), generator=None)
-            first = _fingerprint_first_batch(loader, 0, workers)
-            if not is_scripts and first != _fingerprint_first_batch(loader, 0, workers):
-                first = []
-        elif is_scripts and self.orders.has_users_sampler:
-            first = self.orders.describe_start()
-        else:
-            return
-        firsts: list[Any] = [None] * workers
-        torch.distributed.all_gather_object(firsts, first)
-        self._shards_by_group = all(firsts) and not np.allclose(firsts, firsts[0])
+        if isinstance(dataset, IterableDataset):
+            self.sharding = SelfSharding(dataset, FirstBatches(self.key), must_repeat=not is_scripts)
+        elif is_scripts and self.orders.has_users_sampler and self.sharding.kind is not Sharding.BY_NNLO:
+            starts: list[Any] = [None] * workers
+            torch.distributed.all_gather_object(starts, self.orders.describe_start())
+            if self.sharding.has_own_batches or (all(starts) and not np.allclose(starts, starts[0])):
+                self.sharding.kind = Sharding.BY_GROUP
 
-    @property
-    def has_own_batches(self) -> bool:
-        """Whether each worker's loader yields other batches, which are not dealt out."""
-        return bool(self._shards_itself) or self._shards_by_group
+    # Random numbers.
+
+    def share_generator(self, others: Iterable[LoaderSource], gather: Callable[[Tensor], list[Tensor]]) -> None:
+        """Follow the loader's generator, which `others` may have too; `gather` returns its states on all workers."""
+        ordering = find_generator(self.loader)
+        original = ordering or (None if self.orders.has_users_sampler else self.loader.generator)
+        if self.options.split and self.key == FIRST:  # each worker shuffles its own part
+            self.orders.loader_generator = None
+        elif original is not None and original is not torch.default_generator and not self.is_stream:
+            known = (other.generator for other in others if other.generator and other.generator.original is original)
+            self.generator = next(known, None) or SharedGenerator(original)
+            if ordering:
+                self.generator.agree(gather(original.get_state()))
+                self.first_generator = self.generator.clone(self.generator.get_state())
+
+    def note_iterator(self, iterator: object) -> None:
+        """The script has called `iter()`, which draws a seed from the generator unless the processes persist."""
+        if self.generator:
+            has_processes = self.loader.persistent_workers and (self.passes or self._evaluated)
+            draws_seed = self.loader.generator is self.generator.original and not has_processes
+            self.generator.note_iterator(iterator, draws_seed)
+
+    def seed_pass(self, iterator: object, seed: int, number: int, evaluates: bool) -> PassSeeds:
+        """The seeds of a new pass. If it `evaluates`, they differ from those of earlier evaluations."""
+        sampler = find_batch_sampler(self.loader) if self.first_generator else None
+        draws = self.generator.begin(iterator, self.key, sampler) if self.generator else None
+        return PassSeeds(seed, number, self._evaluated.get(number, (0, 0)) if evaluates else None, draws)
+
+    def resume_pass(self, iterator: object, seed: int, saved: Tree) -> PassSeeds:
+        """The seeds of a pass that goes on from a checkpoint."""
+        seeds = PassSeeds(seed, saved["number"], saved.get("evaluated"))
+        sampler = find_batch_sampler(self.loader) if self.first_generator else None
+        if self.generator and saved.get("generator"):
+            seeds.draws = self.generator.resume(iterator, sampler, *saved["generator"])
+        return seeds
+
+    def count_fetch(self, seeds: PassSeeds, earlier: int, step_batches: int | None, is_trained: bool) -> None:
+        """Follow a fetch after `earlier` ones. `step_batches` is None if the workers fetch at their own pace."""
+        if self.generator and seeds.draws:
+            requested = earlier + 1 + self.loader.num_workers * (self.loader.prefetch_factor or 0)
+            batches = requested * step_batches if step_batches else _ALL_BATCHES
+            self.generator.advance(seeds.draws, batches, self.key if is_trained else None)
+        if seeds.evaluated and earlier and not is_trained:
+            self._evaluated = {seeds.number: (seeds.evaluated[0], seeds.evaluated[1] + earlier)}
+
+    def count_whole_pass(self, seeds: PassSeeds) -> None:
+        """A pass has come to its end, and so was no preview."""
+        if self.generator and seeds.draws:
+            self.generator.advance(seeds.draws, _ALL_BATCHES, None)
+            self.generator.keep()
+        if seeds.evaluated:
+            self._evaluated = {seeds.number: (seeds.evaluated[0] + 1, 0)}
+
+    def count_training(self, seeds: PassSeeds) -> None:
+        """The script trains on a pass, so the next pass gets another order."""
+        self.passes = max(self.passes, seeds.number + 1)
+        if self.generator:
+            self.generator.keep(self.key)
+
+    def save_draws(self) -> Tree:
+        """The keys are part of the file format."""
+        return {"evaluated": self._evaluated, "generator": self.generator and self.generator.state_dict()}
+
+    def load_draws(self, draws: dict[str, Tree] | None) -> None:
+        """Load this loader's entry, if there is one. With None, a run of an earlier release keeps its order."""
+        if draws is None:
+            self.generator = self.orders.loader_generator = None
+            return
+        own = draws.get(self.key, {})
+        self._evaluated = own.get("evaluated", {})
+        if self.generator:
+            self.generator.load_state_dict(own.get("generator"), [saved["generator"] for saved in draws.values()])
+
+    # Passes.
 
     def read_epoch(self) -> int | None:
         """The epoch that the sampler was last given, if it tells."""
-        epochs = (getattr(one, "epoch", None) for one in (self.loader.sampler, self.loader.batch_sampler))
+        epochs = (getattr(sampler, "epoch", None) for sampler in (self.loader.sampler, self.loader.batch_sampler))
         return next((epoch for epoch in epochs if isinstance(epoch, int)), None)
 
     def set_epoch(self, epoch: int) -> None:
@@ -152,52 +277,52 @@ class LoaderSource:
         if self._copy is not None:
             forget_iterator(self._copy[0])
 
-    def find_least_part(self, has_batch_norm: bool) -> float:
-        """The smallest part of a batch: BatchNorm refuses one sample, and a loop with `drop_last` expects all."""
-        if self.loader.drop_last:
-            return math.inf
-        return 2 if has_batch_norm else 1
-
-    def deal(
-        self, number: int, seed: int, info: WorkerInfo, sharing: Sharing, dtype: torch.dtype, may_seed: bool
-    ) -> Deal:
-        """Begin a pass.
+    def open_shard(self, seeds: PassSeeds, info: WorkerInfo, dtype: torch.dtype, may_seed: bool) -> Shard:
+        """This worker's batches of a pass.
 
         Args:
-            number: Decides the order.
-            seed: The seed of the run.
+            seeds: Decide the order.
             info: The worker, and where the pass begins in the training.
-            sharing: Applies to the first training loader.
             dtype: The model's type, which the first training loader gives to floats of numpy.
             may_seed: False on the thread of a prefetcher, which shares the global generators with the training.
         """
         is_first = self.key == FIRST
-        place = Place(info.id, info.num_workers)
+        worker = WorkerRank(info.id, info.num_workers)
         numpy_dtype = dtype if is_first else None
-        if not is_first:
-            seed = mix_seed(seed, *self.key.encode())
+        split = self.options.split if is_first else None
+        evaluations, noise = seeds.evaluated or (0, 0)
+        seed = seeds.seed if is_first else mix_seed(seeds.seed, *self.key.encode())
+        seed = mix_seed(seed, evaluations) if evaluations else seed
         if self.is_stream:
-            return self._deal_stream(copy_loader(self.loader, numpy_dtype), number, seed, info, may_seed)
+            loader = copy_loader(self.loader, numpy_dtype)
+            return StreamShard(loader, self.sharding, info, (seed, seeds.number), may_seed)
         if self._copy is None or not self.loader.persistent_workers:
             feed = Feed(self.loader)
             name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
             self._copy = copy_loader(self.loader, numpy_dtype, generator=feed.generator, **{name: feed}), feed
         reader = BatchReader(*self._copy, self.loader, info, is_first and may_seed and is_plain(self.loader))
-        order = self.orders.draw(seed, number)
+        generator = None
+        if self.generator and self.first_generator and seeds.draws:
+            generator = self.generator.clone(seeds.draws.start)
+        order = replace(self.orders.draw(seed, seeds.number, generator), noise=noise)
         if order.later:
-            return LongDeal(order, reader, place)
-        if sharing.split is None or not is_first:
-            if self.drops_last_step:
-                order = replace(order, batches=order.batches[: len(order.batches) // place.workers * place.workers])
-            return SharedDeal(order, reader, place)
-        return self._deal_parts(order, reader, seed, sharing.split, sharing)
+            return EndlessShard(order, reader, worker)
+        if split is not None:
+            return self._open_partition(order, reader, seed, split)
+        if self.drops_last_step:
+            steps = len(order.batches) // worker.world_size
+            order = replace(order, batches=order.batches[: steps * worker.world_size])
+        if (sampler := self.kept_sampler) is not None:
+            order = replace(order, batches=restore_shards(order.batches, sampler))
+        return RoundRobinShard(order, reader, worker)
 
-    def _deal_parts(self, whole: PassOrder, reader: BatchReader, seed: int, split: DataSplit, sharing: Sharing) -> Deal:
-        worker, workers = sharing.place
+    def _open_partition(self, whole: PassOrder, reader: BatchReader, seed: int, split: DataSplit) -> Shard:
+        options = self.options
+        worker, workers = options.worker
         number = whole.number
         parts = self.orders.draw_parts(whole, seed, split, workers)
-        if not sharing.graph_batches:
-            return PartDeal(parts, reader, sharing.place)
+        if not options.graph_batches:
+            return PartitionShard(parts, reader, options.worker)
         rows = find_rows(self.loader)
 
         @cache
@@ -208,38 +333,6 @@ class LoaderSource:
 
         samples = math.inf if rows is None else len(rows)
         start, stop = (
-            count_graph_batches(parts, samples, done, sharing.graph_batches) for done in (number, number + 1)
+            count_graph_batches(parts, samples, done, options.graph_batches) for done in (number, number + 1)
         )
-        return GraphDeal(parts, reader, sharing.place, range(start, stop), draw)
-
-    def _deal_stream(self, loader: DataLoader[Any], number: int, seed: int, info: WorkerInfo, may_seed: bool) -> Deal:
-        if self._shards_itself is None:
-            may_probe = self.key == FIRST and info.num_workers > 1 and not self._shards_by_group
-            self._shards_itself = may_probe and _shards_by_worker_info(loader, info.num_workers)
-        seed = mix_seed(derive_seed(seed, SeedPurpose.SHUFFLE, info.id if self._shards_itself else 0), number)
-        if not may_seed:
-            loader.generator = torch.Generator().manual_seed(seed)
-        batches = iterate_isolated(loader, seed) if may_seed else iter(loader)
-        step_batches = 1 if self.has_own_batches else info.num_workers
-        return StreamDeal(_locate(batches, info, step_batches), Place(info.id, info.num_workers), self.has_own_batches)
-
-
-def _locate(batches: Iterator[Any], info: WorkerInfo, step_batches: int) -> Iterator[Any]:
-    """The batches of a stream, whose dataset may call `get_worker_info`."""
-    for number in count():
-        with WorkerContext(WorkerInfo, *info._replace(step=info.step + number // step_batches)):
-            taken = list(islice(batches, 1))
-        if not taken:
-            return
-        yield taken.pop()
-
-
-def _shards_by_worker_info(loader: DataLoader[Any], workers: int) -> bool:
-    """Whether the first batch of a stream depends on the `id` of `get_worker_info()`, and is otherwise repeatable."""
-    first = _fingerprint_first_batch(loader, 0, workers)
-    return _fingerprint_first_batch(loader, 1, workers) != first == _fingerprint_first_batch(loader, 0, workers)
-
-
-def _fingerprint_first_batch(loader: DataLoader[Any], worker: int, workers: int) -> list[float]:
-    with isolated_rng(0), WorkerContext(WorkerInfo, worker, workers):
-        return fingerprint(list(islice(copy_loader(loader, None), 1)))
+        return GraphShard(parts, reader, options.worker, range(start, stop), draw)

@@ -6,6 +6,7 @@ mistake of the script is named where it would hang.
 
 from __future__ import annotations
 
+from nnlo.loop.data.iterators import Padding
 import gc
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,8 +23,8 @@ from nnlo.compatibility import refuse
 from nnlo.loop.distributed.models import find_roots
 from nnlo.loop.distributed.process_group import check_group
 from nnlo.loop.driver import RoleDriver
-from nnlo.loop.joins import Joins
-from nnlo.loop.meetings import FORWARD, STATE_DICT
+from nnlo.loop.collectives import Collectives
+from nnlo.loop.rendezvous import FORWARD, STATE_DICT
 from nnlo.loop.objects import LoopObjects
 from nnlo.tensors.sharded import (
     has_flat_shards,
@@ -59,7 +60,7 @@ class Adoption:
 
     driver: RoleDriver
     objects: LoopObjects
-    joins: Joins
+    collectives: Collectives
     options: dict[str, Any]
 
     def adopt(self, model: nn.Module) -> None:
@@ -73,7 +74,7 @@ class Adoption:
             self._check_options(is_sharded=bool(list_sharded_modules(root)))
             distributed.add(root, self.driver.device)
             self._add_hooks(root)
-        sharded = {name: one for name, one in model.named_parameters() if is_sharded(one)}
+        sharded = {name: part for name, part in model.named_parameters() if is_sharded(part)}
         self._check_shards(model, sharded)
         if roots and sharded:
             self._align_replicas(sharded)
@@ -89,14 +90,14 @@ class Adoption:
         if not known.issuperset(find_roots(prepared)):
             refuse(terms.LATE_SHARDING)
         optimized = set(objects.list_optimized())
-        stray_shapes = {one.shape for one in optimized - set(prepared.parameters())}
-        idle = (one for one in objects.distributed.parameters if is_sharded(one) and one not in optimized)
-        if any(one.requires_grad and one.shape in stray_shapes for one in idle):
+        stray_shapes = {part.shape for part in optimized - set(prepared.parameters())}
+        idle = (part for part in objects.distributed.parameters if is_sharded(part) and part not in optimized)
+        if any(part.requires_grad and part.shape in stray_shapes for part in idle):
             refuse(terms.EARLY_OPTIMIZER)
         parts = set(prepared.modules())
-        for one in gc.get_objects():
-            if type(one) is DistributedDataParallel and one not in known and getattr(one, "module", None) in parts:
-                self.driver.at_end.enter_context(one.register_forward_pre_hook(lambda *_: refuse(terms.LATE_SHARDING)))
+        for part in gc.get_objects():
+            if type(part) is DistributedDataParallel and part not in known and getattr(part, "module", None) in parts:
+                self.driver.at_end.enter_context(part.register_forward_pre_hook(lambda *_: refuse(terms.LATE_SHARDING)))
 
     def _check_options(self, is_sharded: bool) -> None:
         options = self.options
@@ -106,7 +107,7 @@ class Adoption:
         if options.get("compress") not in (None, "none"):
             refuse(terms.DISTRIBUTED_CODEC, kind=kind)
         if options.get("bucket_mib") is not None:
-            self.joins.meetings.warn(f"bucket_mib has no effect on a model whose gradients {kind} sends: drop it")
+            self.collectives.progress.warnings.warn(f"bucket_mib has no effect on a model whose gradients {kind} sends: drop it")
         if options.get("on_worker_loss") == "continue":
             refuse(terms.DISTRIBUTED_LOSS, kind=kind)
         for name in ("save_best", "save_trainable_only"):
@@ -121,7 +122,7 @@ class Adoption:
                 refuse(terms.TENSOR_PARALLEL, name=name)
             if distributed.mesh is None:
                 distributed.mesh = parameter.device_mesh
-                check_group(distributed.mesh.size(), self.driver.place.workers)
+                check_group(distributed.mesh.size(), self.driver.worker.world_size)
             if parameter.device_mesh != distributed.mesh:
                 refuse(terms.SEVERAL_MESHES, name=name)
             if parameter.is_meta:
@@ -145,11 +146,11 @@ class Adoption:
             for name, parameter in sharded.items()
             if is_first_replica(parameter) and parameter.is_floating_point()
         }
-        answers = self.joins.exchange("prepares a sharded model", own)
+        answers = self.collectives.exchange("prepares a sharded model", own)
         for name in sharded:
             starts = [tuple(answer.value[name]) for answer in answers if len(set(answer.value.get(name, ()))) > 2]
             if len(set(starts)) < len(starts):
-                self.joins.meetings.warn(
+                self.collectives.progress.warnings.warn(
                     f"the shards of '{name}' begin with the same random numbers, so its rows repeat: if you initialise "
                     "the model after fully_shard, call torch.manual_seed(seed + run.worker) before that"
                 )
@@ -159,32 +160,32 @@ class Adoption:
         hooks = self.driver.at_close
         hooks.enter_context(root.register_forward_pre_hook(_Hook(self._before_forward), prepend=True, with_kwargs=True))
         if isinstance(root, DistributedDataParallel):
-            check_group(root.process_group.size(), self.driver.place.workers)
+            check_group(root.process_group.size(), self.driver.worker.world_size)
         else:
             hooks.enter_context(root.register_state_dict_pre_hook(_Hook(self._before_state_dict)))  # type: ignore[no-untyped-call]
 
     @property
     def _is_by_script(self) -> bool:
         driver = self.driver
-        return driver.is_open and not (driver.is_running or self.objects.is_internal) and driver.place.workers > 1
+        return driver.is_open and not (driver.is_running or self.objects.is_internal) and driver.worker.world_size > 1
 
     def _before_forward(self, root: nn.Module, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
         distributed = self.objects.distributed
-        if self.driver.is_running and not distributed.is_following and self.driver.place.workers > 1:
+        if self.driver.is_running and not distributed.is_following and self.driver.worker.world_size > 1:
             refuse(terms.WHOLE_WEIGHTS, user="a callback that runs the model")
         if not self._is_by_script or is_in_backward_pass():
             return
         if torch.is_grad_enabled():
-            self.joins.exchange(FORWARD)
+            self.collectives.exchange(FORWARD)
             return
         if isinstance(root, DistributedDataParallel) and not root.will_sync_module_buffers():  # type: ignore[no-untyped-call]
             return
-        if one := self.joins.fetcher.find_reading():
-            one.is_evaluated_together = True
+        if iterator := self.collectives.fetcher.find_reading():
+            iterator.padding = max(iterator.padding, Padding.IF_AWAITED)
         distributed.inputs = (arguments, keywords)
-        self.joins.meetings.announce_evaluation(distributed.roots.index(root) + 1)
+        self.collectives.rendezvous.announce_evaluation(distributed.roots.index(root) + 1)
         distributed.inputs = None
 
     def _before_state_dict(self, *_: object) -> None:
         if self._is_by_script:
-            self.joins.exchange(STATE_DICT)
+            self.collectives.exchange(STATE_DICT)

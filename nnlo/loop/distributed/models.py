@@ -71,7 +71,7 @@ class DistributedModels:
         self.reshard()
         if isinstance(root, DistributedDataParallel):  # which averages what was trainable when it was built
             named = root.module.named_parameters()
-            own = [one for name, one in named if one.requires_grad and name not in root.parameters_to_ignore]
+            own = [part for name, part in named if part.requires_grad and name not in root.parameters_to_ignore]
         else:
             own = list(filter(is_sharded, root.parameters()))
         self.parameters |= dict.fromkeys(own)

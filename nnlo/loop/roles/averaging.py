@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Sequence
-from functools import reduce
+from functools import partial, reduce
 from itertools import compress
 from typing import Any
 
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from nnlo.comm.base import Waitable
 from nnlo.errors import PeerLost
-from nnlo.loop.roles.collectives import RECORD, WEIGHT, Call, TurnCollectives
+from nnlo.loop.roles.step_rendezvous import RECORD, WEIGHT, Call, StepRendezvous
 from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
 from nnlo.roles.peers.buckets import BucketQueue
 from nnlo.roles.peers.device_link import DeviceLink
@@ -37,7 +37,7 @@ class GradientMean(Exchange):
     The end of a round has nothing left to combine or to reject: the script has stepped by then.
 
     Args:
-        collectives: The workers.
+        rendezvous: The workers.
         link: The way of the sums, unless they are on the CPU and go by the transport.
         codec: Averages with the job's codec, if it has one.
         bucket_bytes: The size of the buckets that leave during the backward pass; 0 if none do.
@@ -48,10 +48,10 @@ class GradientMean(Exchange):
     """
 
     def __init__(
-        self, collectives: TurnCollectives, link: DeviceLink | None, codec: Reducer | None, bucket_bytes: int
+        self, rendezvous: StepRendezvous, link: DeviceLink | None, codec: Reducer | None, bucket_bytes: int
     ) -> None:
-        self._collectives = collectives
-        self._transport = transport = collectives.transport
+        self._rendezvous = rendezvous
+        self._transport = transport = rendezvous.transport
         self._link = link
         self._codec = codec
         self._bucket_bytes = bucket_bytes if codec is None or isinstance(codec, BucketedCast) else 0
@@ -91,7 +91,7 @@ class GradientMean(Exchange):
         for run in runs:
             start = 0 if takes_turns else slots[run[0]].offset
             self._buckets.append(GradientVector({parameters[index]: slots[index] for index in run}, memory[start:]))
-        self._collectives.short_gradient = self._buckets[0] if is_short else None
+        self._rendezvous.short_gradient = self._buckets[0] if is_short else None
         self._vector = memory
         if isinstance(self._codec, BucketedCast):
             this = weakref.proxy(self)  # a cycle would hold the memory
@@ -120,17 +120,17 @@ class GradientMean(Exchange):
 
     # The requests of the script.
 
-    async def weigh(self, weight: float) -> float:
-        """The factor for this worker's gradient that makes the plain mean over all workers a mean by `weight`."""
-        rows = await self._collectives.call(Call.WEIGH, record=[weight])
+    async def weigh(self, weight: float) -> float | None:
+        """The factor for this worker's gradient that makes the plain mean a mean by `weight`; None if all have 0."""
+        rows = await self._rendezvous.call(Call.WEIGH, record=[weight])
         if rows is None:
             return 1.0
         total = sum(row[RECORD] for row in rows)
-        return weight * len(rows) / total if total else 0.0
+        return weight * len(rows) / total if total else None
 
     async def begin(self, weight: float, loss: Tensor | None = None) -> None:
         """Begin the mean by each worker's `weight`: before the backward pass of `loss`, or without one after it."""
-        rows = await self._collectives.call(Call.AVERAGE, weight) or []
+        rows = await self._rendezvous.call(Call.AVERAGE, weight) or []
         self._weights = [row[WEIGHT] for row in rows]
         self._queue.started = 0
         if self._tracker and loss is not None and rows and weight:
@@ -144,7 +144,7 @@ class GradientMean(Exchange):
             self._tracker.end()
             self._is_tracking = False
         if any(self._weights) and self._buckets:
-            await self._collectives.attempt(self._reduce)
+            await self._rendezvous.attempt(self._reduce)
 
     async def average(self, weight: float) -> None:
         """Replace `.grad` by its mean over the workers, by their `weight`."""
@@ -153,13 +153,13 @@ class GradientMean(Exchange):
 
     async def sum(self, vector: Tensor) -> None:
         """Replace `vector`, which is contiguous, by its sum over the workers."""
+        await self._rendezvous.call(Call.SUM)
+        await self._rendezvous.attempt(partial(self.add_up, vector))
 
-        async def add_up() -> None:
-            self._start_sum(vector)
-            await self._finish_sums()
-
-        await self._collectives.call(Call.SUM)
-        await self._collectives.attempt(add_up)
+    async def add_up(self, vector: Tensor) -> None:
+        """As `sum`, where all workers are known to make this call. Raises PeerLost."""
+        self._start_sum(vector)
+        await self._finish_sums()
 
     # The ways to the mean.
 
@@ -169,12 +169,12 @@ class GradientMean(Exchange):
             await self._reduce_encoded(self._codec)
             return
         self.bytes_up = self.bytes_down = self.bytes_up + round(2 * (1 - 1 / self._transport.size) * self._nbytes)
-        if self._collectives.short_gradient:
-            self._unpack(self._collectives.short_gradient)
+        if self._rendezvous.short_gradient:
+            self._unpack(self._rendezvous.short_gradient)
         elif self._averaging:
             for bucket in self._buckets:
                 bucket.pack()
-                await self._collectives.wait([self._averaging.average(bucket.vector, self._weights)])
+                await self._rendezvous.wait([self._averaging.average(bucket.vector, self._weights)])
                 self._unpack(bucket)
         else:
             if not await self._sum_buckets():
@@ -185,16 +185,16 @@ class GradientMean(Exchange):
 
     def _unpack(self, bucket: GradientVector) -> None:
         has_counted = self._weights[self._transport.rank] > 0
-        lacking = [index for index, one in enumerate(bucket.parameters) if one.grad is None or not has_counted]
+        lacking = [index for index, part in enumerate(bucket.parameters) if part.grad is None or not has_counted]
         bucket.unpack(bucket.find_marked(lacking))
 
     def _on_gradient(self, index: int) -> None:
-        if self._collectives.lost:
+        if self._rendezvous.lost:
             return
         try:
             self._queue.on_gradient(index)
         except PeerLost as lost:
-            self._collectives.lost = lost
+            self._rendezvous.lost = lost
 
     def _has_room(self) -> bool:
         return len(self._sums) < _MOST_OPEN_SUMS or self._sums[-_MOST_OPEN_SUMS].ready
@@ -208,7 +208,7 @@ class GradientMean(Exchange):
         """Returns False if a worker's backward pass has added to a bucket that had left, so that all leave again."""
         while self._queue.started < len(self._buckets):
             if not self._has_room():
-                await self._collectives.wait([self._sums[-_MOST_OPEN_SUMS]])
+                await self._rendezvous.wait([self._sums[-_MOST_OPEN_SUMS]])
             self._queue.start_next()
         outdated = torch.tensor([float(self._queue.finish())])
         if self._tracker:
@@ -227,7 +227,7 @@ class GradientMean(Exchange):
         self._sums = []
         if self._link:
             sums += self._link.start()  # this waits for the worker's own device, which the watchdog has to time
-        await self._collectives.wait(sums)
+        await self._rendezvous.wait(sums)
         if self._link:
             self._link.finish()
 
@@ -250,14 +250,14 @@ class GradientMean(Exchange):
         else:
             codec.submit_empty(vector)
         table = own.repeat(transport.size, 1)
-        await self._collectives.wait([*codec.started, transport.all_gather(own, table)])
+        await self._rendezvous.wait([*codec.started, transport.all_gather(own, table)])
         if self._link:
             self._link.finish()
-        *are_present, is_spoilt = table.any(0).tolist()
-        if is_spoilt:
+        *are_present, is_non_finite = table.any(0).tolist()
+        if is_non_finite:
             vector.fill_(math.nan)
         else:
-            with self._collectives.waiting():
+            with self._rendezvous.waiting():
                 vector.copy_(await codec.reduce(vector, self._weights, 0))
             if self._extra_scale != 1:
                 vector.mul_(self._extra_scale)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -11,7 +12,7 @@ from torch import Tensor
 
 from nnlo.comm.base import Transport
 from nnlo.data.scheduler import BatchSpan
-from nnlo.loop.handover import Handover, Stage, Stepping, Turn
+from nnlo.loop.handover import Handover, Stage, CheckpointStatus, MicroStep
 from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState
@@ -26,20 +27,23 @@ from nnlo.tensors.named import find_parameter
 from nnlo.training.job import Job
 
 
+class Activity(Enum):
+    RESTED = auto()  # there has been no micro-step since the last sync point
+    TRAINING = auto()
+    IDLE = auto()  # the script has nothing to compute before the next sync point
+
+
 class LoopEngine(GradientEngine):
-    """Pauses the worker until the script has a turn for it. A turn without a loss counts as a skipped batch.
+    """Pauses the worker until the script has a micro-step for it. A micro-step without a loss is a skipped batch.
+
+    Each way of stepping has a subclass.
 
     Attributes:
-        is_idle: Whether the script has nothing to compute before the next sync point.
-        is_between_updates: Whether no turn waits for further ones to complete its update.
-        has_trained: Whether there has been a turn since the last sync point.
-        is_saving: Whether the last sync point has a checkpoint, and the script has not gone on since.
+        update: The micro-steps that wait for further ones to complete their update.
     """
 
-    is_idle = False
-    is_between_updates = True
-    has_trained = False
-    is_saving = False
+    activity = Activity.RESTED
+    update: ComputeResult
 
     def __init__(
         self,
@@ -55,78 +59,78 @@ class LoopEngine(GradientEngine):
         self._handover = handover
         self._state = state
         self._optimizers = optimizers
-        self.prefetcher = _TurnNumbers(transport, self.prefetcher.loader)
+        self.prefetcher = _MicroStepNumbers(transport, self.prefetcher.loader)
         slots = {find_parameter(context.module, slot.name): slot for slot in context.layout.parameters}
         self._gradients = GradientVector(slots, self._gradient)
         self._has_codec = job.algorithm.codec is not None
-        self._used_turns = 0
-        self._accumulated_weight = 0.0
-        self._before_step: BatchHook | None = None
+        self._used_micro_steps = 0
         self._totals = self._metric_sums.numpy() if self._metric_sums.is_cpu else None
         self._step_log = StepLogWriter(transport, self._metric_sums) if job.config.observation.log_every else None
         self.flat.separate_storages()
-        if handover.stepping is Stepping.GUIDED:
-            optimizers.stand_in.take_step = self._take_guided_step
 
     def _make_step(self, job: Job, context: RankContext) -> Any:
         return _NoStep()
 
     async def hand_over(self, stage: Stage) -> None:
         """Let the script run, with the present weights in the model."""
-        self.is_saving = False
+        if self._handover.checkpoint is CheckpointStatus.SAVING:
+            self._handover.checkpoint = CheckpointStatus.NONE
         self.flat.cast_parameters()
         with WorkerContext(self._locate):
             await self._handover.pause(stage)
-        if self._handover.stepping is not Stepping.SENT:
-            self.flat.store_parameters()
+        self._keep_weights()
+
+    def _keep_weights(self) -> None:
+        """Take over what the script has done to the weights."""
+        self.flat.store_parameters()
 
     def _locate(self) -> WorkerInfo:
         state = self._state
-        one = state.passes.lead or state.passes.latest
+        iterator = state.iterators.lead or state.iterators.latest
         step = state.step
-        if one is not None and one.is_open and one.source.trains and one.deal.steps:
-            step = one.number * one.source.count_batches(one.deal.place) + one.index
-        return WorkerInfo(self._locator.worker, self._locator.workers, state.epoch, step)
+        if iterator is not None and iterator.is_open and iterator.source.trains and iterator.shard.steps:
+            step = iterator.seeds.number * iterator.source.count_batches(iterator.shard.worker) + iterator.current.index
+        return WorkerInfo(self._locator.worker, self._locator.workers, state.data_epoch, step)
 
-    # Turns.
+    # Micro-steps.
 
     def restart_timer(self) -> None:
         """The script has made progress, from which the watchdog times it anew."""
         self._watchdog.begin()
 
-    def begin_turn(self, turn: Turn) -> None:
-        """The script has come to the first backward pass of a turn."""
-        self.has_trained = True
-        if self._before_step is not None:
-            self._before_step(turn.samples)
-        if self._handover.stepping is Stepping.AVERAGED and self._has_codec:
-            self._follow_settings()
+    def begin_micro_step(self, micro_step: MicroStep) -> None:
+        """The script has come to the first backward pass of a micro-step."""
+        self.activity = Activity.TRAINING
+
+    def _expect_micro_step(self, before: BatchHook) -> None:
+        """The script is about to run; `before` lets the algorithm set the weights for the next batch."""
+        before(0)
 
     async def compute(
         self, max_batches: int, before: BatchHook, after: BatchHook, refill: Callable[[], None] | None = None
     ) -> ComputeResult:
-        """Take the turns of one update. A result without any is `exhausted`: the worker idles."""
+        """Take the micro-steps of one update. A result without any is `exhausted`: the worker idles."""
         spans = self.prefetcher.spans
         span = spans[0] if spans else BatchSpan(0, 0, 0)
-        result = ComputeResult(span.epoch, span.first)
+        result = self.update = ComputeResult(span.epoch, span.first)
         self._metric_sums.zero_()
         self.save_buffers()
         self._check_constants()
-        self._used_turns = 0
-        while result.count < max_batches and not self.is_idle:
-            self.is_between_updates = not result.count
+        self._used_micro_steps = 0
+        while result.count < max_batches and self.activity is not Activity.IDLE:
             began = self._transport.clock()
-            turn = await self._await_turn(before)
-            if turn is None:
-                self.is_idle = True
+            micro_step = await self._await_micro_step(before)
+            if micro_step is None:
+                self.activity = Activity.IDLE
                 break
-            self._take_turn(turn, after)
+            if micro_step.loss is not None:
+                self._take_micro_step(micro_step, after)
             result.busy += self._transport.clock() - began - self._team_wait_seconds
-            self._transport.trace.add("compute", began, turn.samples)
-            result.samples += turn.samples
+            self._transport.trace.add("compute", began, micro_step.samples)
+            result.samples += micro_step.samples
             result.count += 1
         self._watchdog.end()
-        if not self._used_turns:
+        if not self._used_micro_steps:
             result.unread = result.samples
             result.samples = 0
         result.exhausted = not result.count
@@ -134,42 +138,31 @@ class LoopEngine(GradientEngine):
             spans[:1] = [BatchSpan(span.epoch, span.first + result.count, span.count)] if result.count else []
         return result
 
-    async def _await_turn(self, before: BatchHook) -> Turn | None:
+    async def _await_micro_step(self, before: BatchHook) -> MicroStep | None:
         handover = self._handover
         self._team_wait_seconds = 0.0
-        if handover.stepping is Stepping.OWN:  # the algorithm may note the weights before a step, if one follows
-            self._before_step = before
-        else:
-            before(0)
-        if self.has_trained:
+        self._expect_micro_step(before)
+        if self.activity is Activity.TRAINING:
             self._watchdog.begin()
         await self.hand_over(Stage.TRAINING)
-        self._before_step = None
-        turn = handover.turn
-        handover.turn = None
-        return turn
+        micro_step = handover.micro_step
+        handover.micro_step = None
+        return micro_step
 
-    def _take_turn(self, turn: Turn, after: BatchHook) -> None:
-        stepping = self._handover.stepping
-        if turn.loss is None:
-            return
-        self._accumulated_weight += turn.weight
-        if stepping is Stepping.SENT and not turn.steps:  # its gradient goes with that of a later turn
-            return
-        self._used_turns += 1
-        weight = self._accumulated_weight if stepping is Stepping.SENT else turn.weight
-        self._accumulated_weight = 0.0
-        repetitions = min(map(turn.steps.count, turn.steps), default=1)
-        self._add_to_sums(turn.loss if repetitions == 1 else turn.loss / repetitions, weight)
+    def _take_micro_step(self, micro_step: MicroStep, after: BatchHook) -> None:
+        """Add a micro-step that has a loss to the update; `after` gives it to the algorithm."""
+        assert micro_step.loss is not None
+        self._used_micro_steps += 1
+        repetitions = min(map(micro_step.steps.count, micro_step.steps), default=1)
+        self._add_to_sums(micro_step.loss if repetitions == 1 else micro_step.loss / repetitions, micro_step.weight)
         if self._step_log:
             self._step_log.write(self._optimizers.last_rate, self._state.recent_logs)
-        if stepping in (Stepping.OWN, Stepping.SENT):
-            self._follow_settings()
-        if stepping.is_by_role and turn.steps:
-            self._gradients.pack()
-            self.missing.void()
-        if turn.steps or not stepping.is_by_role:
-            after(update_weight(turn.samples, [weight], 0))
+        if self._collect(micro_step):
+            after(update_weight(micro_step.samples, [micro_step.weight], 0))
+
+    def _collect(self, micro_step: MicroStep) -> bool:
+        """Fetch what the algorithm needs from the script's objects; returns False if there is nothing for it yet."""
+        return True
 
     def _add_to_sums(self, loss: Tensor, weight: float) -> None:
         if not weight:
@@ -181,22 +174,99 @@ class LoopEngine(GradientEngine):
             self._totals[0] += loss.item() * weight
             self._totals[1] += weight
 
-    def _follow_settings(self) -> None:
-        """Read the optimizer's settings, apply them to this worker, and add them to an update that a server applies."""
-        settings = self._optimizers.settings
-        row = settings.read()
-        self.follow_settings(settings.decode(row))
-        if self._handover.stepping is not Stepping.SENT:
-            return
-        start = len(self._metric_sums) - len(row)
-        if self._totals is None:
-            self._metric_sums[start:].copy_(torch.tensor(row, dtype=self._metric_sums.dtype), non_blocking=True)
-        else:
-            self._totals[start:] = row
+    def _follow_settings(self) -> list[float]:
+        """Apply the optimizer's settings to this worker; returns them as a row of `GroupSettings`."""
+        row = self._optimizers.settings.read()
+        self.follow_settings(self._optimizers.settings.decode(row))
+        return row
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """A context for time within a micro-step that is spent on waiting for other workers."""
+        self._watchdog.end()
+        began = self._transport.clock()
+        yield
+        self._team_wait_seconds += self._transport.clock() - began
+        if self.activity is Activity.TRAINING:
+            self._watchdog.begin()
+
+    @contextmanager
+    def use_weights(self, arena: Arena) -> Iterator[None]:
+        """A context in which the model has the weights and buffers of `arena`."""
+        flat = self.flat
+        counters = torch.zeros(count_elements(flat.layout.counters), dtype=torch.int64, device=self._device)
+        self._keep_weights()
+        flat.gather(counters)
+        own = (flat.vector.to("cpu", copy=True), flat.buffers.clone(), counters)
+        flat.load(arena.vector, arena.buffers, arena.counters.to(self._device))
+        try:
+            yield
+        finally:
+            flat.load(*own)
+
+    # Checkpoints.
+
+    async def state_dict(self) -> dict[str, Any]:
+        """Outside a sync point, rank 0 discards the result, and the script is asked for a sync point."""
+        if self._handover.checkpoint is not CheckpointStatus.SAVING:
+            self._handover.checkpoint = CheckpointStatus.WANTED
+            return {}
+        self._state.objects.distributed.reshard()
+        return {**await super().state_dict(), "loop": self._state.state_dict()}
+
+    async def close(self) -> None:
+        self._optimizers.stand_in.take_step = None
+        self.follow_settings = lambda groups: None
+        await super().close()
+
+
+class AllreduceEngine(LoopEngine):
+    """The script has averaged the gradients and stepped. Only a codec needs its learning rate."""
+
+    def begin_micro_step(self, micro_step: MicroStep) -> None:
+        super().begin_micro_step(micro_step)
+        if self._has_codec:
+            self._follow_settings()
+
+
+class LocalStepEngine(LoopEngine):
+    """The script has stepped. The algorithm may note the weights before a step, once it is known that one follows."""
+
+    _before_step: BatchHook | None = None
+
+    def _expect_micro_step(self, before: BatchHook) -> None:
+        self._before_step = before
+
+    async def hand_over(self, stage: Stage) -> None:
+        await super().hand_over(stage)
+        self._before_step = None
+
+    def begin_micro_step(self, micro_step: MicroStep) -> None:
+        super().begin_micro_step(micro_step)
+        if self._before_step:
+            self._before_step(micro_step.samples)
+
+    def _collect(self, micro_step: MicroStep) -> bool:
+        self._follow_settings()
+        return True
+
+
+class GuidedEngine(LoopEngine):
+    """The algorithm gets the gradient, and has the script's optimizer step."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._optimizers.stand_in.take_step = self._take_guided_step
+
+    def _collect(self, micro_step: MicroStep) -> bool:
+        if micro_step.steps:
+            self._gradients.pack()
+            self.missing.void()
+        return bool(micro_step.steps)
 
     def _take_guided_step(self, vector: Tensor, gradient: Tensor) -> None:
         """Have the user's optimizer step `vector`, which need not be the model's weights; `.grad` stays as it is."""
-        if self.is_idle and not self._used_turns:
+        if self.activity is Activity.IDLE and not self._used_micro_steps:
             return
         flat = self.flat
         weights = None
@@ -220,49 +290,35 @@ class LoopEngine(GradientEngine):
             vector.copy_(flat.vector)
             flat.vector.copy_(weights)
 
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """A context for time within a turn that is spent on waiting for other workers."""
-        self._watchdog.end()
-        began = self._transport.clock()
-        yield
-        self._team_wait_seconds += self._transport.clock() - began
-        if self.has_trained:
-            self._watchdog.begin()
 
-    @contextmanager
-    def use_weights(self, arena: Arena) -> Iterator[None]:
-        """A context in which the model has the weights and buffers of `arena`."""
-        flat = self.flat
-        counters = torch.zeros(count_elements(flat.layout.counters), dtype=torch.int64, device=self._device)
-        if self._handover.stepping is not Stepping.SENT:
-            flat.store_parameters()
-        flat.gather(counters)
-        own = (flat.vector.to("cpu", copy=True), flat.buffers.clone(), counters)
-        flat.load(arena.vector, arena.buffers, arena.counters.to(self._device))
-        try:
-            yield
-        finally:
-            flat.load(*own)
+class SendingEngine(LoopEngine):
+    """The gradient is sent with the optimizer's settings, and the weights are those that come back."""
 
-    # Checkpoints.
+    _accumulated_weight = 0.0
 
-    async def state_dict(self) -> dict[str, Any]:
-        """Outside a sync point, rank 0 discards the result, and the script is asked for a sync point."""
-        self._handover.wants_checkpoint = not self.is_saving
-        if not self.is_saving:
-            return {}
-        self._state.objects.distributed.reshard()
-        return {**await super().state_dict(), "loop": self._state.state_dict()}
+    def _keep_weights(self) -> None:
+        """Keep nothing."""
 
-    async def close(self) -> None:
-        self._optimizers.stand_in.take_step = None
-        self.follow_settings = lambda groups: None
-        await super().close()
+    def _take_micro_step(self, micro_step: MicroStep, after: BatchHook) -> None:
+        micro_step.weight += self._accumulated_weight
+        self._accumulated_weight = 0.0 if micro_step.steps else micro_step.weight
+        if micro_step.steps:  # else its gradient goes with that of a later micro-step
+            super()._take_micro_step(micro_step, after)
+
+    def _collect(self, micro_step: MicroStep) -> bool:
+        row = self._follow_settings()
+        start = len(self._metric_sums) - len(row)
+        if self._totals is None:
+            self._metric_sums[start:].copy_(torch.tensor(row, dtype=self._metric_sums.dtype), non_blocking=True)
+        else:
+            self._totals[start:] = row
+        self._gradients.pack()
+        self.missing.void()
+        return True
 
 
-class _TurnNumbers(Prefetcher):
-    """Holds the span by which a parameter server numbers the turns until the next sync point; nothing is read."""
+class _MicroStepNumbers(Prefetcher):
+    """Holds the span by which a server numbers the micro-steps until the next sync point; nothing is read."""
 
     def _fill(self) -> None:
         """Do nothing."""

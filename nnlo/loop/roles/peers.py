@@ -15,12 +15,12 @@ from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.data.scheduler import BatchSpan
 from nnlo.logs import LOG
-from nnlo.loop.data.deals import Place
+from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.distributed.checkpoints import save_shards
 from nnlo.loop.handover import Handover
 from nnlo.loop.objects import LARGE_ENTRIES
 from nnlo.loop.roles.averaging import GradientMean
-from nnlo.loop.roles.collectives import CALL, RECORD, Call, TurnCollectives
+from nnlo.loop.roles.step_rendezvous import CALL, RECORD, Call, StepRendezvous
 from nnlo.loop.roles.engine import LoopEngine
 from nnlo.loop.roles.sync_points import IdleSyncPoints
 from nnlo.loop.state import LoopState
@@ -35,9 +35,6 @@ from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.named import find_parameter
-
-#: After so many rounds in a row with the same loss on all workers, they are taken to have the same batches.
-_EQUAL_ROUNDS = 10
 
 
 class LoopPeer(PeerWorker):
@@ -86,7 +83,8 @@ class EncodingWorker(LoopCollectiveWorker):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._slots = {find_parameter(self._context.module, one.name): one for one in self._context.layout.parameters}
+        slots = self._context.layout.parameters
+        self._slots = {find_parameter(self._context.module, slot.name): slot for slot in slots}
         self._are_trained = torch.zeros(len(self._slots), dtype=torch.uint8)
 
     def _make_update(self) -> Tensor:
@@ -115,7 +113,7 @@ class LoopNode(LoopPeer, GossipWorker):
     _unread_totals = 0
 
     def _announce_loads(self) -> None:
-        """No load is known before its round."""
+        """Announce nothing: a node learns the samples of a round only from its script, within that round."""
 
     async def _compute(self) -> ComputeResult:
         result = await self._compute_batches()
@@ -153,20 +151,20 @@ class LoopNode(LoopPeer, GossipWorker):
 
 
 class AllreduceWorker(LoopCollectiveWorker):
-    """The worker of `allreduce`, in which a round is one turn.
+    """The worker of `allreduce`, in which a round is one micro-step.
 
-    The script averages the gradients and steps, so the layout has no parameters. The end of the round only averages the
-    buffers and exchanges statistics, whose last sum says whether the script has stepped.
+    The script averages the gradients and steps, so the layout has no parameters. Its step also averages the buffers.
+    The end of the round exchanges statistics, whose last sum says whether the script has stepped, and averages the
+    buffers only if a worker has changed them since.
 
     Attributes:
-        collectives: Begins each call of the script.
+        rendezvous: Begins each call of the script.
         mean: Averages its gradients.
         shard_drafts: The shards that the workers have written for the last checkpoint.
     """
 
     shard_drafts: Sequence[Any] = ()
-    _has_turn = False
-    _equal_rounds = 0
+    _mean_buffers: Tensor | None = None  # as they were last averaged in this round
 
     def __init__(self, handover: Handover, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -176,8 +174,9 @@ class AllreduceWorker(LoopCollectiveWorker):
         codec = self._make_reducer() if self._job.algorithm.codec else None
         self._buffer_sum = None
         distributed = self._state.objects.distributed
-        self.collectives = TurnCollectives(self._workers, self._engine, row_size(len(self._job.sum_names)), distributed)
-        self.mean = GradientMean(self.collectives, self._link, codec, self._bucket_bytes)
+        record_size = row_size(len(self._job.sum_names)) + 1
+        self.rendezvous = StepRendezvous(self._workers, self._engine, record_size, distributed)
+        self.mean = GradientMean(self.rendezvous, self._link, codec, self._bucket_bytes)
         slots = self._context.optimized.layout.parameters
         parameters = [find_parameter(self._context.module, slot.name) for slot in slots]
         if averaged := [parameter for parameter in parameters if parameter not in distributed.parameters]:
@@ -200,11 +199,26 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     async def _compute(self) -> ComputeResult:
         self.mean.bytes_up = self.mean.bytes_down = 0
+        self._mean_buffers = None
         result = await self._compute_batches()
-        self._has_turn = result.count > 0
-        if self.collectives.lost:
-            raise self.collectives.lost
+        if self.rendezvous.lost:
+            raise self.rendezvous.lost
+        await self.rendezvous.run_deferred()
         return result
+
+    @property
+    def has_buffers(self) -> bool:
+        """Whether there are buffers to average."""
+        return self._workers.size > 1 and self.model.arena.buffers.numel() > 0
+
+    async def average_buffers(self, samples: Tensor | int) -> None:
+        """Replace the buffers by their mean over the workers, by `samples`, which travel in the same message."""
+        self.model.gather_int_buffers()
+        buffers = self.model.arena.buffers
+        total = torch.cat([buffers, torch.ones(1, dtype=torch.float32, device=buffers.device)]) * samples
+        total.masked_fill_(total[-1] == 0, 0)  # also what is not finite
+        await self.mean.add_up(total)
+        self._mean_buffers = buffers.copy_(torch.where(total[-1] > 0, total[:-1] / total[-1], buffers)).clone()
 
     def _submit_update(self, result: ComputeResult) -> bool:
         """Return whether the loss was finite. The script has stepped already, so that only counts bad updates."""
@@ -214,32 +228,20 @@ class AllreduceWorker(LoopCollectiveWorker):
     async def _exchange(self, own_stats: RoundStats) -> None:
         own_stats.sums[-1] = float(self._handover.has_stepped)
         self._handover.has_stepped = False
-        collectives = self.collectives
+        rendezvous = self.rendezvous
+        are_averaged = self._mean_buffers is not None and torch.equal(self._mean_buffers, self.model.arena.buffers)
+        record = [*own_stats.to_row(), are_averaged]
         rows: list[list[float]] = []
         while not rows or any(row[CALL] < Call.END for row in rows):
-            rows = await collectives.meet(Call.END if own_stats.batches else Call.IDLE, record=own_stats.to_row())
-        self._stats_gather.table.copy_(collectives.table[:, RECORD:])
-        stats = [RoundStats.from_row(row[RECORD:]) for row in rows]
-        if collectives.is_cut_short and not any(worker.batches for worker in stats):
-            collectives.is_cut_short = False
+            rows = await rendezvous.meet(Call.END if own_stats.batches else Call.IDLE, record=record)
+        self._stats_gather.table.copy_(rendezvous.table[:, RECORD:-1])
+        stats = [RoundStats.from_row(row[RECORD:-1]) for row in rows]
+        if rendezvous.is_cut_short and not any(worker.batches for worker in stats):
+            rendezvous.is_cut_short = False
             await self._align_scripts([])
-        self._commit_round(stats, await self._reduce(stats))
-        self._has_turn = False
-        self._compare_losses(stats)
-
-    def _compare_losses(self, stats: list[RoundStats]) -> None:
-        if self._workers.rank or len(stats) == 1 or self._equal_rounds == _EQUAL_ROUNDS or not stats[0].samples:
-            return
-        are_equal = stats[0].sums[0] and all(worker.sums[0] == stats[0].sums[0] for worker in stats)
-        self._equal_rounds = self._equal_rounds + 1 if are_equal else 0
-        if self._equal_rounds == _EQUAL_ROUNDS:
-            LOG.warning(
-                "all workers compute the same losses, and gain nothing from each other: give run.prepare() the "
-                "DataLoader, or choose each worker's batches by run.worker"
-            )
-
-    async def _combine(self, stats: list[RoundStats]) -> Tensor:
-        return self.model.update
+        if self.has_buffers and any(worker.samples for worker in stats) and not all(row[-1] for row in rows):
+            await self.average_buffers(own_stats.samples)
+        self._commit_round(stats, self.model.update)
 
     async def _state_dict(self) -> dict[str, Any]:
         """The first worker saves what all have alike. With torch.distributed, optimizers may divide their state."""
@@ -260,16 +262,17 @@ class AllreduceWorker(LoopCollectiveWorker):
         return state
 
     async def _join(self, group: NewGroup) -> None:
-        """After a loss, the batches of the turn that was under way are dealt again."""
+        """After a loss, the batches of the micro-step that was under way are assigned again."""
+        aborted = self._engine.update.count if self.progress.in_round else 0
         await super()._join(group)
-        passes = [one for one in self._state.passes.trained if one.is_open]
-        steps = await self._align_scripts([max(0, one.deal.position - self._has_turn) for one in passes])
-        for one, done in zip(passes, steps, strict=False):
-            one.fetched += done - one.deal.position
-            one.deal.regroup(Place(self._workers.rank, self._workers.size), done)
+        iterators = [iterator for iterator in self._state.iterators.trained if iterator.is_open]
+        steps = await self._align_scripts([max(0, iterator.shard.position - aborted) for iterator in iterators])
+        for iterator, done in zip(iterators, steps, strict=False):
+            iterator.queue.renumber(done - iterator.shard.position)
+            iterator.shard.regroup(WorkerRank(self._workers.rank, self._workers.size), done)
 
     async def _align_scripts(self, steps: list[int]) -> list[int]:
-        """Give all workers the state of the first, and return its `steps`: a void turn may have ended differently."""
+        """Give all workers the first worker's state, and return its `steps`: an abort may have left them unequal."""
         workers = self._workers
         state = self._state
         await self._broadcast_weights()

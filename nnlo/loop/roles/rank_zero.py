@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nnlo.loop.handover import CheckpointStatus
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -14,7 +15,7 @@ from nnlo.data.scheduler import UNBOUNDED, BatchScheduler
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.loop.logs import LOOP_SUMS, VALIDATION_PREFIX, merge_logs
-from nnlo.loop.roles.dealer import Dealer
+from nnlo.loop.roles.dispatcher import BatchDispatcher
 from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate, StepRecorder, UpdateFilter
@@ -101,8 +102,8 @@ class LoopStepRecorder(StepRecorder):
         return logs
 
 
-class TurnRecorder(LoopStepRecorder):
-    """In `allreduce`, a round is one turn, and a script that accumulates gradients steps only in some turns.
+class MicroStepRecorder(LoopStepRecorder):
+    """In `allreduce`, a round is one micro-step, and a script that accumulates gradients steps only in some rounds.
 
     Attributes:
         steps: The script's steps so far.
@@ -142,7 +143,7 @@ class LoopFailureDetector(FailureDetector):
         return super().find_silent(awaited if self._arrived else ())
 
 
-class TurnScheduler(BatchScheduler):
+class MicroStepScheduler(BatchScheduler):
     """A parameter server's scheduler, for which an epoch is the time between two sync points, and has no length."""
 
     def __init__(self, sync_points: IdleSyncPoints, _: object, workers: Sequence[int], *__: Any, **___: Any) -> None:
@@ -174,8 +175,7 @@ class LoopCheckpointer(Checkpointer):
     """
 
     validation: LoopValidation
-    _is_planned = False
-    _has_asked = False
+    _status = CheckpointStatus.NONE
 
     def __init__(self, list_shards: Callable[[], Sequence[Any]], *arguments: Any) -> None:
         """`list_shards` gives the drafts that the workers have written themselves."""
@@ -184,30 +184,31 @@ class LoopCheckpointer(Checkpointer):
 
     @property
     def can_save(self) -> bool:
-        return self._is_planned and not self.validation.has_updates
+        return self._status is CheckpointStatus.SAVING and not self.validation.has_updates
 
     @property
     def allows_stop(self) -> bool:
         return not self.is_enabled
 
-    def plan(self, is_resumable: bool, over: bool, signalled: bool) -> tuple[bool, bool]:
-        """At a sync point, decide whether a checkpoint follows; returns that, and whether one is still wanted."""
-        is_wanted = super().is_due(over or self.owner.stop_at_once, signalled)
-        self._is_planned = is_wanted and is_resumable
-        self._has_asked = is_wanted and not is_resumable
-        return self._is_planned, self._has_asked
+    def plan(self, is_resumable: bool, over: bool, signalled: bool) -> CheckpointStatus:
+        """At a sync point, decide whether a checkpoint follows, or is still wanted."""
+        self._status = CheckpointStatus.NONE
+        if super().is_due(over or self.owner.stop_at_once, signalled):
+            self._status = CheckpointStatus.SAVING if is_resumable else CheckpointStatus.WANTED
+        return self._status
 
     def is_due(self, over: bool, signalled: bool) -> bool:
-        if self.can_save or over or self._has_asked:
+        if self.can_save or over or self._status is CheckpointStatus.WANTED:
             return self.can_save
         return super().is_due(self.owner.stop_at_once, signalled)
 
     def on_discarded(self) -> None:
-        self._has_asked = not self.can_save
+        if not self.can_save:
+            self._status = CheckpointStatus.WANTED
 
     async def begin(self, samples: int, steps: int, over: bool, preempting: bool) -> None:
         await super().begin(samples, steps, over, preempting)
-        self._is_planned = False
+        self._status = CheckpointStatus.NONE
         self._about["epoch"] = self.validation.clock.locate(samples)
 
     def commit(self, tree: Tree, preempting: bool) -> None:
@@ -230,7 +231,7 @@ class ScriptLinks:
 
     Attributes:
         announcer: Its connection to the scripts.
-        dealer: Shares batches by speed; None in a synchronous mode.
+        dispatcher: Shares batches by speed; None in a synchronous mode.
         sync_points: When to announce a sync point.
         clock: Where in the epochs the run is.
         monitored: The names that callbacks and options follow.
@@ -238,7 +239,7 @@ class ScriptLinks:
     """
 
     announcer: Announcer
-    dealer: Dealer | None
+    dispatcher: BatchDispatcher | None
     sync_points: IdleSyncPoints
     clock: EpochClock
     monitored: list[str]
@@ -267,11 +268,11 @@ class LoopValidation(ValidationScheduler):
         return bool(self._links.arrived)
 
     def sources(self) -> list[Waitable]:
-        return self._links.dealer.sources() if self._links.dealer else []
+        return self._links.dispatcher.sources() if self._links.dispatcher else []
 
     def collect(self) -> None:
-        if self._links.dealer:
-            self._links.dealer.answer()
+        if self._links.dispatcher:
+            self._links.dispatcher.answer()
 
     async def run_sync_point(self, progress: Any, is_preempted: Callable[[], bool] | None = None) -> bool:
         """`progress` is the coordinator."""
@@ -296,7 +297,7 @@ class LoopValidation(ValidationScheduler):
         if first["is_complete"]:  # a request to stop comes too late
             request.stop_training = False
         is_signalled = self._signals.caught is not None or any(report["is_signalled"] for report in reports)
-        announcer.send(list(progress.checkpointer.plan(first["is_resumable"], stops, is_signalled)))
+        announcer.send(int(progress.checkpointer.plan(first["is_resumable"], stops, is_signalled)))
         return stops
 
     def _end_epoch(self, progress: Any, reports: list[Tree], seconds: float, is_last: bool) -> None:
@@ -347,7 +348,7 @@ class LoopPeerCoordinator(PeerCoordinator):
 class AllreduceCoordinator(LoopPeerCoordinator):
     """Counts the scripts' steps. A step after the last batch of a pass is reported at the sync point."""
 
-    _step_recorder: TurnRecorder
+    _step_recorder: MicroStepRecorder
 
     def _record_round(self, stats: list[RoundStats], flags: int) -> None:
         super()._record_round(stats, flags)

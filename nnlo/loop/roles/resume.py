@@ -9,7 +9,7 @@ from nnlo.algos import Pattern
 from nnlo.compatibility import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.logs import LOG
-from nnlo.loop.data.deals import Place, list_pool
+from nnlo.loop.data.shards import WorkerRank, list_pool
 from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.distributed.checkpoints import load_shards
 from nnlo.loop.state import LoopState
@@ -81,7 +81,7 @@ class ScriptStates:
         for (name, first), (_, other) in zip(*states, strict=False):
             if serialize(first) != serialize(other):
                 LOG.warning(
-                    "--restore: the prepared %s has another state on each worker, and their number has changed: new "
+                    "restore: the prepared %s has another state on each worker, and their number has changed: new "
                     "workers get the first one's, and that of missing workers is dropped",
                     name,
                 )
@@ -105,7 +105,7 @@ class ScriptStates:
             ],
             "objects": first["loop"]["objects"] | own["loop"]["objects"],
             "position": self._positions[number if self._has_same_workers else self._first_number],
-            "all_passes": [one for position in self._positions.values() for one in position["passes"]],
+            "all_passes": [entry for position in self._positions.values() for entry in position["passes"]],
             "is_own": self._has_same_workers,
             "local": own.get("local", {}),
             "weights": {name: centre[name] for name in ("vector", "buffers", "counters")},
@@ -113,7 +113,7 @@ class ScriptStates:
         }
 
     def _migrate_positions(self, numbers: list[int], batches: int) -> dict[int, Tree]:
-        """The positions in a checkpoint of the third release, where the roles have dealt out the first loader."""
+        """The positions in a checkpoint of the third release, where the roles have sharded the first loader."""
         restored = self._restored
         job = restored.checkpoint.manifest["job"]
         epoch = restored.epochs_closed
@@ -135,13 +135,13 @@ class ScriptStates:
         )
         positions = {}
         for number in numbers:
-            one = {"loader": FIRST, "number": epoch, "earlier_reads": 0, "spans_epochs": False}
-            one |= {"spans": spans, "stride": stride, "done": []}
+            entry = {"loader": FIRST, "number": epoch, "earlier_reads": 0, "spans_epochs": False}
+            entry |= {"spans": spans, "stride": stride, "done": []}
             if job["exchange"] == Pattern.GOSSIP.value:
-                one["repetition"], one["position"], _ = min(left[number])
+                entry["repetition"], entry["position"], _ = min(left[number])
             else:
-                one["position"] = min((span[1] for span in left[number] if span[0] == epoch), default=batches)
-            passes = [one] if is_within_epoch else []
+                entry["position"] = min((span[1] for span in left[number] if span[0] == epoch), default=batches)
+            passes = [entry] if is_within_epoch else []
             positions[number] = {"step": step, "is_within_epoch": is_within_epoch, "loaders": {}, "passes": passes}
         return positions
 
@@ -151,7 +151,7 @@ def _migrate_index(saved: Tree, source: LoaderSource | None, workers: int) -> in
     if source is None or source.is_stream:
         return int(saved["position"])
     with suppress(TypeError, NotImplementedError):
-        batches = source.count_batches(Place(0, 1))
+        batches = source.count_batches(WorkerRank(0, 1))
         return max(0, batches - len(list_pool(saved, batches))) // workers
     return 0
 
@@ -168,8 +168,8 @@ def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> No
     if shards := saved.pop("shards"):
         load_shards(shards, state.objects, saved)
     state.load_state_dict(saved)
-    for one in saved["position"]["passes"]:
-        if "index" not in one:
-            one["index"] = _migrate_index(one, state.passes.sources.get(FIRST), len(saved["all_passes"]))
-    state.passes.load_state_dict(saved["position"], saved["all_passes"], saved["is_own"])
+    for entry in saved["position"]["passes"]:
+        if "index" not in entry:
+            entry["index"] = _migrate_index(entry, state.iterators.sources.get(FIRST), len(saved["all_passes"]))
+    state.iterators.load_state_dict(saved["position"], saved["all_passes"], saved["is_own"])
     state.epoch = saved["epoch"]

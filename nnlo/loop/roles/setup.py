@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import field
+from typing import ClassVar
+from nnlo.training.seeds import JobSeeds
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,28 +24,14 @@ from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchScheduler
 from nnlo.errors import Finished
 from nnlo.loop.data.source import FIRST
 from nnlo.loop.distributed.checkpoints import check_shared_folder
-from nnlo.loop.handover import OPEN_END, Handover, Stepping
+from nnlo.loop.handover import OPEN_END, Handover
 from nnlo.loop.logs import LOOP_SUMS, LoggedNames
 from nnlo.loop.optimizers import OptimizerLink
-from nnlo.loop.roles.dealer import Claims, Dealer
-from nnlo.loop.roles.engine import LoopEngine
+from nnlo.loop.roles.dispatcher import Claims, BatchDispatcher
+from nnlo.loop.roles.engine import AllreduceEngine, GuidedEngine, LocalStepEngine, LoopEngine, SendingEngine
 from nnlo.loop.roles.peers import AllreduceWorker, EncodingWorker, LoopCollectiveWorker, LoopNode
-from nnlo.loop.roles.progress import LoopProgress
-from nnlo.loop.roles.rank_zero import (
-    AllreduceCoordinator,
-    EpochClock,
-    LoopCheckpointer,
-    LoopFailureDetector,
-    LoopGossipCoordinator,
-    LoopPeerCoordinator,
-    LoopRecorder,
-    LoopStepRecorder,
-    LoopValidation,
-    LossFilter,
-    ScriptLinks,
-    TurnRecorder,
-    TurnScheduler,
-)
+from nnlo.loop.roles.progress_line import LoopProgress
+from nnlo.loop.roles import rank_zero
 from nnlo.loop.roles.resume import ScriptStates, load_script_state
 from nnlo.loop.roles.step_log import STEP_LOG_SUMS, LoopStepLog
 from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
@@ -83,6 +72,8 @@ class Length(NamedTuple):
 class LoopRoles(OwnLoop):
     """Puts the loop's own parts into the roles of this process, and holds those that the script calls.
 
+    Each way of stepping has a subclass, which names its parts.
+
     Args:
         handover: Where the script and its worker meet.
         state: The script's state.
@@ -92,7 +83,7 @@ class LoopRoles(OwnLoop):
         logs_steps: Whether the run has `log_every`.
 
     Attributes:
-        seed: The seed of the run, from the set-up on.
+        seeds: The seeds of the run, from the set-up on.
         batches: The batches of a pass over the first loader; 0 if they are not known.
         restored: What the script has got from a checkpoint.
         follower: The worker's connection to rank 0.
@@ -100,13 +91,19 @@ class LoopRoles(OwnLoop):
         allreduce: The worker, in `allreduce`.
     """
 
+    engine: ClassVar[type[LoopEngine]]
+    step_recorder = rank_zero.LoopStepRecorder
+    update_filter = UpdateFilter
+    coordinator = rank_zero.LoopPeerCoordinator
+    sends_settings = False
+
     handover: Handover
     state: LoopState
     optimizers: OptimizerLink
     length: Length
     has_dataset: bool
     logs_steps: bool
-    seed: int = 0
+    seeds: JobSeeds = field(init=False)
     restored: Tree | None = None
     follower: Follower | None = None
     claims: Claims | None = None
@@ -117,12 +114,9 @@ class LoopRoles(OwnLoop):
         self.initial_rate = self.optimizers.initial_rate
         self.has_several_optimizers = len(self.state.objects.optimizers) > 1
         self.has_shards = self.state.objects.distributed.mesh is not None
-        self.sends_settings = self.handover.stepping is Stepping.SENT
         self.optimizer = None if self.sends_settings else self.optimizers.stand_in
         further = self.logs_steps * STEP_LOG_SUMS + self.sends_settings * self.optimizers.settings.size
         self.sum_names = (*LOOP_SUMS, *(f"number {index}" for index in range(further)))
-        if self.handover.stepping is Stepping.AVERAGED:
-            self.sum_names += ("has stepped",)
         self.batches = 0
 
     def decode_settings(self, sums: Sequence[float]) -> Groups:
@@ -133,16 +127,17 @@ class LoopRoles(OwnLoop):
 
     async def plan_data(self, transport: Transport, job: Job) -> TrainingDataPlan:
         """Compare the ranks' first loaders, and count their samples."""
-        self.seed = job.seed
+        self.seeds = job.seeds
         self.has_dataset = all(await all_gather_object(transport, self.has_dataset))
         data = job.data
         samples = 1
         if self.has_dataset and isinstance(data, DatasetData):
-            self.batches, samples = count_epoch(data, (await count_dataset(transport, data, "run.prepare()")).samples)
+            index = await count_dataset(transport, data, "run.prepare()", may_read=data.indexes_arrays)
+            self.batches, samples = count_epoch(data, index.samples)
             if data.sampler:
                 self.batches = data.sampler.count_batches(0)
         workers = job.topology.workers
-        if (first := self.state.passes.sources.get(FIRST)) and first.drops_last_step:
+        if (first := self.state.iterators.sources.get(FIRST)) and first.drops_last_step:
             self.batches -= self.batches % workers
         locator = BatchLocator(max(0, job.topology.nodes[transport.rank].worker - 1), workers, self.batches)
         no_loader = partial(GeneratorLoader, data)
@@ -175,15 +170,6 @@ class LoopRoles(OwnLoop):
             Finished: On every rank, if the run to resume has nothing left to train; the scripts have its state then.
             OptionsError: On every rank, if its checkpoint does not fit the script.
         """
-        assert isinstance(job.data, DatasetData)
-        job.data.processes.close()
-        if self.has_shards and job.config.checkpoints.checkpoint:
-            await check_shared_folder(transport, job.config.checkpoints.checkpoint)
-        if self.handover.stepping is Stepping.AVERAGED:
-            layout = replace(context.layout, parameters=())
-            context = replace(context, layout=layout, turn=context.turn and ModelTurn(context.module, layout))
-            context.local_state.warns = False  # what the scripts change in frozen parameters, they change alike
-            context.local_state.may_change = False
         centre = None if context.plan.pattern is Pattern.COLLECTIVE else context.layout
         is_paced = context.plan.is_synchronous and not context.plan.backup_workers
         shares_by_speed = context.plan.pattern is Pattern.SERVER and not is_paced and job.topology.workers > 1
@@ -191,8 +177,8 @@ class LoopRoles(OwnLoop):
         if transport.rank == 0:
             workers = [transport.peers[rank] for rank in job.topology.leads]
             announcer = Announcer(transport, workers, centre)
-            dealer = Dealer(transport, workers) if shares_by_speed else None
-            context = replace(context, substitutes=self._list_for_rank_zero(transport, context, announcer, dealer))
+            dispatcher = BatchDispatcher(transport, workers) if shares_by_speed else None
+            context = replace(context, substitutes=self._list_for_rank_zero(transport, context, announcer, dispatcher))
         elif job.topology.nodes[transport.rank].worker:
             follower = Follower(transport, self.handover, self.state, self.optimizers, centre, context.signals)
             self.follower = follower
@@ -204,50 +190,43 @@ class LoopRoles(OwnLoop):
         return context
 
     def _list_for_rank_zero(
-        self, transport: Transport, context: RankContext, announcer: Announcer, dealer: Dealer | None
+        self, transport: Transport, context: RankContext, announcer: Announcer, dispatcher: BatchDispatcher | None
     ) -> dict[type, Callable[..., Any]]:
         sync_points = IdleSyncPoints(self.length.epochs)
-        clock = EpochClock(context.train_data.samples if self.has_dataset and self.length.steps is None else 0)
+        clock = rank_zero.EpochClock(context.train_data.samples if self.has_dataset and self.length.steps is None else 0)
         if context.restored:
             sync_points.step = context.restored.master["marks"].get("step", 0)
             for entry in context.restored.history["epochs"]:
                 clock.close_epoch(entry["samples"])
-        links = ScriptLinks(announcer, dealer, sync_points, clock, self.monitored)
-        is_averaged = self.handover.stepping is Stepping.AVERAGED
-        step_recorder = TurnRecorder if is_averaged else LoopStepRecorder
+        links = rank_zero.ScriptLinks(announcer, dispatcher, sync_points, clock, self.monitored)
 
         def count_steps() -> int:
             return max(sync_points.step, self.state.step)
 
         return {
-            EpochRecorder: partial(LoopRecorder, links.arrived),
-            StepRecorder: partial(step_recorder, clock, self.length.steps is not None),
-            UpdateFilter: LossFilter if is_averaged else UpdateFilter,
+            EpochRecorder: partial(rank_zero.LoopRecorder, links.arrived),
+            StepRecorder: partial(self.step_recorder, clock, self.length.steps is not None),
+            UpdateFilter: self.update_filter,
             StepLog: partial(LoopStepLog, transport, list(announcer.channels), clock.locate),
-            FailureDetector: partial(LoopFailureDetector, links.arrived),
-            ValidationScheduler: partial(LoopValidation, links),
-            Checkpointer: partial(LoopCheckpointer, lambda: self.allreduce.shard_drafts if self.allreduce else ()),
-            BatchScheduler: partial(TurnScheduler, sync_points),
-            PeerCoordinator: AllreduceCoordinator if is_averaged else LoopPeerCoordinator,
-            GossipCoordinator: LoopGossipCoordinator,
+            FailureDetector: partial(rank_zero.LoopFailureDetector, links.arrived),
+            ValidationScheduler: partial(rank_zero.LoopValidation, links),
+            Checkpointer: partial(rank_zero.LoopCheckpointer, lambda: self.allreduce.shard_drafts if self.allreduce else ()),
+            BatchScheduler: partial(rank_zero.MicroStepScheduler, sync_points),
+            PeerCoordinator: self.coordinator,
+            GossipCoordinator: rank_zero.LoopGossipCoordinator,
             ProgressLogger: partial(LoopProgress, clock, self.length.steps, count_steps),
         }
 
     def _list_for_worker(self, job: Job, follower: Follower) -> dict[type, Callable[..., Any]]:
         def make_engine(*arguments: Any) -> LoopEngine:
-            follower.engine = LoopEngine(self.handover, self.state, self.optimizers, *arguments)
+            follower.engine = self.engine(self.handover, self.state, self.optimizers, *arguments)
             return follower.engine
 
-        def make_collective_worker(*arguments: Any) -> LoopCollectiveWorker:
-            if self.handover.stepping is Stepping.OWN and job.algorithm.codec:
-                return EncodingWorker(self.state, *arguments)
-            if self.handover.stepping is not Stepping.AVERAGED:
-                return LoopCollectiveWorker(self.state, *arguments)
-            self.allreduce = AllreduceWorker(self.handover, self.state, *arguments)
-            return self.allreduce
-
         node = partial(LoopNode, self.state)
-        return {GradientEngine: make_engine, CollectiveWorker: make_collective_worker, GossipWorker: node}
+        return {GradientEngine: make_engine, CollectiveWorker: partial(self._make_worker, job), GossipWorker: node}
+
+    def _make_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
+        return LoopCollectiveWorker(self.state, *arguments)
 
     async def _resume(
         self,
@@ -284,3 +263,43 @@ class LoopRoles(OwnLoop):
         self.follower = None
         self.claims = None
         self.allreduce = None
+
+
+class AllreduceRoles(LoopRoles):
+    engine = AllreduceEngine
+    step_recorder = rank_zero.MicroStepRecorder
+    update_filter = rank_zero.LossFilter
+    coordinator = rank_zero.AllreduceCoordinator
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.sum_names += ("has stepped",)
+
+    async def connect(self, transport: Transport, job: Job, context: RankContext) -> RankContext:
+        if self.has_shards and job.config.checkpoints.checkpoint:
+            await check_shared_folder(transport, job.config.checkpoints.checkpoint)
+        layout = replace(context.layout, parameters=())
+        context = replace(context, layout=layout, turn=context.turn and ModelTurn(context.module, layout))
+        context.local_state.warns = False  # what the scripts change in frozen parameters, they change alike
+        context.local_state.may_change = False
+        return await super().connect(transport, job, context)
+
+    def _make_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
+        self.allreduce = AllreduceWorker(self.handover, self.state, *arguments)
+        return self.allreduce
+
+
+class LocalRoles(LoopRoles):
+    engine = LocalStepEngine
+
+    def _make_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
+        return (EncodingWorker if job.algorithm.codec else LoopCollectiveWorker)(self.state, *arguments)
+
+
+class GuidedRoles(LoopRoles):
+    engine = GuidedEngine
+
+
+class SendingRoles(LoopRoles):
+    engine = SendingEngine
+    sends_settings = True

@@ -15,9 +15,9 @@ from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
-from nnlo.loop.handover import Handover, Stage, Stepping
+from nnlo.loop.handover import Handover, Stage, CheckpointStatus
 from nnlo.loop.optimizers import OptimizerLink, read_rate
-from nnlo.loop.roles.engine import LoopEngine
+from nnlo.loop.roles.engine import Activity, LoopEngine, SendingEngine
 from nnlo.loop.state import LoopState
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.sync_points import NEVER, SyncPointSchedule
@@ -168,16 +168,15 @@ class Follower:
         self._centre = Arena(self._layout, 0, self._notices.incoming) if self._layout else None
         shared = {} if self._layout else {"vector": engine.flat.vector, "buffers": engine.flat.buffers}
         sums = [part.sum().item() for part in shared.values()]
-        rate = read_rate(self._optimizers.first) if self._state.passes.lead else self._optimizers.last_rate
-        engine.has_trained = False
+        rate = read_rate(self._optimizers.first) if self._state.iterators.lead else self._optimizers.last_rate
+        engine.activity = Activity.RESTED
         # A worker that sends gradients gets the reply with these weights only after the sync point.
-        with self.use_centre() if handover.stepping is Stepping.SENT else nullcontext():
+        with self.use_centre() if isinstance(engine, SendingEngine) else nullcontext():
             await engine.hand_over(Stage.SYNC_POINT)
         has_changed = sums != [part.sum().item() for part in shared.values()]
         details = {"lr": rate, "step": self._state.step, "is_signalled": self._signals.caught is not None}
-        details["has_stepped"] = handover.has_stepped and handover.stepping is Stepping.AVERAGED
+        details["has_stepped"] = handover.has_stepped
         handover.has_stepped = False
         self._notices.post_recv()
         await self.channel.send_tree({**vars(handover.report), **details, "weights": shared if has_changed else {}})
-        engine.is_saving, handover.wants_checkpoint = await self.channel.receive_tree("rank 0")
-        engine.is_idle = False
+        handover.checkpoint = CheckpointStatus(await self.channel.receive_tree("rank 0"))

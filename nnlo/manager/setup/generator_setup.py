@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nnlo.data.datasets.self_sharding import depends_on_worker
 import copy
 import os
 import socket
@@ -215,12 +216,6 @@ def _fingerprint_first_batch(data: Data, worker: int) -> list[float]:
     return fingerprint(sample and (sample.x, sample.y))
 
 
-def _shards_by_worker_info(data: Data) -> bool:
-    """Whether what a generator yields depends on the `id` of `get_worker_info()`, and is otherwise repeatable."""
-    first, again, other = (_fingerprint_first_batch(data, worker) for worker in (0, 0, 1))
-    return first == again != other
-
-
 async def _align_batches(transport: Transport, job: Job, data: PyDatasetData) -> bool:
     """If the ranks have different batches, reshuffle under one seed, and warn. Returns whether it did."""
     first = await all_gather_object(transport, data.first_fingerprint)
@@ -307,7 +302,7 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
         probe.sample = read_first_batch(data)
     probe.in_turn = job.splits_batches or not (data.reads_files or data.shards_itself)
     if probe.in_turn and context.was_asked and data.num_workers > 1:
-        probe.in_turn = not _shards_by_worker_info(data)
+        probe.in_turn = not depends_on_worker(partial(_fingerprint_first_batch, data))
     is_shared = probe.in_turn and data.num_workers > 1
     compares_order = job.splits_batches or (is_shared and not data.reads_worker)
     if is_shared and data.reads_worker and data.worker == 0:

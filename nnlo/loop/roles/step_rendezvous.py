@@ -1,7 +1,7 @@
 """How the workers of `allreduce` meet between two sync points.
 
 Every call begins with one allgather of the same form, in which each worker says what it is about to do. So none waits
-for what never comes. If a worker is lost or leaves its loop, the others' turn is void.
+for what never comes. If a worker is lost or leaves its loop, the others' micro-step is aborted.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ class Call(IntEnum):
     EVALUATE = 6  # the same without gradients, which the others can follow
     STATE_DICT = 7
     NEXT_STEP = 8
-    END = 9  # end its turn
+    END = 9  # end its micro-step
     IDLE = 10  # wait for a sync point
 
 
 _DESCRIPTIONS = {
     Call.WEIGH: "calls run.backward() within no_sync(), after gather() or for a model that torch distributes",
     Call.AVERAGE: "calls run.backward()",
-    Call.EXCHANGE: "calls run.mean(), run.gather(), run.barrier(), run.broadcast(), run.save() or a SyncBatchNorm",
+    Call.EXCHANGE: "makes a collective call, such as run.mean(), run.prepare() or run.save(), or runs a SyncBatchNorm",
     Call.SUM: "differentiates the result of run.gather()",
     Call.FORWARD: "runs a model that torch distributes, outside torch.no_grad(),",
     Call.STATE_DICT: "calls state_dict() of a sharded model, in the place of run.save(),",
@@ -54,21 +54,22 @@ _DESCRIPTIONS = {
 }
 
 
-class TurnCollectives:
+class StepRendezvous:
     """The allgather that begins each call.
 
     Args:
         transport: The group of workers.
         engine: This worker's engine.
         record_size: The most numbers that `meet` is given.
-        distributed: The models that torch distributes. With any, no turn can be void.
+        distributed: The models that torch distributes. With any, no micro-step can be aborted.
 
     Attributes:
         loader: Stands for the loader whose batch the script has; 0 without one.
         short_gradient: A gradient that is short enough to be averaged within `meet`.
         table: The rows of the last call.
         waiting: Gives a context for time that is spent on waiting for other workers.
-        lost: The error, if a worker has been lost in this turn.
+        deferred: A collective that all workers run before their next call, whichever that is.
+        lost: The error, if a worker has been lost in this micro-step.
         is_cut_short: Whether a worker has left its loop, so that nobody trains before the next sync point.
     """
 
@@ -83,11 +84,12 @@ class TurnCollectives:
         self.table = torch.zeros(transport.size, len(self._row), dtype=torch.float64)
         self.loader = 0
         self.short_gradient: GradientVector | None = None
+        self.deferred: Callable[[], Awaitable[None]] | None = None
         self.lost: PeerLost | None = None
         self.is_cut_short = False
 
     @property
-    def is_void(self) -> bool:
+    def is_aborted(self) -> bool:
         return self.is_cut_short or self.lost is not None
 
     async def wait(self, sources: Iterable[Waitable]) -> None:
@@ -96,8 +98,14 @@ class TurnCollectives:
             while sources := [source for source in sources if not source.ready]:
                 await self.transport.wait(sources)
 
+    async def run_deferred(self) -> None:
+        if deferred := self.deferred:
+            self.deferred = None
+            await deferred()
+
     async def meet(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> Rows:
         """Gather each worker's row. Raises TrainingError if their calls differ, unless a worker idles or follows."""
+        await self.run_deferred()
         loader = self.loader if Call.FOLLOW < call < Call.NEXT_STEP else 0
         row = [weight, call, loader, *record, *self._padding[len(record) :]]
         while True:
@@ -117,7 +125,7 @@ class TurnCollectives:
         other = next(rank for rank, call in enumerate(calls) if call != calls[0])
         first, second = (_DESCRIPTIONS[Call(int(calls[rank]))] for rank in (0, other))
         raise TrainingError(
-            f"worker 0 {first} where worker {other} {second.rstrip(',')}: in --mode allreduce, make the same calls "
+            f"worker 0 {first} where worker {other} {second.rstrip(',')}: in mode='allreduce', make the same calls "
             "on all workers; to leave a batch out, give run.backward() samples=0"
         )
 
@@ -137,23 +145,23 @@ class TurnCollectives:
         return rows
 
     async def attempt(self, work: Callable[[], Awaitable[T]]) -> T | None:
-        """The result of `work`, which involves the other workers; None if the turn is void, or becomes so."""
-        if self.is_void:
+        """The result of `work`, which involves the other workers; None if the micro-step is aborted, or becomes so."""
+        if self.is_aborted:
             return None
         try:
             result = await work()
         except PeerLost as lost:
             self.lost = lost
-        return None if self.is_void else result
+        return None if self.is_aborted else result
 
     # The requests of the script.
 
     async def call(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> Rows | None:
-        """The rows of `meet`; None if the turn is void."""
+        """The rows of `meet`; None if the micro-step is aborted."""
         return await self.attempt(lambda: self.meet(call, weight, record))
 
     async def exchange(self, call: Call, data: bytes) -> list[bytes] | None:
-        """The `data` of all workers; None if the turn is void."""
+        """The `data` of all workers; None if the micro-step is aborted."""
         await self.call(call)
         with self.waiting():
             return await self.attempt(lambda: self.transport.all_gather_bytes(data))

@@ -14,14 +14,14 @@ from nnlo.tensors.flat import HEADER_BYTES
 _SPANS_PER_WORKER = 8
 
 
-class Dealer:
+class BatchDispatcher:
     """Rank 0's end. `workers` are their peer ids in `transport`."""
 
     def __init__(self, transport: Transport, workers: Sequence[int]) -> None:
         self._channels = [transport.channel(peer, tags.BATCH_CLAIMS, HEADER_BYTES) for peer in workers]
         for channel in self._channels:
             channel.post_recv()
-        self._passes: dict[tuple[int, int], tuple[int, int]] = {}  # the batches dealt in turn, and the next one
+        self._passes: dict[tuple[int, int], tuple[int, int]] = {}  # the batches assigned in turn, and the next one
 
     def sources(self) -> list[Waitable]:
         return list(self._channels)
@@ -50,7 +50,7 @@ class Claims:
         self._channel = transport.channel(transport.peers[tags.MASTER], tags.BATCH_CLAIMS, HEADER_BYTES)
 
     async def claim(self, loader: int, number: int, in_turn: int, batches: int) -> tuple[int, range]:
-        """Ask for batches of pass `number` of a loader; see `nnlo.loop.data.deals.Claim`."""
+        """Ask for batches of pass `number` of a loader; see `nnlo.loop.data.shards.Claim`."""
         self._channel.post_recv()
         self._channel.send_header(Header(Kind.IDLE, version=loader, epoch=number, first=in_turn, count=batches))
         await self._transport.wait([self._channel])

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from nnlo.errors import TrainingError
 from nnlo.loop.data.contents import find_differences
-from nnlo.loop.data.passes import Pass
-from nnlo.loop.meetings import Meetings
+from nnlo.loop.data.iterators import LoaderIterator
+from nnlo.loop.diagnostics.batches import BatchWarnings
 from nnlo.loop.objects import LoopObjects, sum_tensors
 from nnlo.storage.checkpoint.serialize import Tree
 
@@ -20,24 +20,21 @@ _COMPARED_PASSES = 8
 class Comparison:
     """Describes this worker's epoch, and checks the descriptions of all workers."""
 
-    def __init__(self, objects: LoopObjects, meetings: Meetings) -> None:
+    def __init__(self, objects: LoopObjects, warnings: BatchWarnings) -> None:
         self._objects = objects
-        self._meetings = meetings
-        self._orders: dict[Pass, list[float]] = {}
+        self._warnings = warnings
+        self._orders: dict[LoaderIterator, list[float]] = {}
 
-    def begin_epoch(self) -> None:
-        self._orders = {}
-
-    def note_pass(self, one: Pass) -> None:
+    def note_pass(self, iterator: LoaderIterator) -> None:
         """The script begins to train on a pass."""
         if len(self._orders) < _COMPARED_PASSES:
-            self._orders[one] = one.deal.describe_order()
-            one.note_contents()
+            self._orders[iterator] = iterator.shard.describe_order()
+            iterator.note_contents()
 
     def describe(self, with_weights: bool) -> Tree:
         passes = {
-            f"{one.source.key}: {one.number}": {"the order": order} | one.list_steady_contents()
-            for one, order in self._orders.items()
+            f"{iterator.source.key}: {iterator.seeds.number}": {"the order": order} | iterator.list_steady_contents()
+            for iterator, order in self._orders.items()
         }
         attached = self._objects.list_attached()
         return {
@@ -46,22 +43,24 @@ class Comparison:
             "attached": dict(zip(attached, sum_tensors(attached.values()), strict=True)),
         }
 
-    def warn_of_differences(self, descriptions: Sequence[Tree]) -> None:
+    def end_epoch(self, descriptions: Sequence[Tree]) -> None:
+        """Warn of differences between the workers."""
+        self._orders = {}
         first = descriptions[0]
         for other in descriptions[1:]:
             for key, contents in other["passes"].items():
                 for name in find_differences(contents, first["passes"].get(key, {}))[:1]:
-                    self._meetings.warn(
+                    self._warnings.warn(
                         f"a prepared loader has other samples or another order on each worker ({name} differs), so "
-                        "dealing its batches out loses samples: make, split and shuffle them alike on all workers, as "
+                        "sharding its batches loses samples: make, split and shuffle them alike on all workers, as "
                         "random.Random(epoch).shuffle(data) does; if each worker has data of its own, do not prepare "
                         "the loader"
                     )
             for name in find_differences(first["attached"], other["attached"])[:1]:
-                self._meetings.warn(
+                self._warnings.warn(
                     f"'{name}' differs between the workers, since tensors that are attached to parameters are not "
                     "exchanged: if training depends on it, register it as a buffer, or change it alike on all workers "
-                    "in --mode allreduce"
+                    "in mode='allreduce'"
                 )
 
     def check_weights(self, descriptions: Sequence[Tree]) -> None:
@@ -73,7 +72,7 @@ class Comparison:
                 if abs(other - first) > _TOLERANCE * magnitude:
                     raise TrainingError(
                         f"workers 0 and {worker} have different weights, first in {self._objects.name(parameter)}: in "
-                        "--mode allreduce, change weights, gradients and learning rates alike on all workers, which "
+                        "mode='allreduce', change weights, gradients and learning rates alike on all workers, which "
                         "draw different random numbers unless these go through run.broadcast(); initialise layers "
-                        "from data before run.prepare(); or, if a layer changes its own weights, choose --mode local"
+                        "from data before run.prepare(); or, if a layer changes its own weights, choose mode='local'"
                     )

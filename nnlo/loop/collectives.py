@@ -1,0 +1,272 @@
+"""Joins the values of the workers' scripts: logs, means, gathered rows, and the statistics of `SyncBatchNorm`."""
+
+from __future__ import annotations
+
+import numpy as np
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.comm.agreement import try_call
+from nnlo.compatibility import MEETING_IN_STEP, UNEVEN_MEETING, refuse
+from nnlo.errors import DataError, NnloError, OptionsError
+from nnlo.logs import announce
+from nnlo.loop.progress import Progress
+from nnlo.loop.distributed.models import load_on_device
+from nnlo.loop.driver import RoleDriver
+from nnlo.loop.gathering import GatheredRows, join_rows
+from nnlo.loop.group import Answer
+from nnlo.loop.handover import Stage
+from nnlo.loop.loaders import Fetcher
+from nnlo.loop.logs import VALIDATION_PREFIX, merge_logs
+from nnlo.loop.rendezvous import FOLLOW, START, Rendezvous
+from nnlo.loop.state import LoopState
+from nnlo.loop.diagnostics.steps import StepWarnings
+from nnlo.reporting.loggers.progress import metric_parts
+from nnlo.roles.peers.sync_norm import normalize
+from nnlo.storage.checkpoint.serialize import Tree, save_to_bytes
+from nnlo.training.recorder import NON_METRIC_KEYS
+
+#: A longer tensor is summed by an all-reduce, whose bytes do not grow with the workers.
+_MOST_GATHERED_NUMBERS = 4096
+
+
+class Collectives:
+    """The methods of `Run` that involve all workers' values; `options` are those of the run."""
+
+    def __init__(self, progress: Progress, fetcher: Fetcher, options: dict[str, Any]) -> None:
+        self.progress = progress
+        self.driver = progress.driver
+        self.state = progress.state
+        self.rendezvous = progress.rendezvous
+        self.fetcher = fetcher
+        self.options = options
+        self.warnings = StepWarnings(progress, options)
+        self._handover = self.driver.handover
+        self._published: dict[str, float] = {}
+        self._has_late_logs = False
+
+    def exchange(self, call: str, value: Tree = None) -> list[Answer]:
+        """The answers of all workers to a call."""
+        self.progress.settle()
+        self.check_call(call)
+        iterator = self.fetcher.find_reading()
+        if iterator is not None and not iterator.is_trained:
+            iterator.pad_every_step()
+        return self.rendezvous.exchange(call, value, iterator)
+
+    def check_call(self, call: str) -> None:
+        """Outside `allreduce`, a call brings about a sync point. Raises OptionsError where that cannot work."""
+        if self.rendezvous.is_lockstep or self._handover.stage is not Stage.TRAINING:
+            return
+        if self.driver.worker.world_size == 1:
+            return
+        iterators = self.state.iterators
+        micro_step = self._handover.micro_step
+        are_unequal = any(iterator.is_active and not iterator.shard.has_equal_counts for iterator in iterators.trained)
+        if iterators.lead and are_unequal and not self.progress.policy.counts_steps:
+            refuse(UNEVEN_MEETING, call=call, mode=self.options["mode"])
+        if micro_step is not None and not micro_step.steps and self.fetcher.find_reading() is iterators.lead:
+            refuse(MEETING_IN_STEP, call=call, mode=self.options["mode"])
+        self.warnings.check_sync_point(call)
+
+    def _join(self, call: str, value: Tree) -> list[Answer]:
+        answers = self.exchange(call, value)
+        joined = self.fetcher.find_reading() or self.state.iterators.unjoined
+        if joined and not joined.source.trains and joined.shard.worker.world_size > self.driver.worker.world_size:
+            self.progress.warnings.warn(f"an evaluation in step {self.state.step} lacks samples that a lost worker had")
+        self.note_join()
+        return answers
+
+    def note_join(self) -> None:
+        """The workers have joined the results of the pass that they are reading, or have read last."""
+        self.state.iterators.unjoined = None
+        if iterator := self.fetcher.find_reading():
+            iterator.depth_at_join = iterator.prefetch_depth
+
+    def tell_servers(self, call: str, value: Tree = None) -> Tree:
+        """Before the training, pass a call from the first worker's script to the servers'; returns its value there."""
+        driver = self.driver
+        if self._handover.stage is not Stage.SETUP:
+            return value
+        if driver.group is not None:
+            driver.ask(partial(driver.servers.tell, call, value))
+            return value
+        if driver.ask(partial(driver.servers.foresee, call, START)) == START:
+            driver.serve()
+        return driver.servers.take(call)
+
+    def broadcast(self, value: Any, call: str) -> Any:
+        """See `Run.broadcast`."""
+        is_first = self.driver.group is not None and self.driver.worker.rank == 0
+        own = torch.frombuffer(bytearray(save_to_bytes(value)), dtype=torch.uint8) if is_first else None
+        data = self.tell_servers(call, self.exchange(call, own)[0].value)
+        if is_first or data is None:
+            return value
+        return load_on_device(data.numpy().tobytes(), self.driver.device)
+
+    def run_together(self, call: str, work: Callable[[], None]) -> None:
+        """Do `work` once all workers make this call. If it fails on one worker, all raise its error."""
+        objects = self.state.objects
+        self.exchange(call)
+        objects.is_internal = True
+        _, error = try_call(work)
+        objects.is_internal = False
+        if error is not None and not isinstance(error, NnloError):
+            raise error
+        faults = [answer.value for answer in self.exchange(call, error and str(error)) if answer.value]
+        if faults:
+            raise error or DataError(faults[0])
+
+    def mean(self, value: Any, weight: float | Tensor) -> Any:
+        """See `Run.mean`."""
+        own = torch.as_tensor(value, dtype=torch.float64, device="cpu").detach()
+        total, total_weight = self._add("calls run.mean()", own * float(weight), float(weight))
+        return _convert_like(value, total / total_weight)
+
+    def sum(self, value: Any) -> Any:
+        """See `Run.sum`."""
+        own = value.detach().cpu() if isinstance(value, Tensor) else torch.from_numpy(np.array(value))
+        total, _ = self._add("calls run.sum()", own.double() if own.is_floating_point() else own.long(), 1.0)
+        return _convert_like(value, total)
+
+    def _add(self, call: str, own: Tensor, weight: float) -> tuple[Tensor, float]:
+        """The sums of the tensors and of the weights, without workers that have a padding batch or the weight 0."""
+        group = self.driver.group
+        if group and own.numel() > _MOST_GATHERED_NUMBERS and self.driver.worker.world_size > 2:
+            call = f"{call} with the shape {tuple(own.shape)} and {own.dtype}"
+            weights = [answer.value if answer.samples else 0.0 for answer in self._join(call, weight)]
+            if len(weights) == group.transport.size:  # only an all-gather bears the loss of a worker
+                total = torch.zeros(own.shape, dtype=torch.float64)
+                if weights[group.transport.rank]:
+                    total.copy_(own)
+                has_sum = self.driver.ask(partial(group.add_up, total.view(-1)))
+                if [answer.value for answer in self.exchange(call, has_sum)] == [True] * len(weights):
+                    return total.to(own.dtype), sum(weights)
+        counted = [answer.value for answer in self._join(call, [own, weight]) if answer.samples and answer.value[1]]
+        return sum((part for part, _ in counted), torch.zeros_like(own)), sum(weight for _, weight in counted)
+
+    def gather(self, tensor: object) -> Tensor:
+        """See `Run.gather`."""
+        if not isinstance(tensor, Tensor):
+            raise OptionsError(
+                f"run.gather() takes tensors, not a {type(tensor).__name__}: give torch.as_tensor() of it"
+            )
+        tensor = tensor if tensor.dim() else tensor[None]
+        answers = self._join("calls run.gather()", tensor.detach())
+        if len(answers) == 1:
+            return tensor
+        assert self.driver.group is not None
+        index = [answer.peer for answer in answers].index(self.driver.group.transport.id)
+        parts = [answer.value for answer in answers]
+        counts = [answer.samples > 0 for answer in answers]
+        iterator = self.fetcher.find_reading()
+        needs_gradient = tensor.requires_grad and torch.is_grad_enabled()
+        may_train = needs_gradient and iterator and iterator.source.trains and iterator.queue.fetched == 1
+        if iterator is not None and not (iterator.is_trained or may_train):
+            parts = [part if is_counted else part[:0] for part, is_counted in zip(parts, counts, strict=True)]
+        if needs_gradient:
+            self.state.has_gathered = True
+            rows: Tensor = GatheredRows.apply(tensor, parts, index, counts, self._add_up)  # type: ignore[no-untyped-call]
+        else:
+            rows = join_rows(parts, index, counts).to(tensor.device)
+        has_samples = all(len(part) == answer.samples for part, answer in zip(parts, answers, strict=True))
+        if iterator and has_samples and iterator.source.kept_sampler is not None:  # which gives each worker every n-th sample
+            return rows[torch.cat([torch.arange(len(part)) for part in parts]).argsort(stable=True)]
+        return rows
+
+    def _add_up(self, vector: Tensor) -> None:
+        worker = self.driver.allreduce
+        if worker is None:
+            refuse(MEETING_IN_STEP, call="differentiates the result of run.gather()", mode=self.options["mode"])
+        self.driver.ask(partial(worker.mean.sum, vector))
+
+    def normalize(self, layer: nn.SyncBatchNorm, x: Tensor) -> Tensor:
+        """The forward pass of a prepared `SyncBatchNorm`, which is synchronised where the script may be training."""
+        iterator = self.fetcher.find_reading() or self.fetcher.find_training()
+        may_have_batch = iterator is not None or self.fetcher.first is None
+        may_train = (iterator is not None and iterator.source.trains) or (may_have_batch and torch.is_grad_enabled())
+        if not (layer.training and self.rendezvous.is_lockstep and may_train):
+            return type(layer).forward(layer, x)
+
+        def add_up(values: Tensor) -> Tensor:
+            return torch.stack([answer.value for answer in self.exchange("runs a SyncBatchNorm", values)]).sum(0)
+
+        self.state.has_gathered = True
+        return normalize(layer, x, iterator is None or iterator.current.samples > 0, add_up, add_up)
+
+    # Logs.
+
+    def log(self, name: str, value: float | Tensor) -> None:
+        """See `Run.log`."""
+        state = self.state
+        if name in NON_METRIC_KEYS and name != "lr":
+            raise OptionsError(f"run.log(): '{name}' has another meaning in the history: rename it")
+        if isinstance(value, Tensor) and value.numel() != 1:
+            raise OptionsError(f"run.log(): {name} has the shape {tuple(value.shape)}: give one number")
+        is_late = self._handover.stage is Stage.DONE
+        if is_late and not self.progress.is_finished and self.progress.final_buffers:
+            return
+        number: float | Tensor = value.detach() if isinstance(value, Tensor) else value
+        number = number.float().reshape(()) if isinstance(number, Tensor) and not number.is_cpu else float(number)
+        is_validation = is_late or name.startswith(VALIDATION_PREFIX)
+        iterator = self.fetcher.find_reading()
+        if iterator is None or iterator.is_trained:
+            iterator = None if is_validation else self.fetcher.find_training()
+        weight = 1
+        if iterator is not None:
+            iterator.depth_at_join = iterator.prefetch_depth
+            weight = iterator.current.samples
+        elif is_validation and state.iterators.unjoined is not None:
+            weight = state.iterators.unjoined.queue.samples
+        elif not is_validation:
+            weight = self.fetcher.count_samples() or 1
+        self.warnings.check_log(name)
+        state.logs.add(name, number, weight)
+        is_of_step = iterator.source.trains if iterator else self._handover.stage is Stage.TRAINING
+        if "log_every" in self.options and is_of_step and not is_validation:
+            state.recent_logs.add(name, number, weight)
+        if is_late:
+            self._has_late_logs = True
+            self._record(merge_logs([state.logs.read()]))
+
+    def _record(self, values: dict[str, float]) -> None:
+        history = self.driver.history
+        if history and history["epochs"]:
+            history["epochs"][-1].update(values)
+
+    def publish_late_logs(self, verbose: bool) -> None:
+        """Join what the scripts have logged after the training, and add it to the history, on screen and on disk."""
+        driver = self.driver
+        if self._has_late_logs and (driver.is_open or driver.worker.world_size == 1):
+            self._has_late_logs = False
+            self.rendezvous.meet(FOLLOW)
+        values = self.rendezvous.late_logs
+        self._record(values)
+        if repr(values) == repr(self._published) or driver.worker.rank:
+            return
+        self._published = values
+        announce("  ".join(metric_parts(values)), verbose)
+        if self.options.get("track"):
+            self.progress.warnings.warn(
+                f"the tracker's record has ended with the training, and lacks {', '.join(values)}: log within the "
+                "last epoch, or to a run that your script has opened"
+            )
+        if driver.history and driver.files and driver.files.history.exists():
+            driver.files.write_history(driver.history)
+            if driver.files.report.exists():
+                driver.files.write_report(driver.history)
+
+
+def _convert_like(value: Any, result: Tensor) -> Any:
+    """The result of a mean or a sum as the kind of thing that the script has given: a tensor, an array or a number."""
+    if not isinstance(value, Tensor):
+        return result.numpy() if result.numel() > 1 else result.item()
+    if value.is_floating_point():
+        return result.to(value)
+    return result.to(value.device, torch.get_default_dtype() if result.is_floating_point() else result.dtype)

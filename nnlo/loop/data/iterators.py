@@ -1,0 +1,391 @@
+"""The iterators over prepared loaders that are under way, and the batches that a backward pass belongs to.
+
+An iterator only reads until `run.backward` follows one of its batches. Only then does its pass count as training: the
+next pass gets another order, and checkpoints hold the iterator's position.
+"""
+
+from __future__ import annotations
+
+from threading import Thread
+import weakref
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import Enum, IntEnum, auto
+from typing import Any, NamedTuple
+
+from torch.utils.weak import WeakIdKeyDictionary
+
+from nnlo.errors import OptionsError
+from nnlo.loop.data.contents import Contents, describe_contents, find_differences
+from nnlo.loop.data.queue import ANY_DEPTH, BatchQueue, FetchedBatch
+from nnlo.loop.data.reading import BatchMetadata
+from nnlo.loop.data.shards import Shard
+from nnlo.loop.data.source import LoaderSource, PassSeeds
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.tensors.structure import list_arrays
+
+
+class IteratorState(Enum):
+    OPEN = auto()
+    EXHAUSTED = auto()  # it has yielded all batches, some of which may still wait in its queue
+    REPEATED = auto()  # training goes on without a fetch, as behind `itertools.cycle`
+    CLOSED = auto()  # the script has dropped it before its end
+
+
+class Use(Enum):
+    """What the script does with the batches of an iterator."""
+
+    READING = auto()
+    RESUMING = auto()  # it has trained on the pass before the checkpoint, and not yet since
+    TRAINING = auto()
+
+
+class Padding(IntEnum):
+    """When a worker that has run out of batches gets a padding batch."""
+
+    IF_EMPTY = 0  # only a worker without any batch asks whether the others wait for it
+    IF_AWAITED = 1  # every worker asks, since a model that needs all workers has run on a batch
+    ALWAYS = 2  # the workers make a collective call for each batch
+
+
+@dataclass(eq=False)
+class LoaderIterator:
+    """One pass over a prepared loader.
+
+    Attributes:
+        source: The loader.
+        epoch: The epoch of `Run.epochs` in which the script has asked for the iterator; None outside `Run.epochs`.
+        shard: This worker's batches, from the first fetch on.
+        seeds: Decide the order and the dataset's random numbers.
+        queue: The batches that the script has fetched.
+        thread: The thread that fetches, if that is not the script's.
+        earlier_reads: The passes over the same loader that have begun before this pass in its epoch.
+        depth_at_join: The prefetch depth when the script first joined or logged a result; None before that.
+        contents: The dataset when training on the pass began, to compare with other workers and a resumed run.
+    """
+
+    source: LoaderSource
+    epoch: int | None
+    shard: Shard = field(init=False)
+    seeds: PassSeeds = field(init=False)
+    queue: BatchQueue = field(default_factory=BatchQueue)
+    state: IteratorState = IteratorState.OPEN
+    use: Use = Use.READING
+    padding: Padding = Padding.IF_EMPTY
+    thread: Thread | None = None
+    earlier_reads: int = 0
+    depth_at_join: int | None = None
+    contents: Contents = field(default_factory=dict)
+
+    @property
+    def is_open(self) -> bool:
+        return self.state is IteratorState.OPEN
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self.state in (IteratorState.EXHAUSTED, IteratorState.REPEATED)
+
+    @property
+    def is_threaded(self) -> bool:
+        return self.thread is not None
+
+    @property
+    def is_trained(self) -> bool:
+        return self.use is Use.TRAINING
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the script may yet come to another batch of this iterator."""
+        return self.is_open or (self.is_exhausted and bool(self.queue.waiting))
+
+    @property
+    def known_depth(self) -> int | None:
+        return self.depth_at_join if self.source.prefetch_depth is None else self.source.prefetch_depth
+
+    @property
+    def prefetch_depth(self) -> int:
+        """How many batches the script fetches before it needs them."""
+        depth = self.known_depth
+        return self.queue.guess_prefetch_depth(bool(self.source.trains)) if depth is None else depth
+
+    @property
+    def current(self) -> FetchedBatch:
+        """The batch that the script works on."""
+        return self.queue.find_current(ANY_DEPTH if self.is_exhausted or self.is_threaded else self.prefetch_depth)
+
+    def pad_every_step(self) -> None:
+        """The workers make a collective call for each batch, so every worker needs a batch in every step."""
+        if self.padding is not Padding.ALWAYS:
+            self.padding = Padding.ALWAYS
+            self.shard.cut_last_step(self.source.least_part)
+
+    def note_contents(self) -> None:
+        if not self.source.is_stream:
+            self.contents = describe_contents(self.source.loader.dataset)
+
+    def note_caches(self) -> None:
+        """Tell the source which tables of the dataset have changed in this pass, unless the pass has ended."""
+        if self.contents and not self.is_exhausted:
+            self.source.caches.update(find_differences(self.contents, describe_contents(self.source.loader.dataset)))
+
+    def list_steady_contents(self) -> Contents:
+        """The `contents` without the tables that reading changes."""
+        self.note_caches()
+        return {name: numbers for name, numbers in self.contents.items() if name not in self.source.caches}
+
+    def state_dict(self) -> Tree:
+        """The position before the batches that wait in the queue. The keys are part of the file format."""
+        waiting = len(self.queue.waiting)
+        return {
+            "loader": self.source.key,
+            "index": self.queue.fetched - waiting,
+            "earlier_reads": self.earlier_reads,
+            "batch_size": self.source.batch_size,
+            "contents": self.list_steady_contents(),
+            "spans_epochs": self.epoch is None or self.source.spans_epochs,
+            **self.seeds.state_dict(),
+            **self.shard.state_dict(max(0, self.shard.position - waiting)),
+        }
+
+
+class LossBatches(NamedTuple):
+    """The batches that a backward pass belongs to.
+
+    Attributes:
+        new: The batch of each iterator that no backward pass has taken yet. The first weights the loss.
+        ended: Iterators that the script has read and left since the last backward pass, as `next(iter(loader))`.
+        samples: What the history counts.
+        weight: What the loss counts with, in means over the workers.
+    """
+
+    new: dict[LoaderIterator, FetchedBatch]
+    ended: list[LoaderIterator]
+    samples: int
+    weight: float
+
+
+class Iterators:
+    """The prepared loaders and their iterators.
+
+    Attributes:
+        sources: The loaders by their keys, as long as the script has them.
+        trained: The iterators that the script trains on.
+        lead: The trained iterator whose batches weight the losses, and whose end is a sync point.
+        latest: The iterator that has yielded the last batch, or has just ended.
+        draining: The exhausted iterator whose batch a prefetcher has given the script, until the next fetch.
+        unjoined: The last iterator that was only read, to its end, as long as its results have not been joined.
+        of_last_loss: The iterators of the last backward pass.
+        reads: How many passes over each loader have begun in this epoch.
+        resumed: For each loader, the saved positions from which passes go on.
+    """
+
+    def __init__(self) -> None:
+        self.sources: weakref.WeakValueDictionary[str, LoaderSource] = weakref.WeakValueDictionary()
+        self.trained: list[LoaderIterator] = []
+        self.lead: LoaderIterator | None = None
+        self.latest: LoaderIterator | None = None
+        self.draining: LoaderIterator | None = None
+        self.unjoined: LoaderIterator | None = None
+        self.of_last_loss: list[LoaderIterator] = []
+        self.reads: Counter[str] = Counter()
+        self.resumed: dict[str, list[Tree]] = {}
+        self._advanced: dict[LoaderIterator, None] = {}  # since the last backward pass, by their last fetches
+        self._batches = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # by each of their tensors
+        self._saved_sources: dict[str, list[Any]] = {}
+        self._saved_draws: dict[str, Tree] | None = {}
+
+    def add_source(self, source: LoaderSource) -> None:
+        self.sources[source.key] = source
+        source.load_draws(self._saved_draws)
+        if saved := self._saved_sources.pop(source.key, None):
+            source.passes, source.trains, source.prefetch_depth, source.spans_epochs = saved
+
+    def end_processes(self) -> None:
+        for source in self.sources.values():
+            source.end_processes()
+
+    # Fetches.
+
+    def advance(self, iterator: LoaderIterator) -> None:
+        """The script has asked an iterator for its next batch."""
+        self.latest = iterator
+        if iterator.source.trains is False:
+            return
+        for earlier in self.trained:
+            earlier.queue.is_advanced |= earlier.source is iterator.source and earlier.is_exhausted
+        iterator.queue.is_advanced = True
+        self._advanced.pop(iterator, None)
+        self._advanced[iterator] = None
+
+    def append(self, iterator: LoaderIterator, batch: Any, metadata: BatchMetadata) -> None:
+        """The script gets this batch."""
+        arrays = list_arrays(batch)
+        iterator.source.last_batch = iterator.queue.append(batch, arrays, metadata.samples, metadata.share)
+        for array in arrays:
+            self._batches[array] = iterator.source.last_batch
+
+    def forget_reading(self, keeps_training_loaders: bool = True) -> None:
+        """A new micro-step begins, to which batches that were only read before it do not belong."""
+        for iterator in list(self._advanced):
+            if not (iterator.is_trained or (keeps_training_loaders and iterator.source.trains and iterator.is_active)):
+                del self._advanced[iterator]
+
+    @property
+    def repeated(self) -> LoaderIterator | None:
+        """The exhausted iterator whose batches the script is taken to repeat, if it trains on without a fetch."""
+        for iterator in self.trained:
+            has_just_ended = iterator is self.latest and iterator.is_exhausted and iterator.queue.fetched > 1
+            if has_just_ended or iterator.state is IteratorState.REPEATED:
+                return iterator
+        return None
+
+    # Backward passes.
+
+    def list_advanced(self) -> list[LoaderIterator]:
+        """The iterators that have a new batch for the next backward pass, those of training loaders first."""
+        found = []
+        for iterator in self.trained:
+            if iterator.is_active and iterator.queue.waiting and (iterator.queue.is_advanced or iterator.is_threaded):
+                found.append(iterator)
+        for iterator in reversed(list(self._advanced)):
+            numbers = [other.seeds.number for other in found if other.source is iterator.source]
+            is_replaced = any(number <= iterator.seeds.number for number in numbers)
+            if iterator.is_active and iterator.queue.waiting and not (iterator.is_trained or is_replaced):
+                found.append(iterator)
+        if len(found) > 1:
+            keys = list(self.sources)
+            found.sort(key=lambda other: (not other.source.trains, keys.index(other.source.key), other.seeds.number))
+        return found
+
+    def select(self, batch: Any, samples: float | None) -> LossBatches:
+        """The batches of a backward pass, given these arguments of `Run.backward`. `take` has to follow."""
+        new = {}
+        for iterator in self.list_advanced():
+            iterator.queue.is_advanced = True
+            new[iterator] = iterator.current
+        named = None if batch is None else self._identify(batch)
+        if named:
+            new = self._put_first(named, new)
+        if new or not any(iterator.is_open or iterator is self.draining for iterator in self.of_last_loss):
+            self.of_last_loss = list(new)
+        sizes = [named.samples] if named else []
+        sizes += [new.get(iterator, iterator.queue.taken).samples for iterator in self.of_last_loss]
+        ended = self._list_ended(next(iter(new), None))
+        sizes += [left.queue.samples for left in ended if left.queue.fetched == 1 and (sizes or left.source.trains)]
+        if sizes:
+            weight = sizes[0] if samples is None or not any(sizes) else samples
+            return LossBatches(new, ended, sizes[0] or max(sizes), weight)
+        size = weight = 1
+        if repeated := self.repeated:
+            repeated.state = IteratorState.REPEATED
+            size = repeated.queue.largest
+            weight = size if repeated.source.batch_size else 1
+        if samples is None:
+            return LossBatches(new, ended, size, weight)
+        return LossBatches(new, ended, max(1, round(samples)), samples)
+
+    def _identify(self, batch: Any) -> FetchedBatch:
+        """The batch that an object is or belongs to. A tensor that all batches share names the newest, and loses."""
+        arrays = list_arrays(batch)
+        found: list[FetchedBatch] = [self._batches[array] for array in arrays if array in self._batches]
+        if found:
+            return min((entry for entry in found if entry.queue is found[0].queue), key=lambda entry: entry.index)
+        for iterator in reversed([*self.trained, *self._advanced]):
+            for entry in reversed([iterator.queue.taken, *iterator.queue.waiting]):
+                if entry.identity == id(batch) and not any(array is batch for array in arrays):
+                    return entry
+        raise OptionsError(
+            "run.backward(): batch= is not from a prepared loader: give the object that the loader has yielded, or "
+            "one of its tensors before any conversion"
+        )
+
+    def _put_first(
+        self, named: FetchedBatch, new: dict[LoaderIterator, FetchedBatch]
+    ) -> dict[LoaderIterator, FetchedBatch]:
+        """Replace what the rule has chosen from a loader by the batch that the script has named."""
+        iterator = next((other for other in (*self.trained, *self._advanced) if other.queue is named.queue), None)
+        if iterator is None or iterator.state is IteratorState.CLOSED:
+            return new
+        source = iterator.source
+        if iterator.is_open and not iterator.is_threaded:
+            source.prefetch_depth = max(source.prefetch_depth or 0, iterator.queue.fetched - 1 - named.index)
+        source.prefetch_depth = source.prefetch_depth or 0
+        if new.pop(iterator, None) is None:
+            new = {other: entry for other, entry in new.items() if other.source is not source}
+        return new if named is iterator.queue.taken else {iterator: named, **new}
+
+    def _list_ended(self, first: LoaderIterator | None) -> list[LoaderIterator]:
+        advanced = list(self._advanced)
+        if first is not None:
+            advanced = advanced[advanced.index(first) + 1 :] if first in advanced else []
+        return [iterator for iterator in advanced if not (iterator.is_active or iterator.is_trained)]
+
+    def take(self, batches: LossBatches) -> None:
+        """Take the batches of a backward pass from their queues."""
+        self._saved_draws = self._saved_draws and {}  # loaders that are prepared from now on are new
+        for iterator in batches.ended:
+            iterator.source.count_training(iterator.seeds)
+        for iterator, batch in batches.new.items():
+            iterator.queue.take(batch)
+            if not iterator.is_trained:
+                self.begin_training(iterator, list(batches.new))
+        for iterator in list(self._advanced):
+            if not (iterator.is_threaded and iterator.is_active) or iterator.is_trained:
+                self._advanced.pop(iterator, None)
+        if first := next(iter(batches.new), None):
+            self.lead = self.lead or first
+            self.draining = first if first.is_exhausted else self.draining
+        if self.unjoined and (self.unjoined.is_trained or (self.unjoined.source.trains and not batches.new)):
+            self.unjoined = None  # the script trains on `list(loader)`
+
+    def begin_training(self, iterator: LoaderIterator, partners: Sequence[LoaderIterator] = ()) -> None:
+        """Count an iterator as trained. It replaces earlier iterators over its loader, except its `partners`."""
+        source = iterator.source
+        iterator.use = Use.TRAINING
+        source.trains = True
+        source.count_training(iterator.seeds)
+        self.resumed.pop(source.key, None)
+        for other in list(self.trained):
+            if other.source is source and other.is_open and other.epoch != iterator.epoch:
+                source.spans_epochs = False
+            if not other.is_active or (other.source is source and other not in partners):
+                self.trained.remove(other)
+        self.trained.append(iterator)
+        if self.lead not in self.trained:
+            self.lead = iterator
+        iterator.shard.begin_training()
+
+    # Epochs and checkpoints.
+
+    def end_epoch(self) -> None:
+        self.lead = None
+        self.latest = self.latest if self.latest and self.latest.is_active else None
+        self.resumed = {key: states for key, states in self.resumed.items() if states[0]["spans_epochs"]}
+
+    def state_dict(self) -> Tree:
+        """The keys are part of the file format. Without "draws", orders follow the run's seed and no generator."""
+        sources = dict(self._saved_sources)
+        for key, source in self.sources.items():
+            if source.passes:
+                sources[key] = [source.passes, source.trains, source.prefetch_depth, source.spans_epochs]
+        passes = [iterator.state_dict() for iterator in self.trained if iterator.is_active]
+        passes += [saved["own"] or saved["all"][0] for states in self.resumed.values() for saved in states]
+        draws = {key: source.save_draws() for key, source in self.sources.items()}
+        return {"loaders": sources, "passes": passes, "draws": None if self._saved_draws is None else draws}
+
+    def load_draws(self, state: Tree) -> None:
+        """Give the loaders the generators and the counts of evaluations that they had in `state`."""
+        self._saved_draws = state.get("draws")
+        for source in list(self.sources.values()):
+            source.load_draws(self._saved_draws)
+
+    def load_state_dict(self, state: Tree, all_passes: Sequence[Tree], is_own: bool) -> None:
+        """Go on from `state`, which `is_own` if the workers are the same; `all_passes` are those of all workers."""
+        self._saved_sources = dict(state["loaders"])
+        for source in list(self.sources.values()):
+            self.add_source(source)
+        for saved in state["passes"]:
+            same = [other for other in all_passes if all(other[key] == saved[key] for key in ("loader", "number"))]
+            position = {**saved, "all": same, "own": saved if is_own else None}
+            self.resumed.setdefault(saved["loader"], []).append(position)

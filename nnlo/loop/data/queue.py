@@ -1,0 +1,118 @@
+"""The queue of batches that a script has fetched, and the rule that says which of them a loss belongs to.
+
+1. A fetch appends its batch to the queue.
+2. The first `run.backward` after a fetch takes the batch that is followed by as many batches as the prefetch depth,
+   and drops all older batches. Further backward passes belong to the same batch, until the next fetch.
+3. A second fetch without a `run.backward` in between skips that batch.
+4. Once the pass has ended, each step takes the oldest batch that is left.
+
+`run.prepare(loader, ahead=)` states the prefetch depth, and `run.backward(loss, batch=)` the batch itself.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+#: A prefetch depth that is larger than any prefetcher's, so that the oldest batch is the current batch.
+ANY_DEPTH = 1024
+#: `guess_prefetch_depth` looks at so many of the first batches of a pass.
+_WATCHED_BATCHES = 8
+
+
+@dataclass(eq=False, slots=True)
+class FetchedBatch:
+    """What a queue knows of a batch, whose memory it never holds.
+
+    Attributes:
+        queue: The queue that the batch was appended to.
+        index: The number of the batch among this worker's batches of the pass, from 0.
+        samples: The size of the batch; 0 for a padding batch.
+        share: The size relative to the mean of all workers in the same step.
+        identity: The `id` of the object that the loader has yielded.
+        storages: The memory of its tensors, for `guess_prefetch_depth`.
+    """
+
+    queue: BatchQueue
+    index: int
+    samples: int = 0
+    share: float = 1.0
+    identity: int = 0
+    storages: list[weakref.ref[Any]] = field(default_factory=list)
+
+
+class BatchQueue:
+    """The batches of one pass over a loader, between their fetch and their backward pass.
+
+    Attributes:
+        waiting: The batches that are neither taken nor skipped.
+        taken: The batch that was taken last.
+        fetched: The number of batches that were fetched, also before a resume.
+        samples: The samples that were fetched since then.
+        largest: The samples of the largest batch.
+        shares: The different values of `FetchedBatch.share`.
+        is_advanced: Whether the next backward pass takes a new batch.
+    """
+
+    def __init__(self) -> None:
+        self.waiting: deque[FetchedBatch] = deque(maxlen=ANY_DEPTH)
+        self.taken = FetchedBatch(self, 0)
+        self.fetched = 0
+        self.samples = 0
+        self.largest = 0
+        self.shares: set[float] = set()
+        self.is_advanced = True
+
+    def append(self, batch: Any, arrays: list[Any], samples: int, share: float) -> FetchedBatch:
+        """Add a batch that the script is about to get; `arrays` are the tensors in it."""
+        entry = FetchedBatch(self, self.fetched, samples, share, id(batch))
+        if not self.taken.identity and len(self.waiting) < _WATCHED_BATCHES:
+            tensors = [array for array in arrays if getattr(array, "layout", None) is torch.strided]
+            entry.storages = [weakref.ref(tensor.untyped_storage()) for tensor in tensors]
+        self.waiting.append(entry)
+        self.fetched += 1
+        self.samples += samples
+        self.largest = max(self.largest, samples)
+        self.shares.add(round(share, 3))
+        return entry
+
+    def find_current(self, depth: int) -> FetchedBatch:
+        """The batch that the script works on, if it fetches `depth` batches before it needs them."""
+        if self.is_advanced and self.waiting:
+            return self.waiting[max(0, len(self.waiting) - 1 - depth)]
+        return self.taken
+
+    def take(self, batch: FetchedBatch) -> None:
+        """Remove a batch that the script has trained on or skipped, and all older batches."""
+        while self.waiting and self.waiting[0].index <= batch.index:
+            self.waiting.popleft()
+        self.taken = batch
+        self.is_advanced = False
+
+    def renumber(self, offset: int) -> None:
+        """The pass has moved by so many batches, after a resume or the loss of a worker."""
+        self.fetched += offset
+        for batch in self.waiting:
+            batch.index += offset
+
+    def keep_last(self, count: int) -> None:
+        """Drop all waiting batches but the last `count`."""
+        while len(self.waiting) > count:
+            self.waiting.popleft()
+
+    def guess_prefetch_depth(self, trains: bool) -> int:
+        """The number of batches that follow the oldest batch that the script still holds.
+
+        A prefetcher and a loop that skips its first batches make the same calls, so no rule can tell them apart.
+        """
+        if not 1 < len(self.waiting) <= _WATCHED_BATCHES:
+            return 0
+        parts = None if trains else 1  # an evaluation may collect its labels
+        held = [any(storage() is not None for storage in batch.storages[:parts]) for batch in list(self.waiting)]
+        if any(held):
+            return len(held) - 1 - held.index(True)
+        return len(held) - 1 if trains else 0

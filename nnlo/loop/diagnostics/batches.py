@@ -1,0 +1,138 @@
+"""Warns of what a script does with the batches of its prepared loaders."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from nnlo.comm.torch_group import count_group_ranks
+from nnlo.logs import LOG
+from nnlo.loop.data.contents import find_differences
+from nnlo.loop.data.iterators import LoaderIterator, LossBatches
+from nnlo.loop.data.streams import Sharding
+from nnlo.loop.driver import RoleDriver
+from nnlo.loop.group import Answer
+from nnlo.loop.state import LoopState
+from nnlo.storage.checkpoint.serialize import Tree
+
+
+class BatchWarnings:
+    """Is told of fetches, backward passes and collective calls.
+
+    Attributes:
+        has_read: Whether this worker has read a loader to its end since the last collective call, without training.
+        measured: The keys of the loaders whose `len` the script has taken before their sharding was known.
+    """
+
+    def __init__(self, driver: RoleDriver, state: LoopState, has_checkpoints: bool) -> None:
+        self._driver = driver
+        self._iterators = state.iterators
+        self.has_checkpoints = has_checkpoints
+        self._given: set[str] = set()
+        self._guesses: dict[str, str] = {}  # the warning for each loader whose prefetch depth is a guess
+        self._resumed: set[str] = set()
+        self.has_read = False
+        self.measured: set[str] = set()
+
+    def warn(self, text: str, everywhere: bool = False) -> None:
+        """Warn once. Only the first worker does, unless the cause may be on other workers alone (`everywhere`)."""
+        if text not in self._given and self._driver.group and (everywhere or self._driver.worker.rank == 0):
+            self._given.add(text)
+            LOG.warning(text)
+
+    def check_new_pass(self, iterator: LoaderIterator) -> None:
+        source = iterator.source
+        sampler = source.kept_sampler
+        if sampler is not None and sampler.total_size > len(sampler.dataset):  # type: ignore[arg-type]
+            self.warn(
+                "the shards of a validation loader differ in length, since nnlo leaves out the samples that its "
+                "DistributedSampler repeats: if your script joins the results by collectives of its own, leave that "
+                "loader unprepared"
+            )
+        number = iterator.seeds.number
+        if source.key in self._resumed and iterator.epoch is None and source.read_epoch() in range(number):
+            self._resumed.remove(source.key)
+            self.warn(
+                f"restore: the sampler has the epoch {source.read_epoch()} in pass {number}, and repeats an earlier "
+                "order, since a counter of your own starts over: leave set_epoch to nnlo"
+            )
+
+    def check_resumed_pass(self, iterator: LoaderIterator, saved: Tree) -> None:
+        self._resumed.add(iterator.source.key)
+        if iterator.source.sharding.has_own_batches and saved["own"] is None:
+            self.warn("restore: a loader that shards itself starts its pass over, since the workers differ")
+        if iterator.epoch is not None and not saved["spans_epochs"]:
+            self.warn(
+                f"restore: the epoch goes on with batch {iterator.queue.fetched}, as run.batch_index does; "
+                "enumerate(), islice() and sums of your own start over. An inner loop over range(n) takes all n steps "
+                "again, unless it is range(run.step, (epoch + 1) * n)"
+            )
+        for name in find_differences(saved.get("contents", {}), iterator.list_steady_contents())[:1]:
+            self.warn(
+                f"restore: {name} is not as it was at the checkpoint, so this pass may repeat some samples and "
+                "miss others: make it depend on the epoch alone, as by sorting it before each shuffle"
+            )
+
+    def note_guess(self, iterator: LoaderIterator) -> None:
+        """The first backward pass on a loader has fixed its prefetch depth, which the script has not stated."""
+        if len(iterator.queue.waiting) > 1:
+            self._guesses[iterator.source.key] = (
+                f"the loop has fetched {len(iterator.queue.waiting)} batches before its first run.backward(), and nnlo "
+                f"assumes that it fetches ahead by {iterator.prefetch_depth}: name the batch of each loss with "
+                "run.backward(loss, batch=batch), or the depth with run.prepare(loader, ahead=)"
+            )
+
+    def check_guess(self, iterator: LoaderIterator) -> None:
+        """A result depends on which batch of this iterator is the current batch."""
+        if text := self._guesses.pop(iterator.source.key, None):
+            self.warn(text)
+
+    def check_training(self, iterator: LoaderIterator) -> None:
+        """The script begins to train on an iterator."""
+        source = iterator.source
+        if self.has_checkpoints or not iterator.shard.has_equal_batches:
+            self.check_guess(iterator)
+        if source.key in self.measured and source.sharding.kind is Sharding.BY_GROUP:
+            self.warn(
+                "the stream shards itself, which only its first batch has shown, so len(loader) was divided by the "
+                "workers until now: if the dataset's length is that of one shard, use len(loader.loader)"
+            )
+
+    def check_loss(self, batches: LossBatches, has_weight: bool) -> None:
+        """A backward pass has taken these batches; `has_weight` if the script has given `samples` or `batch`."""
+        shares = [batch.share for batch in batches.new.values()]
+        if not has_weight and any(abs(share - shares[0]) > 1e-9 for share in shares):
+            self.warn(
+                "the batches of two loaders are shared unequally among the workers, and the loss counts by the first: "
+                "give each loss its own run.backward(loss, batch=batch)",
+                everywhere=True,
+            )
+        listed = [] if batches.new else [iterator for iterator in batches.ended if iterator.source.trains]
+        for iterator in (*listed, *self._iterators.trained):
+            if not iterator.is_exhausted or iterator.is_active or iterator in self._iterators.of_last_loss:
+                continue
+            if (iterator.is_trained and self.has_checkpoints) or not (has_weight or iterator.queue.shares == {1}):
+                self.warn(
+                    "the loop trains after the end of a prepared loader. If it trains on batches that it has kept, as "
+                    "itertools.cycle() and list() do, nnlo knows neither their sizes nor their position: write "
+                    "`while True: yield from loader`"
+                )
+
+    def check_joined(self) -> None:
+        """The script has left the place where it could join the results of an evaluation."""
+        if self._iterators.unjoined is not None:
+            self._iterators.unjoined = None
+            self.warn(
+                "the loop has gone through a prepared loader, of which each worker gets only its share, and has not "
+                "joined the results: write run.sum(total) / run.sum(count) after the pass, or "
+                "metric.update(run.gather(output), run.gather(y)) within it, or use a loader that is not prepared"
+            )
+
+    def compare_reading(self, answers: Sequence[Answer]) -> None:
+        if self.has_read and not all(answer.has_read for answer in answers):
+            self._iterators.unjoined = None
+            self.warn(
+                "a worker has gone through a prepared loader and another has not, so it has seen only its share of the "
+                "data: evaluate on all workers with run.mean(), or use a loader that is not prepared",
+                everywhere=True,
+            )
+        self.has_read = False

@@ -1,0 +1,124 @@
+"""Warns of steps, collective calls and logs that may not do what the script means."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nnlo.loop.data.contents import find_differences
+from nnlo.loop.diagnostics.schedules import check_schedulers
+from nnlo.loop.epochs import PlainLoop
+from nnlo.loop.handover import Stage
+from nnlo.loop.logs import VALIDATION_PREFIX
+from nnlo.loop.progress import Progress
+from nnlo.loop.roles.setup import Length
+from nnlo.reporting.tracking.client import find_open_run
+from nnlo.torch_compat import has_scheduler
+
+#: So many steps in a row show that the script does something in every step.
+_STREAK = 10
+
+
+class StepWarnings:
+    """Is told of the script's calls; `options` are those of the run."""
+
+    def __init__(self, progress: Progress, options: dict[str, Any]) -> None:
+        self._progress = progress
+        self._driver = progress.driver
+        self._state = progress.state
+        self._warn = progress.warnings.warn
+        self._options = options
+        self._equal_losses = 0
+        self._synced_steps = range(0)
+        self._micro_steps_at_validation: int | None = None
+        self._watches_weights = not options.get("hogwild")
+        self._after_step: tuple[int, list[list[float]]] | None = None  # `RoleDriver.resumes`, and the weights
+        progress.on_start.append(self._check_start)
+
+    def _check_start(self, length: Length) -> None:
+        driver = self._driver
+        roles = driver.roles
+        rank, workers = driver.worker
+        if roles.restored:
+            for name in find_differences(roles.restored.get("contents", {}), self._state.contents)[:1]:
+                self._warn(f"restore: its run had other training data, or another order of them ({name} differs)")
+        elif rank == 0:
+            check = check_schedulers(self._state, length, -(-roles.batches // workers), workers, roles.claims is None)
+            driver.at_end.enter_context(check)
+        for tracker in self._options.get("track", ()):
+            if driver.has_remote_server and find_open_run(tracker):
+                self._warn(
+                    f"track='{tracker}' records on the parameter server, and so not in the run that this worker has "
+                    "opened: for one run, drop track, or choose a mode without a server"
+                )
+
+    def note_sent_step(self) -> None:
+        """The script has taken a step after which its weights are those of a server."""
+        if self._watches_weights and self._driver.handover.stage is Stage.TRAINING:
+            self._after_step = (self._driver.resumes, self._state.objects.sum_weights())
+
+    def check_backward(self) -> None:
+        """The script calls `Run.backward`."""
+        objects = self._state.objects
+        if self._after_step and self._after_step[0] == self._driver.resumes:  # else the server has changed them
+            self._watches_weights = False
+            if self._after_step[1] != objects.sum_weights():
+                self._warn(
+                    f"the loop changes weights after optimizer.step(), which mode='{self._options['mode']}' loses: "
+                    "choose allreduce, local or easgd"
+                )
+        self._after_step = None
+        keeps_best = self._options.get("save_best") or self._options.get("keep_best")
+        if keeps_best and self._progress.policy.counts_steps and self._state.has_validated:
+            self._warn(
+                "the loop trains between a validation and the end of its step, so the weights that are kept as the "
+                "best are one step past the validated ones: validate after optimizer.step()"
+            )
+        if "checkpoint" in self._options and not self._progress.micro_steps:
+            scheduled = [getattr(part, "optimizer", None) for part in objects.parts]
+            if any(has_scheduler(optimizer) and optimizer not in scheduled for optimizer in objects.optimizers):
+                self._warn("a scheduler is not prepared, so no checkpoint holds it: give it to run.prepare() too")
+
+    def check_losses(self, losses: list[float]) -> None:
+        """These are the workers' losses in the last round. Equal losses are a sign of equal batches."""
+        are_equal = len(losses) > 1 and losses[0] and len(set(losses)) == 1
+        is_shared = self._state.has_gathered or self._state.iterators.of_last_loss
+        self._equal_losses = self._equal_losses + 1 if are_equal and not is_shared else 0
+        if self._equal_losses == _STREAK:
+            self._warn(
+                "all workers compute the same losses, and gain nothing from each other: give run.prepare() the "
+                "DataLoader, or choose each worker's batches by run.worker"
+            )
+
+    def check_dropped_step(self) -> None:
+        """The script calls `Run.backward` where nothing is trained."""
+        handover = self._driver.handover
+        if handover.stage is Stage.DONE and isinstance(self._progress.policy, PlainLoop):
+            self._warn(
+                "training has ended, and the rest of the loop trains nothing: run.epochs() and run.steps() end with it",
+                everywhere=True,
+            )
+        elif handover.stage is not Stage.DONE and not handover.is_over:
+            self._warn(
+                "another worker has no more batches, so this worker's further batches are not trained on: in "
+                "mode='allreduce', call run.backward() equally often on all workers",
+                everywhere=True,
+            )
+
+    def check_sync_point(self, call: str) -> None:
+        """A collective call brings about a sync point."""
+        step = self._state.step
+        self._synced_steps = range(self._synced_steps.start if step == self._synced_steps.stop else step, step + 1)
+        if len(self._synced_steps) == _STREAK:
+            self._warn(
+                f"a worker {call} in every step, so the workers of mode='{self._options['mode']}' wait for each other "
+                "and exchange each time: call run.log() instead"
+            )
+
+    def check_log(self, name: str) -> None:
+        if isinstance(self._progress.policy, PlainLoop) and name.startswith(VALIDATION_PREFIX):
+            if name in self._state.logs and self._micro_steps_at_validation not in (0, self._progress.micro_steps):
+                self._warn(
+                    f"run.log(): the history has one {name} for each epoch, the mean of all its validations: to record "
+                    "each, write `for step in run.steps(n)` instead of range(n)"
+                )
+            self._micro_steps_at_validation = self._progress.micro_steps

@@ -1,0 +1,305 @@
+"""The three kinds of loop, each with its own kind of epoch: a plain range, `Run.epochs` and `Run.steps`."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
+from weakref import WeakSet
+
+import numpy as np
+
+from nnlo.compatibility import ENDED, RANGE_RESUME, refuse
+from nnlo.errors import OptionsError
+from nnlo.loop.data.iterators import LoaderIterator
+from nnlo.loop.handover import OPEN_END, CheckpointStatus, Stage
+from nnlo.loop.logs import Means
+from nnlo.loop.objects import OUTSIDE_LOOP
+from nnlo.loop.progress import EpochPolicy, Progress
+from nnlo.loop.rendezvous import END_EPOCH, END_PHASE, FINISH, FOLLOW
+from nnlo.loop.roles.setup import Length
+from nnlo.loop.roles.step_rendezvous import RECORD, Call
+from nnlo.loop.seeding import load_generators, save_generators
+from nnlo.training.seeds import keep_random_state
+
+
+class PlainLoop(EpochPolicy):
+    """A loop over a plain range, whose epoch ends when it trains on another pass. `epochs` is the option."""
+
+    moment = OUTSIDE_LOOP
+
+    def __init__(self, progress: Progress, epochs: int | None) -> None:
+        super().__init__(progress)
+        self._epochs = epochs
+        self._before_pass: dict[int, tuple[Means, Callable[[], None]]] = {}  # the logs and buffers, by the epoch
+
+    def is_inner_loop(self, iterator: LoaderIterator) -> bool:
+        return True
+
+    def begin_pass(self) -> None:
+        progress = self._progress
+        state = self._state
+        if (progress.ended_passes or progress.is_halted) and not progress.is_finished:
+            self._before_pass = {state.epoch: (Means(state.logs), state.objects.save_tensors(with_parameters=False))}
+
+    def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
+        progress = self._progress
+        stage = self._handover.stage
+        if progress.phase_policy is not self:
+            if self._state.phase >= progress.phases > 0 and not progress.is_halted:
+                refuse(RANGE_RESUME)
+            progress.phase_policy = self
+            self._state.begin_phase(progress.phases)
+            progress.phases += 1
+        if stage is Stage.SETUP:
+            progress.keep_buffers(partial(self._start, iterator))
+        elif stage is Stage.DONE:
+            self._return_to_pass()
+        elif stage is Stage.SYNC_POINT and (self._handover.is_over or (iterator and progress.ended_passes)):
+            progress.keep_buffers(partial(self._end_epoch, iterator))
+        else:
+            super().begin_micro_step(iterator)
+
+    def _start(self, iterator: LoaderIterator | None) -> None:
+        """Start after the first forward pass, whose gradients and random draws stay."""
+        gradients = {parameter: parameter.grad for parameter in self._state.objects.list_optimized()}
+        for parameter in gradients:
+            parameter.grad = None
+        self._progress.seeding.use_workers()
+        with keep_random_state():
+            self._progress.start(Length(self._epochs or OPEN_END), iterator)
+            if self._progress.restoring:
+                refuse(RANGE_RESUME)
+        if self._handover.stage is not Stage.DONE:
+            for parameter, gradient in gradients.items():
+                parameter.grad = gradient
+
+    def _return_to_pass(self) -> Means:
+        """Give the model the buffers from before this pass; returns the logs of that time."""
+        logs, restore_buffers = self._before_pass.get(self._state.epoch, (self._state.logs, lambda: None))
+        restore_buffers()
+        return logs
+
+    def _end_epoch(self, iterator: LoaderIterator | None) -> None:
+        state = self._state
+        earlier_logs = self._return_to_pass()
+        later_logs = state.logs.without(earlier_logs)
+        state.logs = earlier_logs
+        self._progress.end_epoch(FINISH if state.epoch + 1 == self._epochs else END_EPOCH, iterator=iterator)
+        if not self._progress.is_halted:
+            state.logs = later_logs
+
+    def end_step(self, has_optimizer: bool) -> None:
+        if has_optimizer:
+            self._progress.pause_if_wanted()
+
+    def end_pass(self, lead: LoaderIterator) -> bool:
+        lead.source.set_epoch(lead.source.passes)
+        goes_on = super().end_pass(lead)
+        if not goes_on:
+            self._progress.note_trained_weights()
+        return goes_on
+
+
+class CountedLoop(EpochPolicy):
+    """A phase of the training that yields the numbers from `start` to before `stop`, and then perhaps `finishes`."""
+
+    call: str
+
+    def __init__(self, progress: Progress, start: int, stop: int, finishes: bool) -> None:
+        super().__init__(progress)
+        for number in (start, stop):
+            if isinstance(number, bool) or not isinstance(number, int | np.integer) or number < 0:
+                raise OptionsError(f"{self.call} takes a whole number, 0 or more, not {number!r}")
+        self._start = int(start)
+        self._count = OPEN_END if stop == OPEN_END else len(range(start, stop))
+        self._finishes = finishes
+
+    def run(self) -> Generator[int, None, None]:
+        """The numbers. Closing the generator is the script's `break`."""
+        progress = self._progress
+        outer = progress.policy
+        if progress.is_finished:
+            refuse(ENDED, call=self.call)
+        if isinstance(outer, CountedLoop):
+            raise OptionsError(f"{self.call} is called within {outer.call}: use range() for inner loops")
+        progress.policy = self
+        try:
+            self._begin_phase()
+            if progress.phases == self._state.phase:  # else the checkpoint is from a later phase
+                yield from self._iterate()
+            progress.driver.repeat_swallowed_error()
+            if self._finishes:
+                progress.finish()
+        except GeneratorExit:
+            if progress.trained_sums is None:
+                progress.note_trained_weights()
+            self._state.step += self.counts_steps
+            raise
+        finally:
+            progress.policy = outer
+            progress.rendezvous.step = None
+            progress.phases += 1
+
+    def _begin_phase(self) -> None:
+        progress = self._progress
+        state = self._state
+        if self._handover.stage is Stage.SETUP:
+            state.start = self._start
+        if self._handover.stage is Stage.SETUP and self._count:
+            progress.seeding.use_scripts()
+            length = self._count if self._finishes else OPEN_END
+            progress.start(Length(steps=length) if self.counts_steps else Length(length))
+        if progress.phases > state.phase:
+            if state.is_within_epoch:  # after a `break`, or a plain range
+                progress.end_epoch(END_PHASE, is_resumable=False)
+            state.begin_phase(progress.phases, self._start)
+        if progress.phases == state.phase and self._start != state.start:
+            raise OptionsError(f"restore: its run began with start={state.start}: give run.epochs() the same")
+        progress.phase_policy = self
+
+    @abstractmethod
+    def _iterate(self) -> Iterator[int]:
+        """Yield the numbers that the phase has left."""
+
+
+class EpochLoop(CountedLoop):
+    """`Run.epochs`: each run of the loop's body is an epoch."""
+
+    call = "run.epochs()"
+
+    @property
+    def moment(self) -> str:
+        return f"epoch {self.epoch}"
+
+    @property
+    def epoch(self) -> int:
+        return self._state.data_epoch
+
+    def is_inner_loop(self, iterator: LoaderIterator) -> bool:
+        return iterator.epoch is not None
+
+    def end_step(self, has_optimizer: bool) -> None:
+        if self._handover.checkpoint is CheckpointStatus.WANTED and not self._state.iterators.of_last_loss:
+            text = "the checkpoint waits for the end of the epoch: run.steps() saves after any step"
+            self._progress.warnings.warn(text)
+
+    def _iterate(self) -> Iterator[int]:
+        progress = self._progress
+        state = self._state
+        iterators = state.iterators
+        stop = state.first_epoch + self._count
+        if not state.is_within_epoch:
+            progress.reload()
+        elif state.epoch_random and not all(saved[0]["spans_epochs"] for saved in iterators.resumed.values()):
+            load_generators(state.epoch_random)
+        while self._handover.stage is not Stage.DONE and state.epoch < stop:
+            state.epoch_random = save_generators()
+            iterators.forget_reading(keeps_training_loaders=False)
+            iterators.reads.clear()
+            for source in list(iterators.sources.values()):
+                if source.trains:
+                    source.set_epoch(self.epoch)
+            yield self._start + state.epoch - state.first_epoch
+            if not (state.is_within_epoch or progress.is_halted):
+                progress.warnings.warn("an epoch has trained nothing: call run.backward(loss) in it")
+            state.is_within_epoch = True
+            progress.end_epoch(END_PHASE if state.epoch + 1 == stop else END_EPOCH, self._finishes)
+
+
+class StepLoop(CountedLoop):
+    """`Run.steps`: an epoch ends after each step in which a worker has logged a validation."""
+
+    call = "run.steps()"
+    counts_steps = True
+
+    @property
+    def moment(self) -> str:
+        return f"step {self._state.step}"
+
+    def is_inner_loop(self, iterator: LoaderIterator) -> bool:
+        return False
+
+    def end_pass(self, lead: LoaderIterator) -> bool:
+        lead.source.set_epoch(lead.source.passes)
+        self._state.iterators.lead = None
+        return False
+
+    def _iterate(self) -> Iterator[int]:
+        progress = self._progress
+        state = self._state
+        stop = state.first_step + self._count
+        progress.reload()
+        while not progress.is_halted and state.step < stop:
+            progress.rendezvous.step = state.step
+            state.iterators.forget_reading()
+            yield state.step - state.first_step
+            has_validated = self._has_any_validated()
+            state.step += 1
+            if state.step < stop and has_validated:
+                progress.end_epoch(END_EPOCH)
+                progress.leave_sync_point()
+            elif state.step < stop:
+                progress.leave_sync_point()
+                progress.pause_if_wanted()
+            if self._handover.stage is Stage.TRAINING:
+                progress.driver.engine.restart_timer()
+        progress.rendezvous.step = None
+        if self._handover.stage is not Stage.SETUP:
+            progress.end_epoch(END_PHASE, self._finishes)
+
+    def _has_any_validated(self) -> bool:
+        """At the end of a step, whether any worker is known to have logged a validation."""
+        progress = self._progress
+        driver = progress.driver
+        progress.rendezvous.end_micro_step()
+        has_validated = self._state.has_validated
+        while (worker := driver.allreduce) and not progress.is_halted:
+            if rows := driver.ask(partial(worker.rendezvous.call, Call.NEXT_STEP, record=[has_validated])):
+                return any(row[RECORD] for row in rows)
+            progress.rendezvous.end_micro_step()
+        if has_validated or progress.is_halted:
+            return has_validated
+        if self._handover.stage is Stage.SYNC_POINT:
+            return any(answer.call == END_EPOCH for answer in progress.rendezvous.meet(FOLLOW))
+        if driver.group is None or not driver.group.is_awaited(self._state.step + 1):
+            return False
+        if driver.roles.claims is None and driver.worker.rank == 1:
+            progress.warnings.warn(
+                "the first worker evaluates alone, and the step in which the others notice that depends on timing: for "
+                "a repeatable run, call run.barrier() on all workers before the evaluation",
+                everywhere=True,
+            )
+        return True
+
+
+class LoopNumbers:
+    """What `Run.epochs` and `Run.steps` return. A `break` shows even if a progress bar still holds this iterator.
+
+    Args:
+        progress: The run's progress.
+        numbers: The result of `CountedLoop.run`.
+        left: The generators of the run whose loops the script has left by `break`, and may yet go on with.
+    """
+
+    def __init__(
+        self, progress: Progress, numbers: Generator[int, None, None], left: WeakSet[Generator[int, None, None]]
+    ) -> None:
+        self._progress = progress
+        self._numbers = numbers
+        self._left = left
+
+    def __next__(self) -> int:
+        self._left.discard(self._numbers)
+        while self._left:
+            self._left.pop().close()
+        return next(self._numbers)
+
+    def __iter__(self) -> Iterator[int]:
+        try:
+            while (number := next(self, None)) is not None:
+                yield number
+        except GeneratorExit:
+            self._left.add(self._numbers)
+            self._progress.note_trained_weights()
+            raise

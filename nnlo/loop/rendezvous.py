@@ -1,0 +1,223 @@
+"""The calls that all workers' scripts make together.
+
+In `allreduce`, workers can meet at any time. In other modes they meet at sync points: a worker idles until all do, and
+then they compare their calls. Those that want to train go first, while the others idle on. So no worker waits for a
+call that never comes, and calls that do not fit together are named.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from nnlo.loop.diagnostics.batches import BatchWarnings
+from nnlo.loop.state import Gradients
+import zlib
+from functools import partial
+
+from nnlo.errors import OptionsError, TrainingError
+from nnlo.logs import LOG
+from nnlo.loop.data.iterators import LoaderIterator
+from nnlo.loop.driver import RoleDriver
+from nnlo.loop.group import EVALUATE, Answer
+from nnlo.loop.handover import Report, Stage, MicroStep
+from nnlo.loop.logs import merge_logs
+from nnlo.loop.roles.step_rendezvous import LOADER, Call
+from nnlo.loop.state import LoopState
+from nnlo.storage.checkpoint.serialize import Tree
+
+PREPARE = "calls run.prepare()"
+START = "begins the training"
+#: These two leave a sync point.
+TRAIN = "goes on with the training"
+PAUSE = "pauses for a checkpoint"
+#: These two are done once all workers make any call.
+FOLLOW = "waits for the others"
+END_PASS = "ends a pass over its training data"
+#: These three end an epoch together.
+END_EPOCH = "ends its epoch"
+END_PHASE = "is done with its epochs or steps"
+FINISH = "ends its training"
+EXIT = "has come to the end of its script"
+_ENDINGS = {END_EPOCH, END_PHASE, FINISH}
+FORWARD = "runs a model that torch distributes"
+STATE_DICT = "calls state_dict() of a sharded model"
+_ADVICE = {
+    FORWARD: "; to evaluate on some workers only, use torch.no_grad()",
+    STATE_DICT: "; that has only a worker's shards, and run.save(model, path) writes the whole weights",
+}
+
+
+@dataclass(eq=False)
+class Rendezvous:
+    """Brings the workers' scripts together.
+
+    Attributes:
+        is_lockstep: Whether all workers make the same calls, as in `allreduce`.
+        step: Within `Run.steps`, the step that the script is in; else None.
+        late_logs: The means of what all workers have logged after the training, as of the last call.
+    """
+
+    driver: RoleDriver
+    state: LoopState
+    warnings: BatchWarnings
+    is_lockstep: bool
+    step: int | None = None
+    late_logs: dict[str, float] = field(default_factory=dict)
+
+    def reduce_gradients(self) -> None:
+        """Average what has accumulated within `no_sync`, for a step that may follow the last batch of a pass."""
+        worker = self.driver.allreduce
+        if worker and self.state.gradients is Gradients.LOCAL and not self.state.objects.distributed.roots:
+            self.state.gradients = Gradients.REDUCED
+            self.driver.ask(partial(worker.mean.average, 1.0))
+
+    def end_micro_step(self) -> None:
+        """Give the worker the micro-step under way, if any. After the loss of a worker, the others regroup."""
+        handover = self.driver.handover
+        worker = self.driver.allreduce
+        if worker and worker.rendezvous.lost:
+            handover.micro_step = handover.micro_step or MicroStep(0)
+        elif worker and worker.rendezvous.is_cut_short:
+            handover.micro_step = None
+        if handover.micro_step is not None:
+            self.driver.resume()
+
+    def rest(self, is_expected: bool = False) -> None:
+        """Idle until the next sync point, unless the worker is at a sync point. With `is_expected`, all will come."""
+        self.end_micro_step()
+        group = self.driver.group
+        is_unnoticed = self.driver.handover.stage is Stage.TRAINING and not (is_expected or self.driver.allreduce)
+        if group and self.step is not None and is_unnoticed:
+            group.announce_wait(self.step)
+        while self.driver.handover.stage is Stage.TRAINING:
+            self.driver.resume()
+
+    def leave(self, report: Report) -> None:
+        """Leave a sync point."""
+        if self.state.objects.distributed.holds_gradients and not report.stops:
+            report = replace(report, is_resumable=False)
+        self.driver.handover.report = report
+        self.driver.resume()
+
+    def meet(self, call: str, value: Tree = None, is_resumable: bool = False, iterator: LoaderIterator | None = None) -> list[Answer]:
+        """Make a call at a sync point, or outside the training.
+
+        Args:
+            call: What the script does, in words.
+            value: What the call needs.
+            is_resumable: Whether the script could go on from a checkpoint that is saved now.
+            iterator: The iterator whose batch the script has.
+
+        Returns:
+            The answers of all workers; none for a call about a training that has ended meanwhile, and for the end
+            of an epoch that is put off.
+
+        Raises:
+            TrainingError: If the calls of the workers do not fit together.
+        """
+        if call in (START, TRAIN, *_ENDINGS) and not self.is_lockstep:
+            iterator = None  # nobody has to follow with a padding batch
+        while True:
+            self.rest(is_expected=call == PAUSE)
+            if self.driver.handover.stage is Stage.DONE and call in (TRAIN, PAUSE, END_PASS, *_ENDINGS):
+                return []
+            answers = self._exchange(self._describe(call, value, is_resumable, iterator))
+            calls = {answer.call for answer in answers}
+            if FOLLOW in calls:
+                first = {FOLLOW}
+            elif first := calls & {TRAIN, PAUSE}:
+                if self.is_lockstep:
+                    _check_calls([answer for answer in answers if answer.call not in (END_PASS, *_ENDINGS)])
+                self.leave(Report(all(answer.is_resumable for answer in answers)))
+            elif END_PASS in calls:
+                first = {END_PASS}
+            elif self._is_epoch_put_off(answers):
+                if call == END_EPOCH:
+                    return []
+                continue
+            else:
+                _check_calls([] if calls <= _ENDINGS else answers)
+                first = calls
+            if call in first:
+                return answers
+
+    def _is_epoch_put_off(self, answers: list[Answer]) -> bool:
+        """Whether the first worker has validated alone, and must catch up with a common call in a later step."""
+        may_drift = self.step is not None and not self.is_lockstep
+        return may_drift and answers[0].call == END_EPOCH and any(answer.call not in _ENDINGS for answer in answers)
+
+    def exchange(self, call: str, value: Tree = None, iterator: LoaderIterator | None = None) -> list[Answer]:
+        """Make a call, in `allreduce` without a sync point. An aborted micro-step gives only this worker's answer."""
+        own = self._describe(call, value, False, iterator)
+        if self.driver.worker.world_size == 1 or self.driver.group is None:
+            return [own]
+        worker = self.driver.allreduce
+        if worker is None:
+            return self.meet(call, value, iterator=iterator)
+        worker.rendezvous.loader = own.loader
+        kind = {FORWARD: Call.FORWARD, STATE_DICT: Call.STATE_DICT}.get(call, Call.EXCHANGE)
+        if parts := self.driver.ask(partial(worker.rendezvous.exchange, kind, own.encode())):
+            answers = list(map(Answer.decode, parts))
+            self._compare_reading(answers)
+            _check_calls(answers)
+            return answers
+        micro_step = self.driver.handover.micro_step
+        is_within_micro_step = micro_step is not None and not (micro_step.steps and worker.rendezvous.lost)
+        if is_within_micro_step or (iterator is not None and iterator.source.trains):
+            return [own]
+        if worker.rendezvous.is_cut_short:
+            return self.meet(call, value, iterator=iterator)
+        self.end_micro_step()
+        return self.exchange(call, value, iterator)
+
+    def announce_evaluation(self, number: int) -> None:
+        """Wait until all workers run the forward pass of this root of `DistributedModels`, by themselves or not."""
+        if worker := self.driver.allreduce:
+            self.driver.ask(partial(worker.rendezvous.call, Call.EVALUATE, record=[number]))
+        elif group := self.driver.group:
+            self.driver.ask(partial(group.exchange, self._describe(EVALUATE, number, False, None)))
+
+    def is_followed(self, iterator: LoaderIterator) -> bool:
+        """Whether other workers make a collective call for a batch of this loader, of which this worker has no more."""
+        if worker := self.driver.allreduce:
+            rows = self.driver.ask(partial(worker.rendezvous.call, Call.FOLLOW)) or []
+            return any(row[LOADER] == name_loader(iterator) for row in rows)
+        if self.driver.group is None or not self.driver.is_open:
+            return False
+        return any(answer.loader == name_loader(iterator) for answer in self.meet(FOLLOW))
+
+    def _describe(self, call: str, value: Tree, is_resumable: bool, iterator: LoaderIterator | None) -> Answer:
+        group = self.driver.group
+        samples = 1 if iterator is None else iterator.current.samples
+        logs = self.state.logs.read() if self.driver.handover.stage is Stage.DONE else {}
+        peer = group.transport.id if group else 0
+        return Answer(peer, call, value, name_loader(iterator), samples, is_resumable, self.warnings.has_read, logs)
+
+    def _exchange(self, own: Answer) -> list[Answer]:
+        group = self.driver.group
+        answers = [own]
+        if group is not None and len(group.peers) > 1:
+            if not self.driver.is_open:
+                self.driver.repeat_swallowed_error()
+                raise OptionsError(f"a worker {own.call} after the job has ended: call it before the next nnlo.init()")
+            answers = self.driver.ask(partial(group.exchange, own))
+            self._compare_reading(answers)
+        self.late_logs = merge_logs(answer.logs for answer in answers)
+        return answers
+
+    def _compare_reading(self, answers: list[Answer]) -> None:
+        if not any(answer.call in (FOLLOW, END_PASS, PAUSE) for answer in answers):
+            self.warnings.compare_reading(answers)
+
+
+def name_loader(iterator: LoaderIterator | None) -> int:
+    """A number for the loader of a pass, which is the same on all workers; 0 for no pass."""
+    return 0 if iterator is None else 1 + zlib.crc32(iterator.source.key.encode())
+
+
+def _check_calls(answers: list[Answer]) -> None:
+    for other, answer in enumerate(answers):
+        if answer.call != answers[0].call:
+            raise TrainingError(
+                f"worker 0 {answers[0].call} where worker {other} {answer.call}: make such calls on all workers, and "
+                "equally often, not only if run.is_main" + _ADVICE.get(answers[0].call, _ADVICE.get(answer.call, ""))
+            )

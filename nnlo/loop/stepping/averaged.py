@@ -1,0 +1,173 @@
+"""The steps of `allreduce`: `run.backward` averages the gradients, and every worker's optimizer takes the same step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from nnlo.compatibility import CONSTANT_LOSS, LATE_PARAMETERS, OWN_BACKWARD, STEP_IN_BACKWARD, UNSYNCED_STEP, refuse
+from nnlo.loop.data.iterators import LossBatches
+from nnlo.loop.gathering import stop_nan
+from nnlo.loop.handover import MicroStep
+from nnlo.loop.objects import list_parameters
+from nnlo.loop.rendezvous import name_loader
+from nnlo.loop.roles.averaging import GradientMean
+from nnlo.loop.roles.setup import AllreduceRoles
+from nnlo.loop.state import Gradients
+from nnlo.loop.stepping.base import Stepping, Within
+from nnlo.manager.sharing import broadcast_optimizer
+from nnlo.tensors.sharded import is_sharded
+
+
+class AveragedStepping(Stepping):
+    roles = AllreduceRoles
+    is_lockstep = True
+    _syncs = True
+    _stepped_in_backward: tuple[Optimizer, ...] = ()
+
+    def adopt(self, optimizer: Optimizer) -> None:
+        super().adopt(optimizer)
+        group = self._driver.group
+        if group and len(self._collectives.exchange("prepares an optimizer")) > 1:
+            self._driver.ask(partial(broadcast_optimizer, group.transport, optimizer))
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """torch cannot average afterwards, so a model of DDP or FSDP syncs if a step may follow the pass."""
+        distributed = self.state.objects.distributed
+        if not self._syncs or (distributed.roots and self._may_be_last_batch()):
+            yield
+            return
+        self._syncs = False
+        try:
+            with distributed.no_sync():
+                yield
+        finally:
+            self._syncs = True
+
+    def _may_be_last_batch(self) -> bool:
+        iterator = self._collectives.fetcher.find_training()
+        if iterator is None or self._progress.policy.counts_steps:
+            return False
+        return iterator.is_threaded or iterator.shard.steps in (None, iterator.shard.position)
+
+    def _note_gradient(self, parameter: Tensor) -> None:
+        super()._note_gradient(parameter)
+        if self.state.objects.distributed.holds_gradients and is_sharded(parameter):
+            self.state.objects.distributed.holds_gradients = False
+
+    def backward(self, loss: Tensor, samples: float | None, batch: Any, keywords: dict[str, Any]) -> None:
+        """Also ends a step that hooks have taken within the backward pass, or that a script takes by hand."""
+        self._stepped_in_backward = ()
+        super().backward(loss, samples, batch, keywords)
+        if self.handover.micro_step is None or self._progress.is_halted:
+            return
+        if self._stepped_in_backward:
+            self.handover.micro_step.steps += self._stepped_in_backward[:-1]
+            self._end_step(self._stepped_in_backward[-1])
+        elif not self.state.objects.optimizers and self._syncs:
+            self._end_step(None)
+
+    def _add_gradient(self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any]) -> MicroStep | None:
+        micro_step = self._enter_micro_step(batches)
+        worker = self._driver.allreduce
+        if micro_step is None or worker is None:
+            return micro_step
+        distributed = self.state.objects.distributed
+        held_gradients = distributed.holds_gradients
+        distributed.holds_gradients = any(part.requires_grad and is_sharded(part) for part in distributed.parameters)
+        if micro_step.loss is None:
+            self._collectives.warnings.check_losses([stats.sums[0] for stats in worker.progress.stats])
+        if worker.mean.is_needed:
+            worker.rendezvous.loader = name_loader(next(iter(self.state.iterators.of_last_loss), None))
+            self._follow_script(worker.mean)
+            self._average_backward(worker.mean, loss, batches.weight, keywords, held_gradients)
+        elif batches.weight:
+            self._call(Within.BACKWARD, loss.backward, **keywords)
+        if self._syncs and worker.has_buffers and not worker.rendezvous.is_aborted:
+            samples = micro_step.samples * (loss.isfinite().all() if batches.weight else 1)
+            worker.rendezvous.deferred = partial(worker.average_buffers, samples)
+        is_reduced = self._syncs or not (worker.mean.is_needed or distributed.roots)
+        self.state.gradients = Gradients.REDUCED if is_reduced else Gradients.LOCAL
+        return micro_step
+
+    def _follow_script(self, mean: GradientMean) -> None:
+        """Take in the parameters that the script has added or unfrozen, and the scale of its loss."""
+        objects = self.state.objects
+        has_codec = self._collectives.options.get("compress")
+        unknown = (parameter for parameter in objects.list_optimized() if parameter not in mean.parameters)
+        if new := [part for part in unknown if part.requires_grad and part not in objects.distributed.parameters]:
+            if has_codec:
+                refuse(LATE_PARAMETERS, mode=self._mode)
+            self._watch(new)
+            mean.add_parameters(new)
+        if has_codec:
+            mean.follow_loss_scale(objects.read_loss_scale())
+
+    def _average_backward(
+        self, mean: GradientMean, loss: Tensor, weight: float, keywords: dict[str, Any], held_gradients: bool
+    ) -> None:
+        """Gradients that are mixed before they are averaged, over batches or workers, have to be weighted first."""
+        ask = self._driver.ask
+        objects = self.state.objects
+        if objects.distributed.roots and loss.grad_fn is None:
+            refuse(CONSTANT_LOSS)
+        needs_all = self.state.has_gathered or bool(objects.distributed.roots)  # the backward pass itself communicates
+        share = weight
+        untouched = []
+        if not self._syncs or self.state.gradients is Gradients.LOCAL or needs_all:
+            factor = ask(partial(mean.weigh, weight))
+            keywords = keywords | {"gradient": (factor or 0.0) * keywords.get("gradient", torch.ones_like(loss))}
+            share = 1.0
+            if factor is None and not held_gradients:  # a gradient of zero would still move weights by their momentum
+                untouched = [parameter for parameter in objects.list_optimized() if parameter.grad is None]
+        overlaps = mean.overlaps and self._syncs and not needs_all
+        if overlaps:
+            ask(partial(mean.begin, share, loss if weight else None))
+        if needs_all:
+            if not weight and not loss.isfinite().all():
+                stop_nan(loss)
+            with torch.autograd.set_multithreading_enabled(not self.state.has_gathered):  # MPI stays on this thread
+                self._call(Within.BACKWARD, loss.backward, **keywords)
+        elif weight:
+            self._call(Within.BACKWARD, loss.backward, **keywords)
+        for parameter in untouched:
+            parameter.grad = None
+        if self._syncs and mean.parameters:
+            ask(mean.finish if overlaps else partial(mean.average, share))
+
+    def _take_step(self, optimizer: Optimizer, step: partial[Any], closure: Any) -> Any:
+        if Within.BACKWARD in self._within:  # by a hook of a parameter
+            if self._driver.worker.world_size > 1 and not all(map(is_sharded, list_parameters(optimizer))):
+                refuse(STEP_IN_BACKWARD)
+            self._stepped_in_backward += (optimizer,)
+            return step()
+        if self.state.gradients is Gradients.LOCAL:
+            iterators = self.state.iterators.of_last_loss
+            is_after_pass = iterators and not any(iterator.is_active for iterator in iterators)
+            if not is_after_pass or self.state.objects.distributed.roots:
+                refuse(UNSYNCED_STEP)
+            self._progress.rendezvous.reduce_gradients()
+        if closure is not None:
+            step = partial(step.func, **step.keywords | {"closure": partial(self._average_closure, closure)})
+        return super()._take_step(optimizer, step, closure)
+
+    def _average_closure(self, closure: Callable[[], Any]) -> Any:
+        loss = closure()
+        if self._has_foreign_gradients:
+            refuse(OWN_BACKWARD)
+        micro_step = self.handover.micro_step
+        return loss if loss is None or micro_step is None else self._collectives.mean(loss, micro_step.weight)
+
+    def _end_step(self, optimizer: Optimizer | None) -> None:
+        self.handover.has_stepped |= self.state.has_pending_gradients
+        self.state.objects.distributed.holds_gradients = False
+        if (worker := self._driver.allreduce) and worker.rendezvous.deferred:
+            self._driver.ask(partial(worker.rendezvous.attempt, worker.rendezvous.run_deferred))
+        super()._end_step(optimizer)

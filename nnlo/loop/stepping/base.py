@@ -1,0 +1,244 @@
+"""What the backward pass and the optimizer's step of a user's own loop have in common in all modes."""
+
+from __future__ import annotations
+
+import functools
+import types
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from enum import Enum, auto
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from nnlo.compatibility import ENDED, OWN_BACKWARD, UNPREPARED_STEP, refuse
+from nnlo.errors import OptionsError
+from nnlo.loop.collectives import Collectives
+from nnlo.loop.data.iterators import LossBatches
+from nnlo.loop.handover import MicroStep, Stage
+from nnlo.loop.objects import list_parameters
+from nnlo.loop.roles.setup import LoopRoles
+from nnlo.loop.state import Gradients
+from nnlo.torch_compat import mark_stepped
+
+#: A micro-step ends after so many steps even if the script fetches no other batch, so that workers exchange and report.
+_MOST_STEPS = 64
+
+
+class Within(Enum):
+    """A call of torch's that is under way, and may call back by a hook or a closure."""
+
+    BACKWARD = auto()
+    STEP = auto()
+
+
+class Stepping(ABC):
+    """Runs the script's backward passes, and wraps `step` of its prepared optimizers until the training ends.
+
+    A micro-step ends where the script fetches its next batch. Without a prepared loader, it ends with the step.
+
+    Attributes:
+        roles: The class that sets the roles up for this way of stepping.
+        is_lockstep: Whether all workers make the same calls, and so have the same weights.
+        most_steps: The steps after which a micro-step ends in any case.
+        trainable: The parameters that were trainable when they were prepared.
+    """
+
+    roles: ClassVar[type[LoopRoles]]
+    is_lockstep = False
+    most_steps = _MOST_STEPS
+
+    def __init__(self, collectives: Collectives) -> None:
+        self._collectives = collectives
+        self._progress = collectives.progress
+        self._driver = collectives.driver
+        self._mode = collectives.options["mode"]
+        self._watched: set[Tensor] = set()
+        self._within: list[Within] = []
+        self._has_foreign_gradients = False
+        self.state = collectives.state
+        self.handover = self._driver.handover
+        self.trainable: dict[Tensor, None] = {}
+        self._progress.at_finish.enter_context(register_optimizer_step_pre_hook(self._refuse_unprepared))
+
+    def adopt(self, optimizer: Optimizer) -> None:
+        """Take over the `step` of an optimizer that the script prepares."""
+        parameters = [parameter for parameter in list_parameters(optimizer) if parameter.requires_grad]
+        if self.handover.stage is Stage.SETUP:
+            self.trainable |= dict.fromkeys(parameters)
+        self._watch(parameters)
+        self.replace_method(optimizer, "step", wrap_method(optimizer, optimizer.step, self._step))
+
+    def _watch(self, parameters: Iterable[Any]) -> None:
+        for parameter in set(parameters) - self._watched:
+            self._watched.add(parameter)
+            self._progress.at_finish.enter_context(parameter.register_post_accumulate_grad_hook(self._note_gradient))
+
+    def _note_gradient(self, parameter: Tensor) -> None:
+        self._has_foreign_gradients |= Within.BACKWARD not in self._within
+
+    def replace_method(self, owner: object, name: str, method: Callable[..., Any]) -> None:
+        """Give an object another method, until the training ends."""
+        attributes = vars(owner)
+        if name in attributes:
+            self._progress.at_finish.callback(attributes.__setitem__, name, attributes[name])
+        else:
+            self._progress.at_finish.callback(attributes.pop, name)
+        attributes[name] = method
+
+    def begin_training(self) -> None:
+        """Unfreeze what the script has frozen since `prepare`, for the set-up: the script may train it later."""
+        for parameter in self.trainable:
+            parameter.requires_grad = True
+
+    def note_prepare(self) -> None:  # noqa: B027
+        """The script calls `Run.prepare`, and so does the script of a server."""
+
+    def note_loaded_weights(self) -> None:  # noqa: B027
+        """The script has called `Run.load` for a trained model, during the training."""
+
+    def no_sync(self) -> AbstractContextManager[object]:
+        """See `Run.no_sync`."""
+        return nullcontext()
+
+    def use_centre(self) -> AbstractContextManager[object]:
+        """See `Run.centre`."""
+        return nullcontext()
+
+    # The backward pass.
+
+    def backward(self, loss: Tensor, samples: float | None, batch: Any, keywords: dict[str, Any]) -> None:
+        """See `Run.backward`."""
+        if self._progress.is_finished:
+            refuse(ENDED, call="run.backward()")
+        self._driver.repeat_swallowed_error()
+        if samples is not None and not samples >= 0:
+            raise OptionsError(f"run.backward(): samples must be 0 or more, not {samples}")
+        self._collectives.warnings.check_backward()
+        batches = self.state.iterators.select(batch, samples)
+        is_evaluated_again = Within.STEP in self._within and self.state.has_pending_gradients  # by a closure
+        micro_step = self._add_gradient(loss, batches, keywords)
+        if micro_step is None or self._progress.is_halted:
+            self._drop_step()
+            return
+        self._progress.warnings.check_loss(batches, has_weight=samples is not None or batch is not None)
+        self._progress.warnings.check_joined()
+        self._has_foreign_gradients = False
+        if micro_step.loss is None:
+            micro_step.loss = self._unscale(loss.detach())
+            micro_step.weight = batches.weight
+        elif batches.weight and not is_evaluated_again:
+            micro_step.loss = micro_step.loss + self._unscale(loss.detach())
+
+    @abstractmethod
+    def _add_gradient(self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any]) -> MicroStep | None:
+        """Differentiate the loss, before or after `_enter_micro_step`, whose result this returns."""
+
+    def _enter_micro_step(self, batches: LossBatches) -> MicroStep | None:
+        """The micro-step of these batches, which may be a new one; None if nothing is trained any more."""
+        micro_step = self.handover.micro_step
+        if micro_step is None or (batches.new and Within.STEP not in self._within):
+            micro_step = self._progress.begin_micro_step(batches.samples, next(iter(batches.new), None))
+        self._collectives.fetcher.train_on(batches)
+        return micro_step
+
+    def _call(self, within: Within, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._within.append(within)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            self._within.pop()
+
+    def _drop_step(self) -> None:
+        """The script goes on where nothing is trained any more: its step has to leave the model as it is."""
+        progress = self._progress
+        self.state.gradients = Gradients.CLEAN
+        for parameter in self.state.objects.list_optimized():
+            parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None  # as a GradScaler expects
+        if self.handover.stage is Stage.DONE:
+            progress.final_buffers = progress.final_buffers or self.state.objects.save_tensors(with_parameters=False)
+            progress.final_buffers()
+        self._collectives.warnings.check_dropped_step()
+
+    def _unscale(self, loss: Tensor) -> Tensor:
+        loss = loss.mean() if loss.dim() else loss
+        scale = self.state.objects.read_loss_scale()
+        return loss if scale == 1 else loss / scale
+
+    # The step.
+
+    def _step(self, optimizer: Optimizer, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        driver = self._driver
+        if Within.STEP in self._within or driver.is_running or self._progress.is_finished or not driver.is_open:
+            return original(*args, **kwargs)
+        if self._progress.is_halted or (driver.allreduce and driver.allreduce.rendezvous.lost):
+            mark_stepped(optimizer)
+            self._end_step(optimizer)
+            return None
+        closure = args[0] if args else kwargs.get("closure")
+        if self._has_foreign_gradients and closure is None:
+            refuse(OWN_BACKWARD)
+        self._has_foreign_gradients = False
+        return self._take_step(optimizer, functools.partial(original, *args, **kwargs), closure)
+
+    def _take_step(self, optimizer: Optimizer, step: functools.partial[Any], closure: Any) -> Any:
+        """Do what `optimizer.step()` means in this mode. `step` is the original method with the script's arguments."""
+        result = self._call(Within.STEP, step)
+        self._end_step(optimizer)
+        return result
+
+    def _end_step(self, optimizer: Optimizer | None) -> None:
+        state = self.state
+        progress = self._progress
+        micro_step = self.handover.micro_step
+        if optimizer is not None and self.handover.is_training:
+            self._driver.roles.optimizers.note_step(optimizer)
+        state.has_stepped |= state.has_pending_gradients and not progress.policy.counts_steps
+        state.gradients = Gradients.CLEAN
+        if micro_step is None:
+            progress.trained_sums = None
+            state.count_step()
+            return
+        is_repeated = optimizer in micro_step.steps
+        micro_step.steps.append(optimizer)
+        iterators = state.iterators.of_last_loss
+        if any(iterator.is_open and not iterator.is_threaded for iterator in iterators):
+            if len(micro_step.steps) >= self.most_steps:
+                progress.rendezvous.end_micro_step()
+        elif is_repeated or not self._awaits_optimizer(micro_step):
+            progress.rendezvous.end_micro_step()
+            for iterator in iterators:
+                iterator.queue.is_advanced = True
+            if not iterators or iterators[0].is_threaded:
+                state.count_step()
+            progress.settle()
+            progress.policy.end_step(has_optimizer=optimizer is not None)
+
+    def _awaits_optimizer(self, micro_step: MicroStep) -> bool:
+        """Whether another optimizer is still to step in this micro-step, for parameters of its own."""
+        objects = self.state.objects
+        if len(objects.optimizers) < 2:
+            return False
+        stepped = set(list_parameters(*micro_step.steps))
+        return any(parameter.requires_grad and parameter not in stepped for parameter in objects.list_optimized())
+
+    def _refuse_unprepared(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        objects = self.state.objects
+        if Within.STEP in self._within or self._driver.is_running or self.handover.stage is Stage.DONE:
+            return
+        if optimizer not in objects and {*nn.ModuleList(objects.modules).parameters()} & {*list_parameters(optimizer)}:
+            refuse(UNPREPARED_STEP, kind=type(optimizer).__name__)
+
+
+def wrap_method(optimizer: Optimizer, original: Callable[..., Any], wrapper: Callable[..., Any]) -> types.MethodType:
+    """A method that calls `wrapper(optimizer, original, ...)`. A scheduler that is made later expects a method."""
+
+    @functools.wraps(original)
+    def method(_: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        return wrapper(optimizer, original, *args, **kwargs)
+
+    return types.MethodType(method, optimizer)
