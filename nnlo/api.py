@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from nnlo.training.seeds import EARLIER_FITS
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 
@@ -46,7 +44,7 @@ from nnlo.training.config.core import DataArguments, OutputArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.history import History
-from nnlo.training.seeds import JobSeeds, keep_random_state
+from nnlo.training.seeds import EARLIER_FITS, JobSeeds, keep_random_state
 
 _PREDICTION_OPTIONS = (
     "batch",

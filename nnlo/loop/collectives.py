@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import numpy as np
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -16,17 +14,15 @@ from nnlo.comm.agreement import try_call
 from nnlo.compatibility import MEETING_IN_STEP, UNEVEN_MEETING, refuse
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.logs import announce
-from nnlo.loop.progress import Progress
+from nnlo.loop.diagnostics.steps import StepWarnings
 from nnlo.loop.distributed.models import load_on_device
-from nnlo.loop.driver import RoleDriver
 from nnlo.loop.gathering import GatheredRows, join_rows
 from nnlo.loop.group import Answer
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import Fetcher
 from nnlo.loop.logs import VALIDATION_PREFIX, merge_logs
-from nnlo.loop.rendezvous import FOLLOW, START, Rendezvous
-from nnlo.loop.state import LoopState
-from nnlo.loop.diagnostics.steps import StepWarnings
+from nnlo.loop.progress import Progress
+from nnlo.loop.rendezvous import FOLLOW, START
 from nnlo.reporting.loggers.progress import metric_parts
 from nnlo.roles.peers.sync_norm import normalize
 from nnlo.storage.checkpoint.serialize import Tree, save_to_bytes
@@ -176,7 +172,9 @@ class Collectives:
         else:
             rows = join_rows(parts, index, counts).to(tensor.device)
         has_samples = all(len(part) == answer.samples for part, answer in zip(parts, answers, strict=True))
-        if iterator and has_samples and iterator.source.kept_sampler is not None:  # which gives each worker every n-th sample
+        if (
+            iterator and has_samples and iterator.source.kept_sampler is not None
+        ):  # which gives each worker every n-th sample
             return rows[torch.cat([torch.arange(len(part)) for part in parts]).argsort(stable=True)]
         return rows
 

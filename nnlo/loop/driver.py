@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import astuple
-from enum import Enum, auto
-from nnlo.training.seeds import JobSeeds
-from nnlo.resolve.keywords import name_keywords
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import astuple
+from enum import Enum, auto
 from functools import partial
 from typing import Any, NoReturn
 
@@ -34,13 +32,14 @@ from nnlo.manager.devices import take_devices
 from nnlo.manager.session import Session
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model
 from nnlo.reporting.files import OutputFiles
-from nnlo.resolve.keywords import spell_as_keywords
+from nnlo.resolve.keywords import name_keywords, spell_as_keywords
 from nnlo.resolve.training import training_options
 from nnlo.runtime.forks import ParentOnly
 from nnlo.tensors.sharded import has_shards
 from nnlo.topology import Topology
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.history import History
+from nnlo.training.seeds import JobSeeds
 
 
 class RoleState(Enum):

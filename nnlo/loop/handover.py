@@ -16,8 +16,6 @@ from typing import Any, TypeAlias
 
 from torch import Tensor
 
-from nnlo.algos import Algorithm, Pattern
-from nnlo.algos.allreduce import Allreduce
 from nnlo.comm.base import Pause
 from nnlo.errors import NnloError
 

@@ -9,17 +9,16 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from nnlo.comm.base import World
-from nnlo.compatibility import NO_MODEL, NO_OPTIMIZER, refuse
+from nnlo.compatibility import NO_MODEL, refuse
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.sources import as_data
+from nnlo.loop.data.contents import describe_contents
 from nnlo.loop.data.reading import is_plain
 from nnlo.loop.data.source import LoaderSource
-from nnlo.loop.stepping.base import Stepping
-from nnlo.loop.data.contents import describe_contents
 from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.options import describe_optimizer
-from nnlo.loop.roles.setup import Length, LoopRoles
-from nnlo.loop.state import LoopState
+from nnlo.loop.roles.setup import Length
+from nnlo.loop.stepping.base import Stepping
 from nnlo.manager import MPIManager
 from nnlo.model import user_code
 from nnlo.model.spec import ModelSpec

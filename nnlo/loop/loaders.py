@@ -2,42 +2,36 @@
 
 from __future__ import annotations
 
-import torch
-from nnlo.loop.data.iterators import IteratorState, LossBatches, Padding, Use
-from nnlo.loop.data.streams import Sharding
-from nnlo.loop.roles.engine import Activity
 import copy
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
 from weakref import WeakSet
 
+import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import OTHER_SPLIT, refuse
 from nnlo.logs import warn_once
-from nnlo.loop.progress import Progress
-from nnlo.loop.data.contents import find_differences
-from nnlo.loop.data.shards import RoundRobinShard
+from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches, Padding, Use
 from nnlo.loop.data.orders import find_rows
-from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.data.reading import BatchMetadata, is_plain
+from nnlo.loop.data.shards import RoundRobinShard
 from nnlo.loop.data.source import FIRST, LoaderSource, ShardingOptions
-from nnlo.loop.driver import RoleDriver
-from nnlo.loop.handover import Stage, MicroStep
-from nnlo.loop.rendezvous import Rendezvous, name_loader
-from nnlo.loop.seeding import Seeding
-from nnlo.loop.state import LoopState
+from nnlo.loop.data.streams import Sharding
+from nnlo.loop.handover import MicroStep, Stage
+from nnlo.loop.progress import Progress
+from nnlo.loop.rendezvous import name_loader
+from nnlo.loop.roles.engine import Activity
 from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.structure import to_device
-from nnlo.torch_compat import BATCH_NORMS
 
 
 class PreparedLoader:

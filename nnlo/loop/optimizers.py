@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from nnlo.loop.objects import list_parameters
 import copy
 import math
 from collections import defaultdict
@@ -14,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from nnlo.loop.objects import list_parameters
 from nnlo.optim.clip import NO_CLIP
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.tensors.named import find_parameter
@@ -68,7 +68,7 @@ class LoopOptimizer(FlatOptimizer):
                 yield from ((state, name, value) for name, value in state.items() if isinstance(value, Tensor))
 
     def reset(self) -> None:
-        """Clear the state. That of a loop which steps by itself is the user's, and is cleared only if it is not finite."""
+        """Clear the state; if the loop steps by itself, only a state that is not finite."""
         if self.take_step or not all(value.isfinite().all() for _, _, value in self.state_tensors()):
             for optimizer in self._optimizers:
                 optimizer.state.clear()

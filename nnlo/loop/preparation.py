@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -16,17 +15,13 @@ from nnlo import compatibility as terms
 from nnlo.adapter import is_keras
 from nnlo.compatibility import refuse
 from nnlo.errors import OptionsError
-from nnlo.loop.progress import Progress
+from nnlo.loop.collectives import Collectives
 from nnlo.loop.distributed.adoption import Adoption
 from nnlo.loop.distributed.models import unwrap
-from nnlo.loop.driver import RoleDriver
 from nnlo.loop.gathering import NormForward
 from nnlo.loop.handover import Stage
-from nnlo.loop.collectives import Collectives
-from nnlo.loop.loaders import Fetcher, PreparedLoader
+from nnlo.loop.loaders import PreparedLoader
 from nnlo.loop.rendezvous import PREPARE, START
-from nnlo.loop.objects import LoopObjects
-from nnlo.loop.seeding import Seeding
 from nnlo.loop.stepping.base import Stepping
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
@@ -63,7 +58,9 @@ class Preparation:
                 item = unwrap(item)
             if not (item is None or isinstance(item, _LOADERS) or item in self._objects):
                 self._add(item)
-        prepared = [self._fetcher.prepare(item, trains, ahead) if isinstance(item, _LOADERS) else item for item in given]
+        prepared = [
+            self._fetcher.prepare(item, trains, ahead) if isinstance(item, _LOADERS) else item for item in given
+        ]
         self._serve_if_complete()
         return prepared
 

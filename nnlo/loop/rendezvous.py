@@ -7,21 +7,19 @@ call that never comes, and calls that do not fit together are named.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
-from nnlo.loop.diagnostics.batches import BatchWarnings
-from nnlo.loop.state import Gradients
 import zlib
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from nnlo.errors import OptionsError, TrainingError
-from nnlo.logs import LOG
 from nnlo.loop.data.iterators import LoaderIterator
+from nnlo.loop.diagnostics.batches import BatchWarnings
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.group import EVALUATE, Answer
-from nnlo.loop.handover import Report, Stage, MicroStep
+from nnlo.loop.handover import MicroStep, Report, Stage
 from nnlo.loop.logs import merge_logs
 from nnlo.loop.roles.step_rendezvous import LOADER, Call
-from nnlo.loop.state import LoopState
+from nnlo.loop.state import Gradients, LoopState
 from nnlo.storage.checkpoint.serialize import Tree
 
 PREPARE = "calls run.prepare()"
@@ -98,7 +96,9 @@ class Rendezvous:
         self.driver.handover.report = report
         self.driver.resume()
 
-    def meet(self, call: str, value: Tree = None, is_resumable: bool = False, iterator: LoaderIterator | None = None) -> list[Answer]:
+    def meet(
+        self, call: str, value: Tree = None, is_resumable: bool = False, iterator: LoaderIterator | None = None
+    ) -> list[Answer]:
         """Make a call at a sync point, or outside the training.
 
         Args:

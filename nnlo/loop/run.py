@@ -5,51 +5,45 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
+from weakref import WeakSet
 
 from torch import Tensor, nn
 
-from nnlo.algos import MODES, Pattern
+from nnlo.algos import MODES, Algorithm, Pattern
+from nnlo.algos.allreduce import Allreduce
 from nnlo.comm import choose_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.compatibility import DISTRIBUTED_LOSS, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
 from nnlo.logs import configure_logging
-from nnlo.loop.progress import Progress
-from nnlo.loop.distributed.adoption import Adoption
+from nnlo.loop.collectives import Collectives
+from nnlo.loop.diagnostics.batches import BatchWarnings
 from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.driver import RoleDriver
-from nnlo.loop.handover import OPEN_END, Stage
+from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
+from nnlo.loop.handover import OPEN_END
 from nnlo.loop.job import build_loop_manager
-from nnlo.loop.collectives import Collectives
 from nnlo.loop.loaders import Fetcher
-from nnlo.loop.rendezvous import EXIT, Rendezvous
 from nnlo.loop.options import check_options, choose_sharding
 from nnlo.loop.preparation import Preparation
+from nnlo.loop.progress import Progress
+from nnlo.loop.rendezvous import EXIT, Rendezvous
 from nnlo.loop.roles.setup import Length
-from nnlo.loop.diagnostics.schedules import check_schedulers
 from nnlo.loop.seeding import Seeding
 from nnlo.loop.state import LoopState
 from nnlo.loop.stepping.averaged import AveragedStepping
 from nnlo.loop.stepping.base import Stepping
 from nnlo.loop.stepping.local import GuidedStepping, LocalStepping, SentStepping
-from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
-from nnlo.loop.diagnostics.batches import BatchWarnings
-from nnlo.algos import Algorithm
-from nnlo.algos.allreduce import Allreduce
-from nnlo.training.seeds import JobSeeds
-from collections.abc import Generator
-from weakref import WeakSet
 from nnlo.loop.weight_files import read_weights, save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
 from nnlo.options import build_options
-from nnlo.reporting.tracking.client import find_open_run
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import make_algo, training_options
@@ -61,7 +55,7 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.history import History
-from nnlo.training.seeds import SeedPurpose, derive_seed, keep_random_state, read_script_seed, seed_everything
+from nnlo.training.seeds import JobSeeds, SeedPurpose, derive_seed, keep_random_state, read_script_seed, seed_everything
 
 T = TypeVar("T")
 
@@ -309,7 +303,9 @@ class Run:
         loop = StepLoop(self._progress, 0, OPEN_END if count is None else count, finish)
         return LoopNumbers(self._progress, loop.run(), self._left_loops)
 
-    def backward(self, loss: Tensor, samples: float | Tensor | None = None, *, batch: Any = None, **keywords: Any) -> None:
+    def backward(
+        self, loss: Tensor, samples: float | Tensor | None = None, *, batch: Any = None, **keywords: Any
+    ) -> None:
         """Call this in the place of `loss.backward()`. It adds to `.grad`: in `allreduce`, the mean of all workers.
 
         Args:
@@ -403,7 +399,9 @@ class Run:
         Example:
             >>> logits = queries @ run.gather(keys).T
         """
-        gathered: T = map_leaves(tensor, lambda part: not isinstance(part, tuple | list | Mapping), self._collectives.gather)
+        gathered: T = map_leaves(
+            tensor, lambda part: not isinstance(part, tuple | list | Mapping), self._collectives.gather
+        )
         return gathered
 
     def broadcast(self, value: T) -> T:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
+from nnlo.loop.objects import LoopObjects
 from nnlo.runtime.accelerator import global_generators
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.loop.objects import LoopObjects
 from nnlo.training import seeds
 from nnlo.training.seeds import EARLIER_FITS, JobSeeds, SeedPurpose
 

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from enum import Enum, auto
-from typing import Any
-import numpy as np
-from nnlo.model import user_code
-from nnlo.storage.checkpoint.serialize import SerializedTree
-from nnlo.tensors.structure import map_leaves
-from nnlo.loop.data.contents import Contents
 import copy
 from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any
 
+import numpy as np
+
+from nnlo.loop.data.contents import Contents
 from nnlo.loop.data.iterators import Iterators
 from nnlo.loop.logs import VALIDATION_PREFIX, Means
 from nnlo.loop.objects import LoopObjects
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.model import user_code
+from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
+from nnlo.tensors.structure import map_leaves
 
 _POSITION = ("step", "phase", "first_epoch", "first_step", "is_within_epoch", "start")
 

@@ -5,7 +5,6 @@ Each rank inspects its share of the files. The results are shared, so each fault
 
 from __future__ import annotations
 
-from nnlo.data.datasets.samplers import digest_batches
 import os
 import socket
 from collections.abc import Iterator, Sequence
@@ -21,6 +20,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
 from nnlo.data.cut import cut_batch
 from nnlo.data.datasets.batches import PyDatasetData
+from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.hdf5.missing import MissingDatasetError, common_missing_error
 from nnlo.data.index import SampleIndex

@@ -40,7 +40,9 @@ def with_provenance(job: Job, context: RankContext) -> RankContext:
     layout = context.layout
     initial = job.builder.weights if isinstance(job.builder, ModelPytorch) else None
     is_stored = config.folder or config.checkpoints.checkpoint or config.checkpoints.source
-    has_data = job.loop is None or (job.loop.has_dataset and isinstance(job.data, DatasetData) and job.data.indexes_arrays)
+    has_data = job.loop is None or (
+        job.loop.has_dataset and isinstance(job.data, DatasetData) and job.data.indexes_arrays
+    )
     provenance = {
         "model": job.builder.name,
         "model_params": describe_params(job.builder),

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from torch.optim import Optimizer
-from nnlo.comm.torch_group import count_group_ranks
-from nnlo.tensors.structure import map_leaves
 import io
 from collections.abc import Iterator
 from functools import partial
@@ -14,14 +11,17 @@ from typing import Any, TypeGuard
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
 
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
+from nnlo.comm.torch_group import count_group_ranks
 from nnlo.errors import OptionsError
 from nnlo.model import user_code
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.tensors.named import view_bytes
 from nnlo.tensors.sharded import is_sharded
+from nnlo.tensors.structure import map_leaves
 from nnlo.torch_compat import own_buffers
 
 #: A model travels in messages of about this size.

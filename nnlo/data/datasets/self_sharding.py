@@ -6,7 +6,7 @@ import json
 import mmap
 import time
 from collections.abc import Callable, Iterator
-from itertools import count, islice
+from itertools import count
 from typing import Any
 
 import numpy as np
@@ -72,7 +72,7 @@ class FirstBatches:
     """
 
     def __init__(self, name: str) -> None:
-        self._store = dist.group.WORLD.get_group_store()  # type: ignore[union-attr]
+        self._store: Any = dist.group.WORLD.get_group_store()  # type: ignore[union-attr]
         run = self._store.add(f"nnlo/{name}/runs of {dist.get_rank()}", 1)
         self._own_key = f"nnlo/{name}/{run}/{dist.get_rank()}"
         self._keys = [f"nnlo/{name}/{run}/{rank}" for rank in (0, dist.get_world_size() - 1)]

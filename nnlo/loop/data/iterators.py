@@ -6,12 +6,12 @@ next pass gets another order, and checkpoints hold the iterator's position.
 
 from __future__ import annotations
 
-from threading import Thread
 import weakref
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
+from threading import Thread
 from typing import Any, NamedTuple
 
 from torch.utils.weak import WeakIdKeyDictionary
@@ -191,7 +191,7 @@ class Iterators:
         self.reads: Counter[str] = Counter()
         self.resumed: dict[str, list[Tree]] = {}
         self._advanced: dict[LoaderIterator, None] = {}  # since the last backward pass, by their last fetches
-        self._batches = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # by each of their tensors
+        self._batches = WeakIdKeyDictionary()  # by each of their tensors
         self._saved_sources: dict[str, list[Any]] = {}
         self._saved_draws: dict[str, Tree] | None = {}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from nnlo.data.datasets.generators import draw_base_seed, with_generator
 import copy
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence, Sized
@@ -24,7 +23,7 @@ from torch.utils.data import (
 )
 
 from nnlo.data.arrays.rows import Rows
-from nnlo.data.cut import cut_batch
+from nnlo.data.datasets.generators import draw_base_seed, with_generator
 from nnlo.data.datasets.samplers import digest_batches, without_shards
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex

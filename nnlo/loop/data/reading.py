@@ -221,7 +221,9 @@ class BatchReader:
         feed.keys = self._request_keys(plan, position, self._requested)
         self._batches = iter(self.loader)
 
-    def _request_keys(self, plan: list[BatchMetadata], start: int, requested: deque[BatchMetadata | None]) -> Iterator[Any]:
+    def _request_keys(
+        self, plan: list[BatchMetadata], start: int, requested: deque[BatchMetadata | None]
+    ) -> Iterator[Any]:
         processes = self.loader.num_workers
         position = start
         while position < len(plan):

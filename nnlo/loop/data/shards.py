@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from nnlo.data.cut import cut_batches
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from itertools import islice
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.cut import cut_batches
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.loader import mix_seed
 from nnlo.data.scheduler import find_share
-from nnlo.errors import DataError
 from nnlo.loop.data.orders import PassOrder, count_keys
-from nnlo.loop.data.reading import BatchReader, BatchMetadata
+from nnlo.loop.data.reading import BatchMetadata, BatchReader
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import count_samples
 

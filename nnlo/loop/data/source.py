@@ -2,42 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from torch import Tensor
-import sys
-from nnlo.data.cut import LEAST_PART
-from nnlo.data.datasets.generators import GeneratorPass, SharedGenerator, find_generator
-from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards
-from nnlo.data.datasets.self_sharding import FirstBatches
-from nnlo.loop.data.queue import FetchedBatch
-from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard
-from nnlo.storage.checkpoint.serialize import Tree
-from torch.utils.data import DistributedSampler
-import copy
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import cache
-from itertools import count, islice
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch import Tensor
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from nnlo.comm.torch_group import count_group_ranks
-from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.samplers import set_sampler_epoch
+from nnlo.data.cut import LEAST_PART
+from nnlo.data.datasets.generators import GeneratorPass, SharedGenerator, find_generator
+from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards, set_sampler_epoch
+from nnlo.data.datasets.self_sharding import FirstBatches
 from nnlo.data.datasets.wrappers import set_dataset_epoch
-from nnlo.data.loader import iterate_isolated, mix_seed
+from nnlo.data.loader import mix_seed
 from nnlo.data.partition import DataSplit
-from nnlo.loop.data.shards import Shard, GraphShard, EndlessShard, PartitionShard, WorkerRank, RoundRobinShard
 from nnlo.loop.data.orders import LoaderOrders, PassOrder, count_graph_batches, find_batch_sampler, find_rows
+from nnlo.loop.data.queue import FetchedBatch
 from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, is_plain
-from nnlo.runtime.rng import isolated_rng
-from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.loop.data.shards import EndlessShard, GraphShard, PartitionShard, RoundRobinShard, Shard, WorkerRank
+from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard
+from nnlo.runtime.worker_info import WorkerInfo
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import forget_iterator
-from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: The key of the first loader that is prepared to train on.
 FIRST = "0"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from nnlo.torch_compat import forget_iterator
 import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -24,6 +23,7 @@ from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import count_samples
+from nnlo.torch_compat import forget_iterator
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: A first worker that reads on without training waits so long for the others. After that, it is taken to read alone.

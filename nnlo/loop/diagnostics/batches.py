@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nnlo.comm.torch_group import count_group_ranks
 from nnlo.logs import LOG
 from nnlo.loop.data.contents import find_differences
 from nnlo.loop.data.iterators import LoaderIterator, LossBatches

@@ -6,7 +6,6 @@ mistake of the script is named where it would hang.
 
 from __future__ import annotations
 
-from nnlo.loop.data.iterators import Padding
 import gc
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,12 +19,13 @@ from torch.nn.parallel import DistributedDataParallel
 from nnlo import compatibility as terms
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import refuse
+from nnlo.loop.collectives import Collectives
+from nnlo.loop.data.iterators import Padding
 from nnlo.loop.distributed.models import find_roots
 from nnlo.loop.distributed.process_group import check_group
 from nnlo.loop.driver import RoleDriver
-from nnlo.loop.collectives import Collectives
-from nnlo.loop.rendezvous import FORWARD, STATE_DICT
 from nnlo.loop.objects import LoopObjects
+from nnlo.loop.rendezvous import FORWARD, STATE_DICT
 from nnlo.tensors.sharded import (
     has_flat_shards,
     is_data_parallel,
@@ -107,7 +107,9 @@ class Adoption:
         if options.get("compress") not in (None, "none"):
             refuse(terms.DISTRIBUTED_CODEC, kind=kind)
         if options.get("bucket_mib") is not None:
-            self.collectives.progress.warnings.warn(f"bucket_mib has no effect on a model whose gradients {kind} sends: drop it")
+            self.collectives.progress.warnings.warn(
+                f"bucket_mib has no effect on a model whose gradients {kind} sends: drop it"
+            )
         if options.get("on_worker_loss") == "continue":
             refuse(terms.DISTRIBUTED_LOSS, kind=kind)
         for name in ("save_best", "save_trainable_only"):

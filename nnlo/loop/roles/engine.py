@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from enum import Enum, auto
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from enum import Enum, auto
 from typing import Any
 
 import torch
@@ -12,7 +12,7 @@ from torch import Tensor
 
 from nnlo.comm.base import Transport
 from nnlo.data.scheduler import BatchSpan
-from nnlo.loop.handover import Handover, Stage, CheckpointStatus, MicroStep
+from nnlo.loop.handover import CheckpointStatus, Handover, MicroStep, Stage
 from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState

@@ -14,14 +14,13 @@ from torch import Tensor
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.data.scheduler import BatchSpan
-from nnlo.logs import LOG
 from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.distributed.checkpoints import save_shards
 from nnlo.loop.handover import Handover
 from nnlo.loop.objects import LARGE_ENTRIES
 from nnlo.loop.roles.averaging import GradientMean
-from nnlo.loop.roles.step_rendezvous import CALL, RECORD, Call, StepRendezvous
 from nnlo.loop.roles.engine import LoopEngine
+from nnlo.loop.roles.step_rendezvous import CALL, RECORD, Call, StepRendezvous
 from nnlo.loop.roles.sync_points import IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.manager.sharing import broadcast_tensors

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from nnlo.loop.handover import CheckpointStatus
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from nnlo.comm.base import Transport, Waitable
 from nnlo.data.scheduler import UNBOUNDED, BatchScheduler
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
+from nnlo.loop.handover import CheckpointStatus
 from nnlo.loop.logs import LOOP_SUMS, VALIDATION_PREFIX, merge_logs
 from nnlo.loop.roles.dispatcher import BatchDispatcher
 from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints

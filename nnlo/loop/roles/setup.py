@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import field
-from typing import ClassVar
-from nnlo.training.seeds import JobSeeds
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import nn
@@ -27,11 +24,11 @@ from nnlo.loop.distributed.checkpoints import check_shared_folder
 from nnlo.loop.handover import OPEN_END, Handover
 from nnlo.loop.logs import LOOP_SUMS, LoggedNames
 from nnlo.loop.optimizers import OptimizerLink
-from nnlo.loop.roles.dispatcher import Claims, BatchDispatcher
+from nnlo.loop.roles import rank_zero
+from nnlo.loop.roles.dispatcher import BatchDispatcher, Claims
 from nnlo.loop.roles.engine import AllreduceEngine, GuidedEngine, LocalStepEngine, LoopEngine, SendingEngine
 from nnlo.loop.roles.peers import AllreduceWorker, EncodingWorker, LoopCollectiveWorker, LoopNode
 from nnlo.loop.roles.progress_line import LoopProgress
-from nnlo.loop.roles import rank_zero
 from nnlo.loop.roles.resume import ScriptStates, load_script_state
 from nnlo.loop.roles.step_log import STEP_LOG_SUMS, LoopStepLog
 from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
@@ -59,6 +56,7 @@ from nnlo.torch_compat import non_persistent_buffers
 from nnlo.training.job import Job
 from nnlo.training.own_loop import Groups, OwnLoop
 from nnlo.training.recorder import EpochRecorder
+from nnlo.training.seeds import JobSeeds
 
 
 class Length(NamedTuple):
@@ -193,7 +191,9 @@ class LoopRoles(OwnLoop):
         self, transport: Transport, context: RankContext, announcer: Announcer, dispatcher: BatchDispatcher | None
     ) -> dict[type, Callable[..., Any]]:
         sync_points = IdleSyncPoints(self.length.epochs)
-        clock = rank_zero.EpochClock(context.train_data.samples if self.has_dataset and self.length.steps is None else 0)
+        clock = rank_zero.EpochClock(
+            context.train_data.samples if self.has_dataset and self.length.steps is None else 0
+        )
         if context.restored:
             sync_points.step = context.restored.master["marks"].get("step", 0)
             for entry in context.restored.history["epochs"]:
@@ -210,7 +210,9 @@ class LoopRoles(OwnLoop):
             StepLog: partial(LoopStepLog, transport, list(announcer.channels), clock.locate),
             FailureDetector: partial(rank_zero.LoopFailureDetector, links.arrived),
             ValidationScheduler: partial(rank_zero.LoopValidation, links),
-            Checkpointer: partial(rank_zero.LoopCheckpointer, lambda: self.allreduce.shard_drafts if self.allreduce else ()),
+            Checkpointer: partial(
+                rank_zero.LoopCheckpointer, lambda: self.allreduce.shard_drafts if self.allreduce else ()
+            ),
             BatchScheduler: partial(rank_zero.MicroStepScheduler, sync_points),
             PeerCoordinator: self.coordinator,
             GossipCoordinator: rank_zero.LoopGossipCoordinator,

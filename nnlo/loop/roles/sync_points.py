@@ -15,7 +15,7 @@ from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
-from nnlo.loop.handover import Handover, Stage, CheckpointStatus
+from nnlo.loop.handover import CheckpointStatus, Handover, Stage
 from nnlo.loop.optimizers import OptimizerLink, read_rate
 from nnlo.loop.roles.engine import Activity, LoopEngine, SendingEngine
 from nnlo.loop.state import LoopState

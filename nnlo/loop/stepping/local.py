@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -17,7 +17,7 @@ from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.objects import list_parameters
 from nnlo.loop.rendezvous import FOLLOW
 from nnlo.loop.roles.engine import Activity
-from nnlo.loop.roles.setup import GuidedRoles, LocalRoles, SendingRoles
+from nnlo.loop.roles.setup import GuidedRoles, LocalRoles, LoopRoles, SendingRoles
 from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.base import Stepping, Within, wrap_method
 from nnlo.torch_compat import mark_stepped
@@ -26,7 +26,7 @@ from nnlo.torch_compat import mark_stepped
 class LocalStepping(Stepping):
     """The optimizer steps, and the role exchanges the weights afterwards."""
 
-    roles: Any = LocalRoles
+    roles: ClassVar[type[LoopRoles]] = LocalRoles
 
     def begin_training(self) -> None:
         if not self.state.objects.optimizers:
@@ -62,7 +62,7 @@ class LocalStepping(Stepping):
 class GuidedStepping(LocalStepping):
     """`optimizer.step()` gives the gradient to the role, whose algorithm has the optimizer step as it needs."""
 
-    roles: Any = GuidedRoles
+    roles: ClassVar[type[LoopRoles]] = GuidedRoles
     most_steps = 1
 
     def adopt(self, optimizer: Optimizer) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from nnlo.data.datasets.self_sharding import depends_on_worker
 import copy
 import os
 import socket
@@ -24,6 +23,7 @@ from nnlo.data.cut import cut_batch
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
+from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import Batch, GeneratorLoader, SplitGeneratorLoader, mix_seed, take_samples
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
