@@ -17,7 +17,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from nnlo.errors import OptionsError, TrainingError
+import nnlo
+from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.training.callbacks import Callback
 from tests.support import loops
 from tests.support.habits.script import Variables
@@ -532,3 +533,66 @@ def body_what_a_tracker_does_not_get_is_named(comm, mode):
         run.finish()
         assert ("lacks test_acc" in "".join(warnings)) == run.is_main
         assert ("track='mlflow' records on the" in "".join(warnings)) == (run.is_main and mode == "downpour")
+
+
+class AskingStream(IterableDataset):
+    def __init__(self, shards):
+        self.shards = shards
+
+    def __iter__(self):
+        info = nnlo.get_worker_info()
+        return iter(range(info.id, 18, info.num_workers) if self.shards else range(18))
+
+
+@pytest.mark.parametrize(("shards", "processes"), [(True, 0), (True, 1), (False, 0)])
+def body_a_stream_that_asks_for_its_worker_loses_no_sample(comm, shards, processes):
+    with running(comm) as run:
+        loader = run.prepare(DataLoader(AskingStream(shards), 2, num_workers=processes), train=False)
+        for _ in range(2):
+            assert sorted(run.gather(torch.cat(list(loader))).tolist()) == list(range(18))
+
+
+def body_an_unseeded_split_is_named_without_reading_it(comm):
+    unreadable = torch.utils.data.Subset(torch.utils.data.Dataset(), range(comm.rank, comm.rank + 9))
+    with pytest.raises(DataError, match="rank 1 has other samples than rank 0"), running(comm) as run:
+        train(run, network(), DataLoader(unreadable, 3))
+
+
+@pytest.mark.parametrize("samples", [36, 38])
+def body_a_guessed_prefetch_depth_is_named_where_it_matters(comm, samples):
+    with warnings_of_nnlo() as texts, running(comm) as run:
+        model, optimizer, loader = prepare(run, batches(4, samples))
+        for batch in hold_back(loader, 1):
+            take_step(run, model, optimizer, batch)
+    assert ["batch=" in text for text in texts] == [True] * (run.is_main and samples == 38)
+
+
+def body_buffers_take_one_collective_in_a_step(comm):
+    with running(comm, transport="mpi") as run:
+        model = network(nn.BatchNorm1d(8))
+        model, optimizer = run.prepare(model, loops.plain_sgd(model))
+        sums = None
+        for _ in run.steps(3):
+            transport = run._driver.allreduce.rendezvous.transport
+            sums = transport.all_reduce = sums or mock.Mock(wraps=transport.all_reduce)
+            take_step(run, model, optimizer, draw_batch())
+    assert sums.call_count == 3 * 2
+
+
+def body_a_buffer_that_changes_after_the_step_is_averaged(comm):
+    with running(comm) as run:
+        model = network()
+        model.register_buffer("total", torch.zeros(()))
+        model, optimizer = run.prepare(model, loops.plain_sgd(model))
+        for step in run.steps(3):
+            assert model.total == step
+            take_step(run, model, optimizer, draw_batch())
+            model.total += run.worker
+
+
+def body_sums_keep_their_type(comm):
+    with running(comm) as run:
+        assert run.sum(2**60 + run.worker) == 3 * 2**60 + 3
+        assert run.sum(run.worker and 0.5) == 1
+        assert_same(run.sum(torch.arange(5000)), 3 * torch.arange(5000))
+        assert_same(run.sum(torch.tensor([True, run.is_main])), torch.tensor([3, 1]))

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from safetensors.torch import load_file, load_model
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import nnlo
 from nnlo.errors import DataError, OptionsError, TrainingError
@@ -318,3 +318,49 @@ def body_fit_does_not_shard_such_a_stream_again(comm):
     options = {"mode": "allreduce", "collective_backend": "torch", "loss": "mse", "batch": 2, "epochs": 2}
     history = nnlo.fit(nn.Linear(1, 1), GroupStream(), comm=comm, verbose=False, **options)
     assert [epoch["samples"] for epoch in history["epochs"]] == [18, 36]
+
+
+@pytest.mark.parametrize(("samples", "drop_last"), [(20, False), (14, False), (14, True)])
+def body_a_validation_keeps_the_shards_of_its_sampler(comm, samples, drop_last):
+    with warnings_of_nnlo() as warnings, running(comm) as run:
+        plain = DataLoader(range(samples), 3, sampler=DistributedSampler(range(samples), drop_last=drop_last))
+        order = list(DistributedSampler(range(samples), 1, 0))[: plain.sampler.total_size]
+        loader = run.prepare(plain, train=False)
+        own = [batch.tolist() for batch in loader]
+        assert own == [batch.tolist() for batch in plain][: 1 if len(order) == 14 and run.worker > 1 else None]
+        assert len(loader) == len(own)
+        assert torch.cat([run.gather(batch) for batch in loader]).tolist() == order
+    assert ["unprepared" in text for text in warnings] == [True] * (run.is_main and len(order) == 14)
+
+
+@pytest.mark.parametrize("kind", ["fsdp", "ddp"])
+def body_a_batch_that_all_leave_out_moves_no_weight(comm, kind):
+    with running(comm) as run:
+        model, optimizer, *_ = sharded.prepare(run, kind)
+        for step in run.steps(2):
+            before = copy.deepcopy(whole_weights(model))
+            optimizer.zero_grad()
+            run.backward(model(texts(2)).mean(), samples=1 - step)
+            optimizer.step()
+        assert_same(whole_weights(model), before)
+
+
+class CountedStream(IterableDataset):
+    reads = 0
+
+    def __iter__(self):
+        for number in range(18):
+            CountedStream.reads += 1
+            yield number
+
+
+def body_a_stream_is_read_only_as_the_script_asks(comm):
+    CountedStream.reads = 0
+    with running(comm) as run:
+        loader = run.prepare(DataLoader(CountedStream(), 2))
+        assert CountedStream.reads == 0
+        if run.is_main:
+            next(iter(loader))
+        dist.barrier()
+        assert torch.cat([run.gather(batch) for batch in loader]).tolist() == list(range(18))
+        assert CountedStream.reads == 18 + 2 * run.is_main

@@ -112,6 +112,12 @@ def test_imports_run_one_way(sources: dict[str, str]) -> None:
     assert [fault for module, source in sources.items() for fault in faults(module, source)] == []
 
 
+def test_no_two_classes_have_the_same_name(sources: dict[str, str]) -> None:
+    statements = (statement for source in sources.values() for statement in ast.parse(source).body)
+    names = Counter(statement.name for statement in statements if isinstance(statement, ast.ClassDef))
+    assert [name for name, count in names.items() if count > 1] == ["Trial"]  # both are released
+
+
 def test_no_file_is_in_an_import_circle(sources: dict[str, str]) -> None:
     assert circles(sources) == []
 

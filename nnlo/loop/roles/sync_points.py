@@ -95,7 +95,7 @@ class Announcer:
         reports = []
         for peer, channel in list(self.channels.items()):
             try:
-                reports.append(await channel.receive_tree(f"rank {peer}"))
+                reports.append(await channel.receive_tree("a worker"))
             except PeerLost:  # the coordinator finds that out on its own channels
                 del self.channels[peer]
         if reports:

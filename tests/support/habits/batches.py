@@ -1,5 +1,7 @@
 """Habits: where the batches come from."""
 
+import itertools
+
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -48,6 +50,24 @@ class Stream(Script):
 
     def make_loader(self, kind=DataLoader, **options):
         return kind(_Stream(self.dataset), self.batch_size, **options)
+
+
+class _PositionedStream(_Stream):
+    position = 0
+
+    def __iter__(self):
+        while self.position < len(self.points):
+            self.position += 1
+            yield self.points[self.position - 1]
+        self.position = 0
+
+
+class StreamWithPosition(Stream):
+    replaces = ("sampler", "length", "preview")
+    needs = ("loader", "fetching")
+
+    def make_loader(self, kind=DataLoader, **options):
+        return kind(_PositionedStream(self.dataset), self.batch_size, **options)
 
 
 class _WithoutLoader(Script):
@@ -137,9 +157,40 @@ class Prefetcher(Script):
             yield batch
 
 
+class GroupsOfBatches(Script):
+    """Fetches three batches before it trains on them."""
+
+    replaces = ("fetching", "weight", "length", "update")
+    needs = ("loader", "epochs", "known order", "step count")
+
+    def batches(self):
+        iterator = iter(super().batches())
+        while group := list(itertools.islice(iterator, 3)):
+            yield from group
+
+    def add_gradient(self, batch):
+        self.named_batch = batch
+        super().add_gradient(batch)
+        self.rows[-1] = batch[2][: self.real_samples(batch)].tolist()
+
+
+class SkippedAndConverted(Script):
+    """Holds no tensor of the first batches, which it skips, and so looks like a prefetcher."""
+
+    replaces = ("fetching", "length")
+    needs = ("loader", "epochs", "known order", "update")
+
+    def batches(self):
+        for number, batch in enumerate(super().batches()):
+            self.named_batch = batch[2]
+            batch = [part.clone() for part in batch]
+            if number >= 2 or self.progress.batches:
+                yield batch
+
+
 class LoaderForEachEpoch(Script):
     replaces = ("dataset",)
-    needs = ("loader", "epochs", "fetching", "passes")
+    needs = ("loader", "epochs", "fetching")
 
     def begin_epoch(self):
         super().begin_epoch()

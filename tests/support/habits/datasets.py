@@ -7,7 +7,7 @@ from tests.support.habits.script import Script
 
 
 class Statistics(Script):
-    needs = ("loader", "passes")
+    needs = ("loader", "filled dataset")
 
     def before_training(self):
         rows = [row for batch in self.loader for row in batch[2][: self.real_samples(batch)].tolist()]
@@ -16,7 +16,7 @@ class Statistics(Script):
 
 
 class Preview(Script):
-    needs = ("loader", "passes")
+    needs = ("loader", "preview")
 
     def before_training(self):
         if self.run.is_main:
@@ -51,6 +51,52 @@ class Shuffle(Script):
         return super().make_loader(shuffle=True, **options)
 
 
+class ShuffleByGenerator(Script):
+    replaces = ("sampler", "preview")
+    needs = ("loader",)
+
+    def make_loader(self, **options):
+        generator = torch.Generator().manual_seed(5 + self.run.worker)
+        return super().make_loader(shuffle=True, generator=generator, **options)
+
+
+class FilledInEachEpoch(Script):
+    replaces = ("dataset", "preview", "filled dataset")
+    needs = ("epochs",)
+
+    def prepare(self):
+        del self.dataset.scale
+        super().prepare()
+
+    def begin_epoch(self):
+        super().begin_epoch()
+        self.dataset.scale = 1.0
+
+
+class Download(Script):
+    def make_model(self):
+        path = self.folder / "download"
+        with self.run.main_first():
+            if not path.exists():
+                path.write_text(str(self.run.is_main))
+        assert path.read_text() == "True"
+        return super().make_model()
+
+
+class Squeeze(Script):
+    """No batch of the loader has a single sample, and the script relies on that."""
+
+    replaces = ("size",)
+    needs = ("loader",)
+
+    def count_samples(self):
+        return 4 * self.case.workers * self.case.batch_size + 2
+
+    def train_on(self, batch):
+        assert batch[0].squeeze().dim() == 2 or self.case.mode != "allreduce"
+        super().train_on(batch)
+
+
 class DropLast(Script):
     replaces = ("sampler", "size")
     needs = ("loader",)
@@ -63,7 +109,7 @@ class DropLast(Script):
 
 
 class WeightedSampler(Script):
-    replaces = ("sampler", "passes")  # each pass advances the generator
+    replaces = ("sampler", "preview")  # in torch, a preview advances the generator
     needs = ("loader",)
 
     def make_loader(self, **options):

@@ -91,6 +91,13 @@ class RangeOfEpochs(Script):
         return range(EPOCHS)
 
 
+class EpochsFromOne(Script):
+    replaces = ("loop",)
+
+    def epochs(self):
+        return (epoch - 1 for epoch in self.run.epochs(EPOCHS + 1, start=1))
+
+
 class CountedNext(Script):
     """The pass is never exhausted."""
 

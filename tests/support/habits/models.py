@@ -114,6 +114,22 @@ class Dropout(Script):
         return super().loss((F.dropout(batch[0], 0.1), *batch[1:]))
 
 
+class BatchNorm(Script):
+    replaces = ("types",)
+    needs = ("update",)
+    is_exact = False
+
+    def make_model(self):
+        model = super().make_model()
+        model[3] = nn.Sequential(nn.Unflatten(1, (1, -1)), nn.BatchNorm1d(1).double(), nn.Flatten(), nn.Tanh())
+        return model
+
+    def step(self):
+        super().step()
+        if self.case.mode == "allreduce":
+            assert len(self.run.gather(self.model[3][1].running_mean.clone()).unique()) == 1
+
+
 class ActivationCheckpointing(Script):
     replaces = ("forward",)
 

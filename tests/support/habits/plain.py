@@ -13,6 +13,7 @@ class PlainRun:
     is_main = True
 
     def __init__(self):
+        self.state = {}
         self._optimizer_steps = 0
         self._yielded_step = None
         self._entries = [defaultdict(list)]
@@ -30,9 +31,9 @@ class PlainRun:
     def _count_step(self, *_):
         self._optimizer_steps += 1
 
-    def epochs(self, count):
-        for epoch in range(count):
-            if epoch:
+    def epochs(self, count, start=0):
+        for epoch in range(start, count):
+            if epoch > start:
                 self._entries.append(defaultdict(list))
             yield epoch
 
@@ -43,8 +44,9 @@ class PlainRun:
             self._yielded_step = step
             yield step
 
-    def backward(self, loss, samples=None):
-        loss.backward()
+    def backward(self, loss, samples=None, batch=None):
+        if samples != 0:
+            loss.backward()
 
     def no_sync(self, is_active):
         return nullcontext()
@@ -52,10 +54,15 @@ class PlainRun:
     def centre(self):
         return nullcontext()
 
+    main_first = centre
+
     def barrier(self):
         pass
 
     def mean(self, value, weight=None):
+        return value
+
+    def sum(self, value):
         return value
 
     def gather(self, tensor):

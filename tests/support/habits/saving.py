@@ -6,7 +6,7 @@ import math
 import safetensors.torch
 import torch
 
-from tests.support.habits.script import Script, Variables
+from tests.support.habits.script import Script
 from tests.support.habits.validation import ValidationBySums
 
 
@@ -28,19 +28,19 @@ class Safetensors(Script):
 
 
 class BestWeights(ValidationBySums):
-    def objects(self):
-        self.best = Variables(error=math.inf, weights=copy.deepcopy(self.model.state_dict()))
-        return [*super().objects(), self.best]
+    def before_training(self):
+        self.run.state["error"] = math.inf
+        super().before_training()
 
     def end_epoch(self):
         super().end_epoch()
-        if self.val_error < self.best.error and self.epoch < 2:  # so that the best weights are not the last
-            self.best.error = self.val_error
-            self.best.weights = copy.deepcopy(self.model.state_dict())
+        if self.val_error < self.run.state["error"] and self.epoch < 2:  # so that the best weights are not the last
+            self.run.state["error"] = self.val_error
+            self.run.state["weights"] = copy.deepcopy(self.model.state_dict())
 
     def after_training(self):
-        if self.best.error < math.inf:
-            self.model.load_state_dict(self.best.weights)
+        if self.run.state["error"] < math.inf:
+            self.model.load_state_dict(self.run.state["weights"])
         super().after_training()
 
 
@@ -59,3 +59,15 @@ class OwnCheckpoint(Script):
         weights, state = torch.load(path)
         self.model.load_state_dict(weights)
         self.optimizer.load_state_dict(state)
+
+
+class FirstWorkerLoads(Script):
+    """Only the first worker has the optimizer's state before `prepare`, as under Horovod."""
+
+    needs = ("optimizer", "used parameters")
+
+    def prepare(self):
+        if self.run.is_main and self.case.mode == "allreduce":
+            for parameter in self.model.parameters():
+                self.optimizer.state[parameter]["momentum_buffer"] = 0.1 * parameter.detach()
+        super().prepare()

@@ -73,6 +73,8 @@ class Script:
     #: False if noise or rounding depends on how a batch is divided.
     is_exact = True
     tolerance = 1e-9
+    #: What `run.backward` gets as `batch`.
+    named_batch = None
 
     def __init__(self, run, case, folder, stop_at=None, replayed=None):
         self.run = run
@@ -163,7 +165,7 @@ class Script:
         return self.enumerated if self.is_plain else self.run.batch_index
 
     def real_samples(self, batch):
-        """The size of the latest batch, which is 0 for a filler."""
+        """The size of the latest batch, which is 0 for a padding batch."""
         return len(batch[0]) if self.is_plain or self.loader is None else self.run.samples
 
     def consume(self, batch):
@@ -198,7 +200,7 @@ class Script:
         return None
 
     def backward(self, loss, samples):
-        self.run.backward(loss, samples=samples)
+        self.run.backward(loss, samples=samples, batch=self.named_batch)
 
     def step(self):
         self.apply_gradient()

@@ -62,6 +62,40 @@ class Scaler(Script):
         self.scaler.update()
 
 
+class _Precision:
+    def __init__(self, scaler):
+        self.scaler = scaler
+        self.state_dict = scaler.state_dict
+        self.load_state_dict = scaler.load_state_dict
+
+
+class WrappedScaler(Scaler):
+    def objects(self):
+        return [*super().objects()[:-1], _Precision(self.scaler)]
+
+    def states(self):
+        history = self.run.finish() or {"epochs": []}
+        assert all(entry.get("loss", 0) < 100 for entry in history["epochs"])
+        return super().states()
+
+
+class BatchLeftOutByAll(Script):
+    replaces = ("weight",)
+    needs = ("applying", "update")
+
+    def weight(self, batch):
+        return 0 if self.progress.batches == 2 else None
+
+
+class GatheredLoss(Script):
+    replaces = ("weight",)
+    suits_all_modes = False
+
+    def loss(self, batch):
+        outputs = self.run.gather(self.model(batch[0]))
+        return super().loss(batch) + 0.1 * (outputs @ outputs.T).mean()
+
+
 class FusedOptimizer(Script):
     replaces = ("optimizer",)
     needs = ("used parameters",)  # torch's fused SGD starts all momenta in the same step

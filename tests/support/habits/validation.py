@@ -44,6 +44,28 @@ class ValidationWithGradients(ValidationBySums):
             return super().evaluate()
 
 
+class SumOverWorkers(ValidationBySums):
+    replaces = ("evaluation",)
+
+    def evaluate(self):
+        errors = [(error_of(self.model, batch).item(), len(batch[0])) for batch in self.val_loader]
+        count = self.run.sum(sum(size for _, size in errors))
+        assert count == self.case.val_samples and isinstance(count, int)
+        return self.run.sum(sum(error * size for error, size in errors)) / count
+
+
+class _NoisyPoints(Points):
+    def __getitem__(self, row):
+        return torch.rand(())
+
+
+class AugmentedTest(Script):
+    def after_training(self):
+        super().after_training()
+        loader = self.run.prepare(DataLoader(_NoisyPoints(12), self.batch_size, num_workers=1), train=False)
+        assert len({self.run.sum(sum(noise.sum().item() for noise in loader)) for _ in range(2)}) == 2
+
+
 class GatherEachBatch(ValidationBySums):
     replaces = ("evaluation",)
 
@@ -83,7 +105,7 @@ class ValidationOnFirstWorker(ValidationBySums):
 
 class ValidationOnTrainingLoader(ValidationBySums):
     replaces = ("evaluation",)
-    needs = ("loader", "passes", "epochs", "fetching", "processes")
+    needs = ("loader", "filled dataset", "epochs", "fetching", "processes")
 
     def evaluate(self):
         total = count = 0

@@ -6,7 +6,7 @@ from torch.utils.data import DataLoader
 import nnlo
 
 
-def test_a_validation_batch_is_not_taken_for_a_filler():
+def test_a_validation_batch_is_not_taken_for_padding():
     model = torch.nn.Linear(1, 1)
     rows = torch.ones(7, 1)
     seen = []
