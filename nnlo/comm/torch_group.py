@@ -1,4 +1,4 @@
-"""Collectives through torch.distributed: gloo, or NCCL and its like if each rank has a GPU of its own.
+"""TensorCollectives through torch.distributed: gloo, or NCCL and its like if each rank has a GPU of its own.
 
 The ranks meet at a store that the first of them opens on a free port, so that many groups can share a host. Neither
 the store nor the backends authenticate their peers, so a group on one host listens on the loopback interface only.
@@ -40,7 +40,7 @@ _POLL_SECONDS = 0.2
 COLLECTIVE_TIMEOUT = timedelta(days=365)
 
 
-class Collectives(Protocol):
+class TensorCollectives(Protocol):
     """The collectives that a group needs; a `Transport` has them too."""
 
     def all_reduce(self, memory: Tensor) -> Waitable: ...

@@ -1,6 +1,6 @@
 """The event loop of the virtual clock: it resumes ranks, carries their messages, and injects faults.
 
-Every rank is a coroutine that awaits effects (`Wait`, `Delay`, `Rendezvous`). Events run in the order of their times,
+Every rank is a coroutine that awaits effects (`Wait`, `Delay`, `GatherBytes`). Events run in the order of their times,
 and those of equal time in the order in which they were scheduled.
 """
 
@@ -55,7 +55,7 @@ class Delay(Effect[None]):
 
 
 @dataclass
-class Rendezvous(Effect[list[bytes]]):
+class GatherBytes(Effect[list[bytes]]):
     """An allgather: give `data` to the group, and get that of all its ranks."""
 
     group: VirtualGroup
@@ -209,7 +209,7 @@ class Scheduler:
         process.waiting = effect
         if isinstance(effect, Delay):
             process.cpu.run(effect.seconds, partial(self._resume, process, None))
-        elif isinstance(effect, Rendezvous):
+        elif isinstance(effect, GatherBytes):
             effect.group.contributions[process.id] = effect.data
             self._complete_rendezvous(effect.group)
         elif isinstance(effect, Pause):

@@ -26,7 +26,7 @@ from nnlo.comm.virtual.collectives import (
     transpose_rows,
     tree_broadcast,
 )
-from nnlo.comm.virtual.scheduler import Delay, Rendezvous, Scheduler, VirtualGroup, VirtualProcess, Wait
+from nnlo.comm.virtual.scheduler import Delay, GatherBytes, Scheduler, VirtualGroup, VirtualProcess, Wait
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.runtime.memory import HUGE, zeros
 
@@ -128,7 +128,7 @@ class VirtualTransport(CollectiveTransport):
         return part
 
     async def all_gather_bytes(self, data: bytes) -> list[bytes]:
-        return await Rendezvous(self.group, data)
+        return await GatherBytes(self.group, data)
 
     async def split(self, color: int | None) -> Transport | None:
         turn = self.group.rounds

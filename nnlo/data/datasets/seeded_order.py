@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, SubsetRandomSampler
 
 from nnlo.data.base import Data
+from nnlo.data.datasets.generators import draw_base_seed
 from nnlo.data.datasets.samplers import SampledEpochs, set_sampler_epoch
 from nnlo.data.datasets.wrappers import DatasetData
 
@@ -44,7 +45,7 @@ class _PlainPasses:
         """`iter(loader)` draws a seed for the loader's processes, unless they persist from the epoch before."""
         batches = iter(sampler)
         if loader.generator is not None and not (self.epoch and loader.persistent_workers):
-            torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
+            draw_base_seed(loader.generator)
         return batches
 
 

@@ -87,6 +87,7 @@ class LoaderSource:
 
     Attributes:
         passes: The number of the next pass.
+        least_part: The smallest part into which a last step is cut. A loop with `drop_last` expects whole batches.
         last_batch: The batch that was fetched last.
         spans_epochs: Whether the loop has carried a pass from one epoch into the next; None until that shows.
         caches: The tables of the dataset that have changed within a pass, and so may differ between workers.
@@ -109,6 +110,7 @@ class LoaderSource:
         self.prefetch_depth = prefetch_depth
         self.options = options
         self.passes = 0
+        self.least_part = math.inf if loader.drop_last else LEAST_PART
         self.last_batch: FetchedBatch | None = None
         self.spans_epochs: bool | None = None
         self.caches: set[str] = set()
@@ -130,11 +132,6 @@ class LoaderSource:
         """Whether a last step is left out unless it has a batch for each worker."""
         drops_last = getattr(self.loader.batch_sampler, "drop_last", False)
         return drops_last and self._is_like_torchrun and not (self.is_stream or self.options.split)
-
-    @property
-    def least_part(self) -> float:
-        """The smallest part into which a batch is cut. A loop with `drop_last` expects whole batches."""
-        return math.inf if self.loader.drop_last else LEAST_PART
 
     @property
     def kept_sampler(self) -> DistributedSampler[Any] | None:

@@ -19,6 +19,7 @@ from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.serialize import Tree, serialize
 from nnlo.storage.checkpoint.shards import SHARD_PREFIX
 from nnlo.tensors.named import as_real, find_parameter
+from nnlo.torch_compat import BATCH_NORMS
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
 
 
@@ -156,6 +157,13 @@ def _migrate_index(saved: Tree, source: LoaderSource | None, workers: int) -> in
     return 0
 
 
+def _keep_old_cut(state: LoopState) -> None:
+    """A run from before version 0.3.0 goes on with parts of one sample, which it had unless a model has BatchNorm."""
+    if not any(isinstance(layer, BATCH_NORMS) for model in state.objects.modules for layer in model.modules()):
+        for source in state.iterators.sources.values():
+            source.least_part = source.least_part if source.loader.drop_last else 1
+
+
 def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> None:
     """Load what `ScriptStates.read` has returned. Raises OptionsError if it does not fit the script."""
     module = context.module
@@ -168,6 +176,8 @@ def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> No
     if shards := saved.pop("shards"):
         load_shards(shards, state.objects, saved)
     state.load_state_dict(saved)
+    if saved["position"].get("draws") is None:
+        _keep_old_cut(state)
     for entry in saved["position"]["passes"]:
         if "index" not in entry:
             entry["index"] = _migrate_index(entry, state.iterators.sources.get(FIRST), len(saved["all_passes"]))

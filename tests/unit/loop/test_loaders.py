@@ -56,10 +56,16 @@ def list_orders(run, kind, habit, stop=None, previews=False):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("kind", LOADERS)
-@pytest.mark.parametrize("habit", ["validation", "zip", "break", "new seed", "new loader"])
+@pytest.mark.parametrize("habit", ["validation", "break", "new seed", "new loader"])
 def test_a_generator_gives_torchs_order(kind, habit):
     with running() as run:
         assert list_orders(run, kind, habit, previews=True) == list_orders(Alone(), kind, habit)
+
+
+@pytest.mark.parametrize("kind", ["shuffle", "short last batch", "subset"])
+def test_zipped_loaders_may_share_a_generator(kind):
+    with running() as run:
+        assert list_orders(run, kind, "zip", previews=True) == list_orders(Alone(), kind, "zip")
 
 
 @pytest.mark.parametrize("habit", ["validation", "zip", "new seed", "new loader"])
