@@ -10,7 +10,7 @@ from torch import Tensor
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import CollectiveTransport, Transport, Waitable
-from nnlo.comm.torch_group import Collectives, TorchGroup, create_torch_group, find_obstacle
+from nnlo.comm.torch_group import TensorCollectives, TorchGroup, create_torch_group, find_obstacle
 from nnlo.data.cut import LEAST_PART, cut_batch
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.tensors.placement import HOST
@@ -32,7 +32,7 @@ class Team:
         batch_size: The number of samples in a full batch.
     """
 
-    def __init__(self, transport: Transport, collectives: Collectives, batch_size: int) -> None:
+    def __init__(self, transport: Transport, collectives: TensorCollectives, batch_size: int) -> None:
         self.transport = transport
         self._collectives = collectives
         self._batch_size = batch_size
@@ -74,7 +74,7 @@ async def form_team(transport: Transport, job: Job, node: Node, device: torch.de
         return None
     group = await transport.split(node.worker or None)
     assert isinstance(group, CollectiveTransport | None)
-    collectives: Collectives | None = group
+    collectives: TensorCollectives | None = group
     if job.config.ranks.team_backend != "mpi":
         collectives = await _form_torch_group(transport, group, job.config.ranks.team_backend, device)
     if group and collectives:

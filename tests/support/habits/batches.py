@@ -160,8 +160,8 @@ class Prefetcher(Script):
 class GroupsOfBatches(Script):
     """Fetches three batches before it trains on them."""
 
-    replaces = ("fetching", "weight", "length", "update")
-    needs = ("loader", "epochs", "known order", "step count")
+    replaces = ("fetching", "weight", "length", "update", "step count")  # run.step goes up with a fetch
+    needs = ("loader", "epochs", "known order")
 
     def batches(self):
         iterator = iter(super().batches())
