@@ -1,4 +1,4 @@
-"""TensorCollectives through torch.distributed: gloo, or NCCL and its like if each rank has a GPU of its own.
+"""Collectives through torch.distributed: gloo, or NCCL and its like if each rank has a GPU of its own.
 
 The ranks meet at a store that the first of them opens on a free port, so that many groups can share a host. Neither
 the store nor the backends authenticate their peers, so a group on one host listens on the loopback interface only.

@@ -190,6 +190,7 @@ class Iterators:
         self.of_last_loss: list[LoaderIterator] = []
         self.reads: Counter[str] = Counter()
         self.resumed: dict[str, list[Tree]] = {}
+        self._sizes: list[int] = []  # of the batches of the last backward pass
         self._advanced: dict[LoaderIterator, None] = {}  # since the last backward pass, by their last fetches
         self._batches = WeakIdKeyDictionary()  # by each of their tensors
         self._saved_sources: dict[str, list[Any]] = {}
@@ -269,10 +270,12 @@ class Iterators:
             new = self._put_first(named, new)
         if new or not any(iterator.is_open or iterator is self.draining for iterator in self.of_last_loss):
             self.of_last_loss = list(new)
-        sizes = [named.samples] if named else []
-        sizes += [new.get(iterator, iterator.queue.taken).samples for iterator in self.of_last_loss]
+            self._sizes = [entry.samples for entry in new.values()]
         ended = self._list_ended(next(iter(new), None))
-        sizes += [left.queue.samples for left in ended if left.queue.fetched == 1 and (sizes or left.source.trains)]
+        for left in ended:
+            if left.queue.fetched == 1 and (self._sizes or left.source.trains):
+                self._sizes.append(left.queue.samples)
+        sizes = [named.samples, *self._sizes] if named else self._sizes
         if sizes:
             weight = sizes[0] if samples is None or not any(sizes) else samples
             return LossBatches(new, ended, sizes[0] or max(sizes), weight)
