@@ -66,8 +66,9 @@ def draw_case(seed):
     rng = random.Random(seed)
     habits = _draw_habits(rng, HABITS[seed % len(HABITS)])
     mode = "allreduce" if rng.random() < 0.6 else rng.choice(list(OTHER_MODES))
-    if loops.WhileTrue in habits and any(issubclass(habit, validation.ValidationBySums) for habit in habits):
-        mode = "allreduce"
+    validates = any(issubclass(habit, validation.ValidationBySums) for habit in habits)
+    if validates and {loops.WhileTrue, loops.RangeOfSteps} & set(habits):
+        mode = "allreduce"  # with unequal shares, the workers would validate in different passes
     ranks = rng.choice([1, 2, 2, 3, 3, 3])
     workers = max(1, ranks - (mode in WITH_SERVER))
     batch_size = rng.randint(2, 4)

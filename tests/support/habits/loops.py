@@ -66,8 +66,6 @@ class Cycle(Steps):
 
 
 class WhileTrue(Script):
-    """With unequal shares, its workers stop in different epochs, so it may validate only in allreduce."""
-
     replaces = ("epochs", "loop")
     can_resume = False
     declares_epochs = False
