@@ -14,7 +14,10 @@ from torch import Tensor
 
 _FURTHER_LOSS = "loss of output "
 _WEIGHT = "weight of "
-_LEAST_WEIGHT = 1e-9
+#: The weight of an update without a counted label.
+LEAST_WEIGHT = 1e-9
+#: The same for the part of a split batch, which must not show in a sum of doubles with the other parts.
+LEAST_PART_WEIGHT = 1e-18
 
 
 def weighted_sum_names(metric_names: Sequence[str], outputs: int) -> tuple[str, ...]:
@@ -33,12 +36,14 @@ def weight_index(names: Sequence[str]) -> int:
     return names.index(_WEIGHT + "loss")
 
 
-def update_weight(samples: int, sums: Sequence[float] | Tensor, index: int | None) -> float:
+def update_weight(
+    samples: int, sums: Sequence[float] | Tensor, index: int | None, least: float = LEAST_WEIGHT
+) -> float:
     """What an update counts with in a mean of gradients: its `samples`, or the sum at `index` if there is one.
 
-    An update with samples never has the weight 0, so that every mean of them is defined.
+    An update with samples has at least the weight `least`, so that every mean of them is defined.
     """
-    return samples if index is None or not samples else max(float(sums[index]), _LEAST_WEIGHT)
+    return samples if index is None or not samples else max(float(sums[index]), least)
 
 
 def compute_means(names: Sequence[str], sums: Sequence[float], samples: float) -> dict[str, float]:

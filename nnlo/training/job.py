@@ -24,7 +24,7 @@ from nnlo.data.partition import DataSplit
 from nnlo.errors import OptionsError
 from nnlo.model import Loss, Metric, ModelBuilder
 from nnlo.model.manual.trial import TrialStep, takes_optimizers
-from nnlo.model.metric_sums import weight_index
+from nnlo.model.metric_sums import LEAST_PART_WEIGHT, LEAST_WEIGHT, weight_index
 from nnlo.model.metrics import batch_metrics
 from nnlo.model.step import sum_names
 from nnlo.optim import OptimizerSpec
@@ -231,6 +231,11 @@ class Job:
     def weight_index(self) -> int | None:
         """Which of the sums is the weight of an update in means of gradients; None if that is its number of samples."""
         return weight_index(self.sum_names) if self.loop or self.loss.weighs_batches else None
+
+    @property
+    def least_weight(self) -> float:
+        """The weight in means of gradients of an update that has samples, but no counted label."""
+        return LEAST_PART_WEIGHT if self.splits_batches else LEAST_WEIGHT
 
     @property
     def sum_names(self) -> tuple[str, ...]:

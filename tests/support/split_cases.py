@@ -60,7 +60,7 @@ FIXED = {
     "in order": lambda case: case.load(),
     "drop_last": lambda case: case.load(shuffle=True, generator=case.generator, drop_last=True),
     "processes": lambda case: case.load(shuffle=True, generator=case.generator, num_workers=1, persistent_workers=True),
-    "subset": lambda case: case.load(sampler=loading.SubsetRandomSampler(range(3, 24), case.generator)),
+    "subset": lambda case: case.load(sampler=loading.SubsetRandomSampler(range(3, len(case.x)), case.generator)),
     "weighted": _load_weighted,
     "batch sampler": _load_uneven,
     "stream": lambda case: DataLoader(Stream(case.samples), case.batch),

@@ -96,12 +96,14 @@ async def _mix(transport: Transport, job: Job, context: RankContext, source: Fil
     shuffle = StreamedShuffle if has_streams else StratifiedShuffle
     window = -(-source.order.buffer // shuffle.streams)
     windows = WindowShuffle(source.order.samples, batch, window, source.order.seed)
+    # A batch joins the windows of all streams, but the statistics of BatchNorm may come from a single window.
+    joined = 1 if context.layout.buffers else shuffle.streams
     candidates = []
     for level in MIXING_LEVELS:
         edges = stretch_edges(source.index, chunk_rows, windows, level)
         redraws = not stays_in_memory
         order = shuffle(edges, batch, window, source.order.seed, redraws)
-        skew = await _measure_skew(transport, job, context, order)
+        skew = await _measure_skew(transport, job, context, order) / joined
         candidates.append((skew, level, order))
         if skew <= level.tolerance:
             break
@@ -110,7 +112,7 @@ async def _mix(transport: Transport, job: Job, context: RankContext, source: Fil
     cuts_chunks = level.reads > 1 and any(
         not 0 < rows * level.stretches <= order.buffer for rows in chunk_rows.values()
     )
-    if skew / order.streams > HARMFUL_SKEW:  # a batch joins the windows of all streams
+    if skew > HARMFUL_SKEW:
         _warn(transport, job, f"raise --shuffle-buffer, {fix}, or shuffle them once beforehand")
     elif cuts_chunks and transport.rank == 0:
         LOG.info("--train-data: sorted samples are read several times to mix them; to read faster, %s", fix)

@@ -101,6 +101,7 @@ class GradientEngine:
         self._skips_bad_batches = job.config.fault_tolerance.on_bad_file == "skip"
         self._team_wait_seconds = 0.0
         self._weight_index = job.weight_index
+        self._least_weight = job.least_weight
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
         self._step = self._make_step(job, context)
@@ -273,7 +274,7 @@ class GradientEngine:
                 self._step.gradients.mark_again()
             self._loss = 0.0
             self.missing.void()
-        return update_weight(samples, [weight], 0)
+        return update_weight(samples, [weight], 0, self._least_weight)
 
     def save_buffers(self) -> None:
         """Save the float buffers for `restore_buffers`."""

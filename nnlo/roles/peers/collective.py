@@ -250,6 +250,9 @@ class CollectiveWorker(PeerWorker):
             return replace(stats, samples=stats.non_finite, non_finite=0, poisoned_sum=True)
         return stats
 
+    def _weigh(self, samples: int, sums: Sequence[float] | Tensor) -> float:
+        return update_weight(samples, sums, self._plan.weight_index, self._job.least_weight)
+
     def _make_update(self) -> Tensor:
         return self.model.make_update()
 
@@ -264,9 +267,9 @@ class CollectiveWorker(PeerWorker):
             index = self._plan.weight_index
             weight: Any
             if self._is_on_device and index is not None:  # reading the sums would make the host wait
-                weight = update_weight(result.samples, [self._weight], 0)
+                weight = update_weight(result.samples, [self._weight], 0, self._job.least_weight)
             else:
-                weight = update_weight(result.samples, model.metric_sums, index)
+                weight = self._weigh(result.samples, model.metric_sums)
             if self._buffer_sum:
                 self._buffer_sum.samples = result.samples
             is_finite = self._reducer.submit(self._make_update(), model.arena.buffers, weight)
@@ -295,7 +298,7 @@ class CollectiveWorker(PeerWorker):
 
     async def _combine(self, stats: list[RoundStats]) -> Tensor:
         assert isinstance(self._reducer, Reducer)
-        weights: list[Any] = [update_weight(worker.samples, worker.sums, self._plan.weight_index) for worker in stats]
+        weights: list[Any] = [self._weigh(worker.samples, worker.sums) for worker in stats]
         return await self._reducer.reduce(self.model.update, weights, self.progress.version)
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:

@@ -16,7 +16,6 @@ from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport
 from nnlo.errors import TrainingError
-from nnlo.model.metric_sums import update_weight
 from nnlo.optim.closure import ClosureOptimizer
 from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.roles.compute.engine import ComputeResult
@@ -237,5 +236,5 @@ class ClosureWorker(InStepWorker):
         model = self.model
         if not samples:
             return await self._mean.average(0, model.update, 0.0, 0)
-        weight = update_weight(samples, model.metric_sums, self._plan.weight_index)
+        weight = self._weigh(samples, model.metric_sums)
         return await self._mean.average(0, model.make_update(), self._engine.loss_sum / weight, weight)

@@ -47,7 +47,7 @@ def test_any_number_of_workers_is_one_process(seed, tmp_path):
     resumed = case.fit(VirtualWorld(1 + second), **case.interrupt(VirtualWorld(1 + first)))
     assert resumed[1]["restored"]
     assert_same_training(resumed, alone)
-    fault = Fault(1 + seed % third, 1 + seed % 3, FaultKind.DIE)
+    fault = Fault(1 + seed % third, 1 + seed % 5, FaultKind.DIE)
     bereft = case.fit(VirtualWorld(1 + third, costs=Costs(compute=1e-3, notice=0.02), faults=[fault]))
     assert len(bereft[1]["lost"]) == 1
     assert_same_training(bereft, alone)
@@ -79,6 +79,13 @@ OPTIONS = {
 @pytest.mark.parametrize("name", OPTIONS)
 def test_options_mean_what_they_do_for_one_worker(name):
     assert_same_training(fit(5, **OPTIONS[name]), fit(1, mode="allreduce", split_batches=False, **OPTIONS[name]))
+
+
+@pytest.mark.parametrize("sync_every", [1, 2])
+def test_parts_without_a_counted_label_weigh_nothing(sync_every):
+    loader = DataLoader([(x, y if row in (0, 1, 10) else y * 0 - 100) for row, (x, y) in enumerate(SAMPLES)], 10)
+    options = {"loss": nn.CrossEntropyLoss(), "sync_every": sync_every}
+    torch.testing.assert_close(fit(5, loader, **options)[0], fit(1, loader, **options)[0], rtol=0, atol=1e-14)
 
 
 def test_a_manager_implies_the_mode():

@@ -17,7 +17,7 @@ from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.partition import SampleSubset
-from nnlo.data.shuffle import StratifiedShuffle, WindowShuffle
+from nnlo.data.shuffle import StratifiedShuffle, StreamedShuffle, WindowShuffle
 from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.errors import DataError
 from tests.support.jobs import Batches, cut, train_here
@@ -288,3 +288,11 @@ def test_one_warning_for_a_split_that_holds_out_whole_classes(classes, files, wa
     labels = np.arange(SAMPLES) * classes // SAMPLES
     train(H5Data(1000), write(tmp_path, files, labels), outputs=classes, train_split=0.8)
     assert caplog.text.count("--train-split holds out") == warnings
+
+
+@pytest.mark.parametrize(("samples", "batch"), [(400, 40), (401, 40), (417, 23), (100, 3), (30, 50)])
+def test_streams_give_each_sample_once(samples, batch):
+    order = StreamedShuffle(np.arange(samples + 1), batch, 7, seed=0, redraws=True)
+    pieces = [piece for k in range(order.batches) for piece in order.batch_pieces(1, k)]
+    taken = [sample for piece in pieces for sample in samples_in(order, piece.window)[piece.rows]]
+    assert sorted(taken) == list(range(samples))
