@@ -61,6 +61,10 @@ SAMPLES = "'samples' in the result of the step, with several workers"
 SMALL_BATCH = "more workers than a full batch has samples"
 OWN_SHARDS = "data that shard themselves"
 NO_ROWS = "ready batches whose first axis is not the batch size"
+UNKNOWN_SIZE = "ready batches in an own loop, without batch"
+UNSPLIT_LOSS = "run.backward() with neither a prepared loader nor run.split()"
+UNSPLIT_LOADER = "training on a further stream, batch sampler or loader of small batches, without train=True"
+NO_SPLIT = "run.split() without split_batches"
 
 # What a user's own loop may do. It is refused at the call, by `refuse`.
 FIT_OPTION = "an option of fit for the data, the loss or the optimizer"
@@ -173,6 +177,15 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(NO_ROWS,
              "--split-batches cuts ready batches along their first axis, and a batch of {samples} has an array of "
              "shape {shape}: state the true batch size and put the samples first, or give a map-style dataset"),
+        Rule(UNKNOWN_SIZE,
+             "split_batches=True cuts ready batches along their first axis: state their size by nnlo.init(batch=)"),
+        Rule(UNSPLIT_LOSS,
+             "run.backward(): with split_batches=True, take each batch from a prepared loader or from run.split(); "
+             "name it by batch= if you have kept it, or have split it under torch.no_grad()"),
+        Rule(UNSPLIT_LOADER,
+             "split_batches=True cuts the batches of this loader only for training: write run.prepare(loader, "
+             "train=True)"),
+        Rule(NO_SPLIT, "run.split() cuts a global batch: give nnlo.init() split_batches=True"),
     ),
     "Modes": (
         Rule("--local-lr | --post-local-from", without="--sync-every",

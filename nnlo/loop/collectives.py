@@ -11,9 +11,12 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.comm.agreement import try_call
-from nnlo.compatibility import MEETING_IN_STEP, UNEVEN_MEETING, refuse
+from nnlo.compatibility import MEETING_IN_STEP, NO_SPLIT, UNEVEN_MEETING, refuse
+from nnlo.data.cut import take_part
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.logs import announce
+from nnlo.loop.data.queue import BatchQueue
+from nnlo.loop.data.split import count_rows
 from nnlo.loop.diagnostics.steps import StepWarnings
 from nnlo.loop.distributed.models import load_on_device
 from nnlo.loop.gathering import GatheredRows, join_rows
@@ -26,6 +29,7 @@ from nnlo.loop.rendezvous import FOLLOW, START
 from nnlo.reporting.loggers.progress import metric_parts
 from nnlo.roles.peers.sync_norm import normalize
 from nnlo.storage.checkpoint.serialize import Tree, save_to_bytes
+from nnlo.tensors.structure import map_tensors
 from nnlo.training.recorder import NON_METRIC_KEYS
 
 #: A longer tensor is summed by an all-reduce, whose bytes do not grow with the workers.
@@ -105,6 +109,28 @@ class Collectives:
         if is_first or data is None:
             return value
         return load_on_device(data.numpy().tobytes(), self.driver.device)
+
+    def split(self, batch: Any) -> Any:
+        """See `Run.split`."""
+        splitter = self.fetcher.splitter or refuse(NO_SPLIT)
+        iterators = self.state.iterators
+        if self.driver.worker.world_size > 1:  # a view would travel with all of its storage
+            first = self.broadcast(map_tensors(batch, lambda tensor: tensor.detach().clone()), "calls run.split()")
+            batch = first if self.driver.worker.rank else batch
+        worker = self.driver.worker
+        samples = count_rows(batch)
+        if torch.is_grad_enabled():
+            splitter.drawn_size = max(splitter.drawn_size, splitter.ready_size or samples)
+            metadata = splitter.describe_part(samples, splitter.drawn_size, worker)
+            assert metadata.rows is not None
+            part = take_part(batch, metadata.rows, samples)
+            iterators.drawn.is_advanced = True
+            iterators.append(iterators.drawn, part, metadata)
+        else:
+            full = max(samples, worker.world_size)
+            part = take_part(batch, splitter.cut(samples, full, worker)[worker.rank], samples)
+            iterators.append(BatchQueue(), part, splitter.describe_part(samples, full, worker))
+        return part
 
     def run_together(self, call: str, work: Callable[[], None]) -> None:
         """Do `work` once all workers make this call. If it fails on one worker, all raise its error."""
@@ -187,7 +213,7 @@ class Collectives:
     def normalize(self, layer: nn.SyncBatchNorm, x: Tensor) -> Tensor:
         """The forward pass of a prepared `SyncBatchNorm`, which is synchronised where the script may be training."""
         iterator = self.fetcher.find_reading() or self.fetcher.find_training()
-        may_have_batch = iterator is not None or self.fetcher.first is None
+        may_have_batch = iterator is not None or self.fetcher.first is None or self.state.iterators.drawn.waiting
         may_train = (iterator is not None and iterator.source.trains) or (may_have_batch and torch.is_grad_enabled())
         if not (layer.training and self.rendezvous.is_lockstep and may_train):
             return type(layer).forward(layer, x)
@@ -196,7 +222,7 @@ class Collectives:
             return torch.stack([answer.value for answer in self.exchange("runs a SyncBatchNorm", values)]).sum(0)
 
         self.state.has_gathered = True
-        return normalize(layer, x, iterator is None or iterator.current.samples > 0, add_up, add_up)
+        return normalize(layer, x, not self.state.iterators.is_padding(iterator), add_up, add_up)
 
     # Logs.
 
@@ -223,7 +249,7 @@ class Collectives:
         elif is_validation and state.iterators.unjoined is not None:
             weight = state.iterators.unjoined.queue.samples
         elif not is_validation:
-            weight = self.fetcher.count_samples() or 1
+            weight = self.fetcher.count_samples() or int(not state.iterators.drawn.fetched)
         self.warnings.check_log(name)
         state.logs.add(name, number, weight)
         is_of_step = iterator.source.trains if iterator else self._handover.stage is Stage.TRAINING

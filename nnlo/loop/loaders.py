@@ -11,12 +11,14 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
+import numpy as np
 import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
 from nnlo.comm.torch_group import count_group_ranks
-from nnlo.compatibility import OTHER_SPLIT, refuse
+from nnlo.compatibility import OTHER_SPLIT, OWN_SHARDS, UNSPLIT_LOADER, UNSPLIT_LOSS, refuse
+from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches, Padding, Use
 from nnlo.loop.data.orders import find_rows
@@ -28,6 +30,8 @@ from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.engine import Activity
+from nnlo.resolve.keywords import name_keywords_in_errors
+from nnlo.resolve.training import training_options
 from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.named import parameter_dtype
@@ -94,6 +98,7 @@ class Fetcher:
 
     Attributes:
         first: The first loader that is prepared to train on.
+        splitter: Cuts every batch, with `split_batches`; else None.
     """
 
     def __init__(self, progress: Progress, options: ShardingOptions) -> None:
@@ -105,6 +110,7 @@ class Fetcher:
         self._rendezvous = progress.rendezvous
         self._warnings = progress.warnings
         self._options = options
+        self.splitter = options.splitter
         self._thread = threading.current_thread()
         self._prepared: Counter[str] = Counter()
         self._unbegun: WeakSet[LoaderIterator] = WeakSet()
@@ -125,6 +131,8 @@ class Fetcher:
         key = FIRST if is_first else f"{moment}, {self._prepared[moment]}"
         source = LoaderSource(loader, key, is_first or trains, ahead, self._options, self._driver.is_like_torchrun)
         if is_first:
+            if self.splitter and source.batch_size and self.splitter.ready_size not in (None, source.batch_size):
+                raise OptionsError(f"the loader has batch_size={source.batch_size}: drop nnlo.init()'s batch=")
             self.first = source
             source.set_epoch(0)
         source.follow_group(self._driver.worker.world_size, is_scripts=self._driver.has_scripts_group)
@@ -167,7 +175,9 @@ class Fetcher:
         if source is not None:
             return source.last_batch.samples if source.last_batch else 0
         repeated = self._iterators.repeated
-        return repeated.queue.largest if repeated else 0
+        if repeated and not self._iterators.drawn.fetched:
+            return repeated.queue.largest
+        return self._iterators.drawn.find_current(0).samples
 
     # The start of a pass.
 
@@ -180,15 +190,17 @@ class Fetcher:
 
     def _yield_batches(self, iterator: LoaderIterator, partners: int) -> Iterator[Any]:
         self._unbegun.discard(iterator)
-        self._begin(iterator, partners)
+        with name_keywords_in_errors(training_options):
+            self._begin(iterator, partners)
         # A loop over a plain range draws the random numbers of its first step before it calls nnlo.
         may_start = self._handover.stage is Stage.SETUP and iterator.source is self.first and not iterator.is_threaded
         if may_start and self._state.objects.modules:
             self._progress.seeding.use_workers()
         self._open[iterator] = None
         try:
-            while batches := self._fetch(iterator):
-                yield batches.pop()
+            with name_keywords_in_errors(training_options):
+                while batches := self._fetch(iterator):
+                    yield batches.pop()
         finally:
             del self._open[iterator]
             if iterator.is_open:
@@ -259,6 +271,8 @@ class Fetcher:
         shard = iterator.shard
         old_size = saved.get("batch_size")
         if old_size and source.batch_size not in (0, old_size):
+            if shard.is_split:
+                raise OptionsError(f"restore: its run had a global batch of {old_size}: give the loader that size")
             shard.load_state_dict(shard.convert_states(saved["all"], old_size, source.batch_size), None)
         else:
             shard.load_state_dict(saved["all"], saved["own"])
@@ -295,7 +309,7 @@ class Fetcher:
 
     def _fetch(self, iterator: LoaderIterator) -> list[Any]:
         """The next batch in a list, so that no variable holds it. The list is empty at the end of the pass."""
-        workers = iterator.shard.worker.world_size
+        workers = 1 if iterator.shard.is_split else iterator.shard.worker.world_size
         step_batches = workers if self._rendezvous.is_lockstep or workers == 1 else None
         while True:
             if not iterator.is_threaded:
@@ -307,7 +321,7 @@ class Fetcher:
             if taken is not None:
                 batch, metadata = taken
                 batch = batch if self._driver.device.type == "cpu" else to_device(batch, self._driver.device)
-                self._iterators.append(iterator, batch, metadata)
+                iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
                 return [batch]
             if not self._end(iterator):
                 return []
@@ -391,6 +405,8 @@ class Fetcher:
 
     def train_on(self, batches: LossBatches) -> None:
         """A backward pass takes these batches."""
+        if self.splitter:
+            self._check_split(batches)
         new = [iterator for iterator in batches.new if not iterator.is_trained]
         for iterator in new:
             if iterator.source.prefetch_depth is None and not iterator.is_threaded:
@@ -404,6 +420,18 @@ class Fetcher:
         self._has_trained = True
         for iterator in () if self._progress.is_halted else new:
             self._begin_training(iterator, is_alone=len(batches.new) == 1)
+
+    def _check_split(self, batches: LossBatches) -> None:
+        """Raises OptionsError unless the workers have parts of the same batches."""
+        if not batches.is_known:
+            refuse(UNSPLIT_LOSS)
+        for iterator in batches.new:
+            if not iterator.shard.is_split:
+                refuse(UNSPLIT_LOADER)
+            if not (iterator.is_trained or self._progress.is_halted):
+                answers = self._rendezvous.exchange("begins a pass", iterator.shard.describe_order(), iterator)
+                if not np.allclose([answer.value for answer in answers], answers[0].value, rtol=1e-4):
+                    refuse(OWN_SHARDS, fault="a prepared loader yields other batches on each worker")
 
     def _begin_training(self, iterator: LoaderIterator, is_alone: bool) -> None:
         source = iterator.source

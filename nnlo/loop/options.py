@@ -12,6 +12,7 @@ from nnlo.compatibility import FIT_OPTION, LOOP_ACCUMULATION, OWN_STEPS, refuse
 from nnlo.data.partition import DataSplit
 from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.data.source import ShardingOptions
+from nnlo.loop.data.split import Splitter
 from nnlo.loop.optimizers import make_cloner
 from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -30,7 +31,7 @@ _TAKEN = {
     *(name for section in _SECTIONS for name in option_names(section)),
     *("mode", "epochs", "rounds", "seed", "early_stopping", "target_metric", "max_bad_updates", "data_split"),
     *("device", "max_gpus", "master_gpu", "deterministic", "n_servers", "master_trains", "collective_backend"),
-    *("wait", "transport", "on_worker_loss", "stall_timeout", "min_workers"),
+    *("wait", "transport", "on_worker_loss", "stall_timeout", "min_workers", "split_batches"),
 } - {"dry_run", "snapshots_per_epoch", "log_lr"}
 
 _OF_OPTIMIZER = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "elastic_momentum", "gem_lr")
@@ -50,6 +51,8 @@ _INSTEAD = {
 def check_options(options: dict[str, Any]) -> None:
     """Raises OptionsError for an option that a loop does not take."""
     for name in options:
+        if name == "batch" and options.get("split_batches") and isinstance(options[name], int):
+            continue
         if name in _INSTEAD or not (name in _TAKEN or modes_with_option(name)):
             refuse(FIT_OPTION, option=name, fix=_INSTEAD.get(name, "drop it"))
     if options["mode"] == "allreduce" and options.get("sync_every", 1) != 1:
@@ -62,7 +65,8 @@ def choose_sharding(options: dict[str, Any], algorithm: Algorithm, worker: Worke
     split = DataSplit.of(options.get("data_split", "even" if on_graph else "shared"))
     has_parts = on_graph or split.name != "shared"
     graph_batches = algorithm.sync_every if on_graph else 0
-    return ShardingOptions(split if has_parts else None, worker, graph_batches)
+    splitter = Splitter(options.get("batch")) if options.get("split_batches") else None
+    return ShardingOptions(split if has_parts else None, worker, graph_batches, splitter)
 
 
 def describe_optimizer(mode: str, optimizer: Optimizer, module: torch.nn.Module) -> dict[str, Any]:

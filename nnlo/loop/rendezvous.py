@@ -187,7 +187,7 @@ class Rendezvous:
 
     def _describe(self, call: str, value: Tree, is_resumable: bool, iterator: LoaderIterator | None) -> Answer:
         group = self.driver.group
-        samples = 1 if iterator is None else iterator.current.samples
+        samples = iterator.current.samples if iterator else int(not self.state.iterators.is_padding(None))
         logs = self.state.logs.read() if self.driver.handover.stage is Stage.DONE else {}
         peer = group.transport.id if group else 0
         return Answer(peer, call, value, name_loader(iterator), samples, is_resumable, self.warnings.has_read, logs)

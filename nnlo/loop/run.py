@@ -39,13 +39,14 @@ from nnlo.loop.state import LoopState
 from nnlo.loop.stepping.averaged import AveragedStepping
 from nnlo.loop.stepping.base import Stepping
 from nnlo.loop.stepping.local import GuidedStepping, LocalStepping, SentStepping
+from nnlo.loop.stepping.split import SplitStepping
 from nnlo.loop.weight_files import read_weights, save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
 from nnlo.options import build_options
 from nnlo.resolve.in_trial import adapt_to_trial
-from nnlo.resolve.keywords import name_keywords
+from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.structure import map_leaves
@@ -82,6 +83,8 @@ def init(
             `DistributedDataParallel` and collectives of your own. A group that the script has started is used.
         **options: Those of `fit` that are not about the data, the loss or the optimizer: `mode`, which is
             "allreduce" by default, the options of that mode, `checkpoint`, `restore`, `device`, `output` and others.
+            With `split_batches=True`, a loader's batch is the global batch, and any number of workers gives the weights
+            of one process. `batch` then states the size of ready batches, as of a loader with `batch_size=None`.
 
     Returns:
         The run. An earlier one of this process is finished first.
@@ -124,9 +127,9 @@ def init(
     return Run(choose_comm(comm), options, {"callbacks": callbacks, "verbose": verbose}, process_group)
 
 
-def _choose_stepping(algorithm: Algorithm) -> type[Stepping]:
+def _choose_stepping(algorithm: Algorithm, splits_batches: bool) -> type[Stepping]:
     if isinstance(algorithm, Allreduce):
-        return AveragedStepping
+        return SplitStepping if splits_batches else AveragedStepping
     if algorithm.worker_optimizer is not None:
         return LocalStepping
     return GuidedStepping if algorithm.pattern is Pattern.GOSSIP else SentStepping
@@ -163,7 +166,7 @@ class Run:
         state = self._state = LoopState()
         group_timeout = build_options(FaultToleranceArguments, options).stall_timeout if process_group else None
         driver = RoleDriver(self._world, topology, devices, state.objects, self._build_manager, group_timeout)
-        stepping = _choose_stepping(algo.algorithm)
+        stepping = _choose_stepping(algo.algorithm, options.get("split_batches", False))
         warnings = BatchWarnings(driver, state, "checkpoint" in options)
         rendezvous = Rendezvous(driver, state, warnings, stepping.is_lockstep)
         seeding = Seeding(options.get("seed"), driver.stream, state.objects)
@@ -214,7 +217,7 @@ class Run:
 
     @property
     def samples(self) -> int:
-        """The samples in the current batch of a prepared loader; 0 without one, and for a padding batch."""
+        """The samples in the current batch of a prepared loader or `split`; 0 without one, and for a padding batch."""
         return self._fetcher.count_samples()
 
     @property
@@ -237,6 +240,7 @@ class Run:
             return iterator.current.index
         return self._progress.micro_steps - (self._driver.handover.micro_step is not None)
 
+    @name_keywords_in_errors(training_options)
     def prepare(self, *objects: Any, train: bool | None = None, ahead: int | None = None) -> Any:
         """Make objects a part of the run. All workers call this, at any time and as often as needed.
 
@@ -303,6 +307,7 @@ class Run:
         loop = StepLoop(self._progress, 0, OPEN_END if count is None else count, finish)
         return LoopNumbers(self._progress, loop.run(), self._left_loops)
 
+    @name_keywords_in_errors(training_options)
     def backward(
         self, loss: Tensor, samples: float | Tensor | None = None, *, batch: Any = None, **keywords: Any
     ) -> None:
@@ -320,6 +325,27 @@ class Run:
             OptionsError: If the script has ended the training.
         """
         self._stepping.backward(loss, None if samples is None else float(samples), batch, keywords)
+
+    @name_keywords_in_errors(training_options)
+    def split(self, batch: T) -> T:
+        """With `split_batches`, this worker's part of the first worker's batch; all workers have to call this.
+
+        The next `backward` counts by the size of the part. If a short batch leaves a worker no samples, the worker
+        gets a padding batch, or under `torch.no_grad()` an empty part.
+
+        Args:
+            batch: Indices, or tensors and arrays in any structure, with the samples along their first axis. They are
+                sent to all workers, so indices are cheaper.
+
+        Raises:
+            OptionsError: Without `split_batches`, and if the first axes differ.
+
+        Example:
+            >>> rows = run.split(torch.randint(len(x), (64,)))
+            >>> run.backward(F.cross_entropy(model(x[rows]), y[rows]))
+        """
+        part: T = self._collectives.split(batch)
+        return part
 
     @contextmanager
     def no_sync(self, is_active: bool = True) -> Iterator[None]:

@@ -17,7 +17,7 @@ from nnlo.model import user_code
 from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
 from nnlo.tensors.structure import map_leaves
 
-_POSITION = ("step", "phase", "first_epoch", "first_step", "is_within_epoch", "start")
+_POSITION = ("step", "phase", "first_epoch", "first_step", "is_within_epoch", "start", "backward_passes")
 
 
 class Gradients(Enum):
@@ -46,6 +46,7 @@ class LoopState:
         first_epoch: The epoch at which the phase has begun.
         first_step: The step at which the phase has begun.
         start: The `start` that the phase has given `Run.epochs`.
+        backward_passes: The backward passes since the first `Run.split`.
         is_within_epoch: Whether the script has trained in this epoch.
         epoch_random: The random state with which this epoch of `Run.epochs` has begun, for its first lines to repeat.
         gradients: What the backward passes since the last step have left.
@@ -65,6 +66,7 @@ class LoopState:
     first_epoch: int = 0
     first_step: int = 0
     start: int = 0
+    backward_passes: int = 0
     is_within_epoch: bool = False
     epoch_random: Tree = None
     gradients: Gradients = Gradients.CLEAN

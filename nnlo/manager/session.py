@@ -306,11 +306,7 @@ class Session:
             sizes += f", {context.train_data.samples:,} training samples"
         if context.val_data and context.val_data.samples:
             sizes += f", {context.val_data.samples:,} to validate on"
-        steps = (
-            job.loop.describe_length(job.topology.workers)
-            if job.loop
-            else describe_epoch_steps(job, context.train_data)
-        )
+        steps = job.loop.describe_length() if job.loop else describe_epoch_steps(job, context.train_data)
         batch = describe_global_batch(job, context.train_data)
         name = adapter_of(context.module).display_name(job.builder.name)
         summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, batch, steps]))

@@ -63,10 +63,18 @@ def name_keywords(list_options: Callable[[], OptionSet]) -> Iterator[None]:
 
     LOG.addFilter(rewrite)
     try:
+        with name_keywords_in_errors(list_options):
+            yield
+    finally:
+        LOG.removeFilter(rewrite)
+
+
+@contextmanager
+def name_keywords_in_errors(list_options: Callable[[], OptionSet]) -> Iterator[None]:
+    """As `name_keywords`, for errors alone."""
+    try:
         yield
     except NnloError as error:
         options = list_options()
         error.args = tuple(spell_as_keywords(part, options) if isinstance(part, str) else part for part in error.args)
         raise
-    finally:
-        LOG.removeFilter(rewrite)

@@ -59,7 +59,7 @@ class OwnLoop(ABC):
         """What training changes in the model, apart from the optimizers' steps."""
 
     @abstractmethod
-    def describe_length(self, workers: int) -> str:
+    def describe_length(self) -> str:
         """The steps of the run or of an epoch in words, as far as they are known."""
 
     @abstractmethod

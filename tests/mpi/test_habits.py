@@ -1,5 +1,6 @@
-"""Own loops that are composed of common habits, on one to three real ranks, against plain torch."""
+"""Own loops that are composed of common habits, on one to five real ranks, against plain torch."""
 
 from tests.mpi.bodies import bodies_test
 
 test_habits = bodies_test("bodies_habits.py", ranks=(3,), seconds=90.0, others=())
+test_split = bodies_test("bodies_loop_split.py", ranks=(5,), seconds=90.0, others=())

@@ -78,3 +78,10 @@ def test_an_evaluation_that_loses_a_worker_is_named(tmp_path):
 def test_the_loss_of_rank_zero_ends_the_job(tmp_path):
     result = run_script(tmp_path, "allreduce", 0, "SIGKILL", mpi="openmpi", flags=("--with-ft", "ulfm"))
     assert "rank 0 is lost" in result.stderr and not (tmp_path / "result.json").exists(), result
+
+
+@pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
+@pytest.mark.parametrize("kind", ["dataset", "stream", "drawn"])
+def test_split_batches_stay_the_same_training_without_a_lost_worker(kind):
+    result = launch(3, [str(SCRIPT.with_name("split_loop.py")), kind], mpi="openmpi", flags=("--with-ft", "ulfm"))
+    assert result.code == 0 and "2 workers have the weights of one process" in result.stdout, result

@@ -62,6 +62,7 @@ class LoaderIterator:
         thread: The thread that fetches, if that is not the script's.
         earlier_reads: The passes over the same loader that have begun before this pass in its epoch.
         depth_at_join: The prefetch depth when the script first joined or logged a result; None before that.
+        stepped: The shard's position after the batches of the last optimizer step.
         contents: The dataset when training on the pass began, to compare with other workers and a resumed run.
     """
 
@@ -76,6 +77,7 @@ class LoaderIterator:
     thread: Thread | None = None
     earlier_reads: int = 0
     depth_at_join: int | None = None
+    stepped: int = 0
     contents: Contents = field(default_factory=dict)
 
     @property
@@ -157,12 +159,14 @@ class LossBatches(NamedTuple):
         ended: Iterators that the script has read and left since the last backward pass, as `next(iter(loader))`.
         samples: What the history counts.
         weight: What the loss counts with, in means over the workers.
+        is_known: Whether the batches are from a prepared loader or from `Run.split`.
     """
 
     new: dict[LoaderIterator, FetchedBatch]
     ended: list[LoaderIterator]
     samples: int
     weight: float
+    is_known: bool = True
 
 
 class Iterators:
@@ -176,6 +180,7 @@ class Iterators:
         draining: The exhausted iterator whose batch a prefetcher has given the script, until the next fetch.
         unjoined: The last iterator that was only read, to its end, as long as its results have not been joined.
         of_last_loss: The iterators of the last backward pass.
+        drawn: The parts that `Run.split` has returned, other than in an evaluation.
         reads: How many passes over each loader have begun in this epoch.
         resumed: For each loader, the saved positions from which passes go on.
     """
@@ -188,6 +193,7 @@ class Iterators:
         self.draining: LoaderIterator | None = None
         self.unjoined: LoaderIterator | None = None
         self.of_last_loss: list[LoaderIterator] = []
+        self.drawn = BatchQueue()
         self.reads: Counter[str] = Counter()
         self.resumed: dict[str, list[Tree]] = {}
         self._sizes: list[int] = []  # of the batches of the last backward pass
@@ -219,12 +225,13 @@ class Iterators:
         self._advanced.pop(iterator, None)
         self._advanced[iterator] = None
 
-    def append(self, iterator: LoaderIterator, batch: Any, metadata: BatchMetadata) -> None:
+    def append(self, queue: BatchQueue, batch: Any, metadata: BatchMetadata) -> FetchedBatch:
         """The script gets this batch."""
         arrays = list_arrays(batch)
-        iterator.source.last_batch = iterator.queue.append(batch, arrays, metadata.samples, metadata.share)
+        entry = queue.append(batch, arrays, metadata.samples, metadata.share)
         for array in arrays:
-            self._batches[array] = iterator.source.last_batch
+            self._batches[array] = entry
+        return entry
 
     def forget_reading(self, keeps_training_loaders: bool = True) -> None:
         """A new micro-step begins, to which batches that were only read before it do not belong."""
@@ -276,6 +283,8 @@ class Iterators:
             if left.queue.fetched == 1 and (self._sizes or left.source.trains):
                 self._sizes.append(left.queue.samples)
         sizes = [named.samples, *self._sizes] if named else self._sizes
+        if not sizes and self.drawn.fetched:
+            sizes = [self.drawn.find_current(0).samples]
         if sizes:
             weight = sizes[0] if samples is None or not any(sizes) else samples
             return LossBatches(new, ended, sizes[0] or max(sizes), weight)
@@ -285,8 +294,8 @@ class Iterators:
             size = repeated.queue.largest
             weight = size if repeated.source.batch_size else 1
         if samples is None:
-            return LossBatches(new, ended, size, weight)
-        return LossBatches(new, ended, max(1, round(samples)), samples)
+            return LossBatches(new, ended, size, weight, bool(repeated))
+        return LossBatches(new, ended, max(1, round(samples)), samples, bool(repeated))
 
     def _identify(self, batch: Any) -> FetchedBatch:
         """The batch that an object is or belongs to. A tensor that all batches share names the newest, and loses."""
@@ -342,10 +351,24 @@ class Iterators:
         if self.unjoined and (self.unjoined.is_trained or (self.unjoined.source.trains and not batches.new)):
             self.unjoined = None  # the script trains on `list(loader)`
 
+    def note_step(self) -> None:
+        """An optimizer has stepped for all batches that were taken."""
+        for iterator in self.trained:
+            iterator.stepped = iterator.shard.position - len(iterator.queue.waiting)
+        if self.drawn.waiting:
+            self.drawn.take(self.drawn.waiting[-1])
+
+    def is_padding(self, iterator: LoaderIterator | None) -> bool:
+        """Whether the current batch of an iterator is a padding batch; without one, the batch of `Run.split`."""
+        if iterator is not None:
+            return not iterator.current.samples
+        return bool(self.drawn.waiting) and not self.drawn.waiting[-1].samples
+
     def begin_training(self, iterator: LoaderIterator, partners: Sequence[LoaderIterator] = ()) -> None:
         """Count an iterator as trained. It replaces earlier iterators over its loader, except its `partners`."""
         source = iterator.source
         iterator.use = Use.TRAINING
+        iterator.stepped = max(0, iterator.shard.position - len(iterator.queue.waiting) - 1)
         source.trains = True
         source.count_training(iterator.seeds)
         self.resumed.pop(source.key, None)

@@ -51,8 +51,10 @@ class Shard(ABC):
     Attributes:
         worker: This worker among those that share the pass.
         position: The batches that this worker has taken.
+        is_split: Whether the worker gets a part of every batch.
     """
 
+    is_split = False
     worker: WorkerRank
     position = 0
 
@@ -128,6 +130,11 @@ class MapShard(Shard):
     def has_equal_batches(self) -> bool:
         return self.has_equal_counts and all(metadata.share == 1 for metadata in self._plan)
 
+    def describe_order(self) -> list[float]:
+        batches = self._order.batches[:: len(self._order.batches) // _COMPARED_BATCHES + 1]
+        digest = digest_batches([keys if np.iterable(keys) else [keys] for keys in batches])
+        return [*digest.to_bytes(4), *len(self._order.batches).to_bytes(8)]
+
     def _count(self, number: int) -> int:
         return count_keys(self._order.batches[number])
 
@@ -145,7 +152,7 @@ class MapShard(Shard):
         batch = self._reader.read(self._plan, self.position)
         metadata = self._plan[self.position]
         self.position += 1
-        if metadata.samples == 1 and self._reader.original.batch_sampler is None:
+        if metadata.samples == 1 and metadata.rows is None and self._reader.original.batch_sampler is None:
             metadata = metadata._replace(samples=count_samples(batch))
         return batch, metadata
 
@@ -190,11 +197,6 @@ class RoundRobinShard(MapShard):
     @property
     def has_equal_counts(self) -> bool:
         return self._in_turn is None and len(self._pool) % self.worker.world_size == 0
-
-    def describe_order(self) -> list[float]:
-        batches = self._order.batches[:: len(self._order.batches) // _COMPARED_BATCHES + 1]
-        digest = digest_batches([keys if np.iterable(keys) else [keys] for keys in batches])
-        return [*digest.to_bytes(4), *len(self._order.batches).to_bytes(8)]
 
     def cut_last_step(self, least: float) -> None:
         self._least = least

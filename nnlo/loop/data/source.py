@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from nnlo.comm.torch_group import count_group_ranks
+from nnlo.compatibility import OWN_SHARDS, UNKNOWN_SIZE, refuse
 from nnlo.data.cut import LEAST_PART
 from nnlo.data.datasets.generators import GeneratorPass, SharedGenerator, find_generator
 from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards, set_sampler_epoch
@@ -25,6 +26,7 @@ from nnlo.loop.data.orders import LoaderOrders, PassOrder, count_graph_batches, 
 from nnlo.loop.data.queue import FetchedBatch
 from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, is_plain
 from nnlo.loop.data.shards import EndlessShard, GraphShard, PartitionShard, RoundRobinShard, Shard, WorkerRank
+from nnlo.loop.data.split import RowsShard, SplitShard, Splitter
 from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard
 from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
@@ -38,17 +40,19 @@ _ALL_BATCHES = 1 << 22
 
 @dataclass(frozen=True)
 class ShardingOptions:
-    """How the mode shares the samples of the first training loader.
+    """How the workers share the batches.
 
     Attributes:
-        split: Gives each worker a part of its own; None if workers take the batches in turn.
+        split: Gives each worker its own part of the first loader; None if workers take the batches in turn.
         worker: This worker's part, which stays the same when others are lost.
         graph_batches: On a graph, the batches of a round; else 0.
+        splitter: Cuts every batch, with `split_batches`; else None.
     """
 
     split: DataSplit | None
     worker: WorkerRank
     graph_batches: int
+    splitter: Splitter | None
 
 
 @dataclass
@@ -118,7 +122,7 @@ class LoaderSource:
         self.sharding = SelfSharding(loader.dataset)
         self.generator: SharedGenerator | None = None
         self.first_generator: torch.Generator | None = None
-        self._is_like_torchrun = is_like_torchrun
+        self._is_like_torchrun = is_like_torchrun and not options.splitter
         self._evaluated: dict[int, tuple[int, int]] = {}  # by the number of the pass
         self._copy: tuple[DataLoader[Any], Feed] | None = None
 
@@ -126,6 +130,12 @@ class LoaderSource:
     def is_stream(self) -> bool:
         """Whether the batches are known only by reading them."""
         return isinstance(self.loader.dataset, IterableDataset) or self.sharding.kind is Sharding.BY_GROUP
+
+    @property
+    def splitter(self) -> Splitter | None:
+        """What cuts this loader's batches. An evaluation takes whole batches in turn, unless they are easy to cut."""
+        has_parts = not self.is_stream and self.batch_size >= LEAST_PART * self.options.worker.world_size
+        return self.options.splitter if self.trains or has_parts else None
 
     @property
     def drops_last_step(self) -> bool:
@@ -149,7 +159,7 @@ class LoaderSource:
     def count_batches(self, worker: WorkerRank) -> int:
         """The batches of this worker; for training, the most that any worker gets."""
         batches = len(self.loader if self.is_stream else find_batch_sampler(self.loader))
-        if self.sharding.kind is Sharding.BY_GROUP:
+        if self.splitter or self.sharding.kind is Sharding.BY_GROUP:
             return batches
         if self.drops_last_step:
             return batches // worker.world_size
@@ -274,25 +284,49 @@ class LoaderSource:
             dtype: The model's type, which the first training loader gives to floats of numpy.
             may_seed: False on the thread of a prefetcher, which shares the global generators with the training.
         """
-        is_first = self.key == FIRST
         worker = WorkerRank(info.id, info.num_workers)
-        numpy_dtype = dtype if is_first else None
-        split = self.options.split if is_first else None
+        splitter = self.splitter
+        if splitter and self.sharding.has_own_batches:
+            refuse(OWN_SHARDS, fault="the training data shard themselves")
         evaluations, noise = seeds.evaluated or (0, 0)
-        seed = seeds.seed if is_first else mix_seed(seeds.seed, *self.key.encode())
+        seed = seeds.seed if self.key == FIRST else mix_seed(seeds.seed, *self.key.encode())
         seed = mix_seed(seed, evaluations) if evaluations else seed
+        numpy_dtype = dtype if self.key == FIRST else None
+        open_shard: Callable[[WorkerInfo], Shard]
         if self.is_stream:
             loader = copy_loader(self.loader, numpy_dtype)
-            return StreamShard(loader, self.sharding, info, (seed, seeds.number), may_seed)
-        if self._copy is None or not self.loader.persistent_workers:
-            feed = Feed(self.loader)
-            name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
-            self._copy = copy_loader(self.loader, numpy_dtype, generator=feed.generator, **{name: feed}), feed
-        reader = BatchReader(*self._copy, self.loader, info, is_first and may_seed and is_plain(self.loader))
+            open_shard = partial(StreamShard, loader, self.sharding, seeds=(seed, seeds.number), may_seed=may_seed)
+        else:
+            order = self._draw_order(seeds, seed, noise)
+            isolates = may_seed and bool(self.key == FIRST or (splitter and self.trains)) and is_plain(self.loader)
+            read = partial(self._open_reader, numpy_dtype, isolates)
+            if splitter and all(isinstance(keys, list | np.ndarray) for keys in order.batches[:1]):
+                return SplitShard(order, read(info), worker, splitter, self.batch_size)
+            open_shard = partial(self._open_map_shard, order, read, seed)
+        if splitter is None:
+            return open_shard(info)
+        full = self.batch_size or splitter.ready_size or refuse(UNKNOWN_SIZE)
+        return RowsShard(partial(open_shard, info._replace(id=0, num_workers=1)), worker, splitter, full)
+
+    def _draw_order(self, seeds: PassSeeds, seed: int, noise: int) -> PassOrder:
         generator = None
         if self.generator and self.first_generator and seeds.draws:
             generator = self.generator.clone(seeds.draws.start)
-        order = replace(self.orders.draw(seed, seeds.number, generator), noise=noise)
+        return replace(self.orders.draw(seed, seeds.number, generator), noise=noise)
+
+    def _open_reader(self, dtype: torch.dtype | None, isolates: bool, info: WorkerInfo) -> BatchReader:
+        if self._copy is None or not self.loader.persistent_workers:
+            feed = Feed(self.loader)
+            name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
+            self._copy = copy_loader(self.loader, dtype, generator=feed.generator, **{name: feed}), feed
+        return BatchReader(*self._copy, self.loader, info, isolates)
+
+    def _open_map_shard(
+        self, order: PassOrder, read: Callable[[WorkerInfo], BatchReader], seed: int, info: WorkerInfo
+    ) -> Shard:
+        worker = WorkerRank(info.id, info.num_workers)
+        reader = read(info)
+        split = self.options.split if self.key == FIRST else None
         if order.later:
             return EndlessShard(order, reader, worker)
         if split is not None:

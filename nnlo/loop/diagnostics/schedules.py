@@ -24,7 +24,7 @@ def check_schedulers(state: LoopState, length: Length, batches: int, workers: in
         state: Has the schedulers.
         length: The length of the training.
         batches: A worker's batches in a pass over the first loader; 0 if they are not known.
-        workers: The number of workers.
+        workers: The number of workers that take the batches in turn.
         is_paced: False if the steps of a worker depend on its speed.
     """
     most = batches * length.epochs

@@ -42,7 +42,8 @@ class StepWarnings:
             for name in find_differences(roles.restored.get("contents", {}), self._state.contents)[:1]:
                 self._warn(f"restore: its run had other training data, or another order of them ({name} differs)")
         elif rank == 0:
-            check = check_schedulers(self._state, length, -(-roles.batches // workers), workers, roles.claims is None)
+            sharers = 1 if self._options.get("split_batches") else workers
+            check = check_schedulers(self._state, length, roles.epoch_steps, sharers, roles.claims is None)
             driver.at_end.enter_context(check)
         for tracker in self._options.get("track", ()):
             if driver.has_remote_server and find_open_run(tracker):
@@ -81,7 +82,9 @@ class StepWarnings:
     def check_losses(self, losses: list[float]) -> None:
         """These are the workers' losses in the last round. Equal losses are a sign of equal batches."""
         are_equal = len(losses) > 1 and losses[0] and len(set(losses)) == 1
-        is_shared = self._state.has_gathered or self._state.iterators.of_last_loss
+        is_shared = (
+            self._state.has_gathered or self._state.iterators.of_last_loss or self._state.iterators.drawn.fetched
+        )
         self._equal_losses = self._equal_losses + 1 if are_equal and not is_shared else 0
         if self._equal_losses == _STREAK:
             self._warn(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -159,10 +159,12 @@ class AllreduceWorker(LoopCollectiveWorker):
     Attributes:
         rendezvous: Begins each call of the script.
         mean: Averages its gradients.
+        rewind: With split batches, takes the script back to its last step after a worker is lost.
         shard_drafts: The shards that the workers have written for the last checkpoint.
     """
 
     shard_drafts: Sequence[Any] = ()
+    rewind: Callable[[], None] | None = None
     _mean_buffers: Tensor | None = None  # as they were last averaged in this round
 
     def __init__(self, handover: Handover, *arguments: Any) -> None:
@@ -265,8 +267,13 @@ class AllreduceWorker(LoopCollectiveWorker):
         aborted = self._engine.update.count if self.progress.in_round else 0
         await super()._join(group)
         iterators = [iterator for iterator in self._state.iterators.trained if iterator.is_open]
-        steps = await self._align_scripts([max(0, iterator.shard.position - aborted) for iterator in iterators])
+        steps = [max(0, iterator.shard.position - aborted) for iterator in iterators]
+        if self.rewind:
+            self.rewind()
+            steps = [iterator.stepped for iterator in iterators]
+        steps = await self._align_scripts(steps)
         for iterator, done in zip(iterators, steps, strict=False):
+            iterator.stepped = done
             iterator.queue.renumber(done - iterator.shard.position)
             iterator.shard.regroup(WorkerRank(self._workers.rank, self._workers.size), done)
 

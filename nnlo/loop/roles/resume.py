@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from operator import add
 
 from nnlo.algos import Pattern
 from nnlo.compatibility import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
@@ -72,9 +73,18 @@ class ScriptStates:
             self._positions = self._migrate_positions(numbers, batches)
         if not self._has_same_workers:
             self._warn_of_own_states(self._read(numbers[-1]))
+            for number in numbers:
+                if number > workers:
+                    self._keep_logs(self._read(number)["computing"]["loop"])
         self.for_roles = LoopCheckpoint(
             restored.checkpoint, restored.master, restored.record, {numbers[0]: self._first}
         )
+
+    def _keep_logs(self, dropped: Tree) -> None:
+        """Give the first worker what a worker that does not resume has logged in the epoch."""
+        logs = self._first["computing"]["loop"]["logs"]
+        for name, sums in dropped["logs"].items():
+            logs[name] = list(map(add, logs.get(name, (0.0, 0.0)), sums))
 
     def _warn_of_own_states(self, last: Tree) -> None:
         both = (saved["computing"]["loop"]["objects"] for saved in (self._first, last))

@@ -83,6 +83,7 @@ class LoopRoles(OwnLoop):
     Attributes:
         seeds: The seeds of the run, from the set-up on.
         batches: The batches of a pass over the first loader; 0 if they are not known.
+        epoch_steps: How many of them, or of their parts, a worker gets.
         restored: What the script has got from a checkpoint.
         follower: The worker's connection to rank 0.
         claims: Asks rank 0 for batches; None unless workers share them by speed.
@@ -115,7 +116,7 @@ class LoopRoles(OwnLoop):
         self.optimizer = None if self.sends_settings else self.optimizers.stand_in
         further = self.logs_steps * STEP_LOG_SUMS + self.sends_settings * self.optimizers.settings.size
         self.sum_names = (*LOOP_SUMS, *(f"number {index}" for index in range(further)))
-        self.batches = 0
+        self.batches = self.epoch_steps = 0
 
     def decode_settings(self, sums: Sequence[float]) -> Groups:
         return self.optimizers.settings.decode(sums)
@@ -137,6 +138,7 @@ class LoopRoles(OwnLoop):
         workers = job.topology.workers
         if (first := self.state.iterators.sources.get(FIRST)) and first.drops_last_step:
             self.batches -= self.batches % workers
+        self.epoch_steps = self.batches if job.splits_batches else -(-self.batches // workers)
         locator = BatchLocator(max(0, job.topology.nodes[transport.rank].worker - 1), workers, self.batches)
         no_loader = partial(GeneratorLoader, data)
         return TrainingDataPlan(
@@ -153,10 +155,10 @@ class LoopRoles(OwnLoop):
                 changing.add(name)
         return StateChanges(frozenset(changing))
 
-    def describe_length(self, workers: int) -> str:
+    def describe_length(self) -> str:
         if self.length.steps is not None:
             return "" if self.length.steps == OPEN_END else pluralize(self.length.steps, "step")
-        return f"{pluralize(-(-self.batches // workers), 'step')} an epoch" if self.batches else ""
+        return f"{pluralize(self.epoch_steps, 'step')} an epoch" if self.batches else ""
 
     def is_finished(self, step: int) -> bool:
         return self.length.steps is not None and step >= self.length.steps

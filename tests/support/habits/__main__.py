@@ -18,10 +18,12 @@ def main():
     parser.add_argument("first", type=int, help="the first seed")
     parser.add_argument("stop", type=int, help="the seed after the last")
     parser.add_argument("--timeout", type=float, default=60, help="the seconds after which a seed ends the job")
+    parser.add_argument("--split", action="store_true", help="with split_batches, which needs five ranks")
     arguments = parser.parse_args()
     world = world_comm()
-    if world.size < 3:
-        parser.error("the cases need three ranks: start them by mpirun -np 3")
+    ranks = 5 if arguments.split else 3
+    if world.size < ranks:
+        parser.error(f"the cases need {ranks} ranks: start them by mpirun -np {ranks}")
     torch.set_num_threads(1)
 
     def say(text):
@@ -30,7 +32,7 @@ def main():
 
     seeds = {"passed": [], "refused": [], "FAILED": []}
     for seed in range(arguments.first, arguments.stop):
-        case = draw_case(seed)
+        case = draw_case(seed, arguments.split)
         say(case)
         timer = threading.Timer(arguments.timeout, _abort, [world])
         timer.daemon = True

@@ -80,14 +80,15 @@ class _WithoutLoader(Script):
         return (self.draw() for _ in range(STEPS_PER_EPOCH))
 
     def share_of(self, rows):
-        return self.dataset[rows.tensor_split(self.run.num_workers)[self.run.worker]]
+        return self.dataset[self.split(rows)]
 
 
 class DrawnBatches(_WithoutLoader):
     has_random_order = True
 
     def draw(self):
-        return self.dataset[torch.randint(len(self.dataset), (self.batch_size,))]
+        rows = torch.randint(len(self.dataset), (self.batch_size,))
+        return self.share_of(rows) if self.case.splits else self.dataset[rows]
 
 
 class UnevenSlices(_WithoutLoader):

@@ -26,6 +26,7 @@ OTHER_MODES = {
 }
 ASYNCHRONOUS = ("easgd", "downpour", "gem")
 WITH_SERVER = (*ASYNCHRONOUS, "synchronous downpour", "vote")
+SPLIT_RANKS = (1, 2, 3, 5)
 
 
 @dataclass(frozen=True)
@@ -41,10 +42,17 @@ class Case:
     val_samples: int
     #: The part of the training after which it is stopped.
     stop: float
+    #: With split_batches, `workers` is the most that take part.
+    splits: bool = False
+
+    @property
+    def global_batch(self):
+        """With split_batches, the workers do not divide it."""
+        return self.workers * self.batch_size + self.splits
 
     @property
     def options(self):
-        return OTHER_MODES.get(self.mode, {"mode": self.mode})
+        return {"split_batches": True} if self.splits else OTHER_MODES.get(self.mode, {"mode": self.mode})
 
     @property
     def script(self):
@@ -58,11 +66,12 @@ class Case:
 
     def __str__(self):
         names = ", ".join(habit.__name__ for habit in self.habits)
-        sizes = f"{self.samples} + {self.val_samples} samples in batches of {self.batch_size}"
+        size = f"{self.global_batch}, split" if self.splits else self.batch_size
+        sizes = f"{self.samples} + {self.val_samples} samples in batches of {size}"
         return f"seed {self.seed}: {names}; {self.mode} on {self.ranks} ranks, {sizes}, stop at {self.stop:.0%}"
 
 
-def draw_case(seed):
+def draw_case(seed, splits=False):
     rng = random.Random(seed)
     habits = _draw_habits(rng, HABITS[seed % len(HABITS)])
     mode = "allreduce" if rng.random() < 0.6 else rng.choice(list(OTHER_MODES))
@@ -72,7 +81,12 @@ def draw_case(seed):
     ranks = rng.choice([1, 2, 2, 3, 3, 3])
     workers = max(1, ranks - (mode in WITH_SERVER))
     batch_size = rng.randint(2, 4)
-    step_size = workers * batch_size
+    if splits:
+        habits = tuple(habit for habit in habits if habit.can_split)
+        mode = "allreduce"
+        ranks = rng.choice(SPLIT_RANKS[1:])
+        workers = max(SPLIT_RANKS)
+    step_size = workers * batch_size + splits
 
     def draw_samples(whole_steps):
         return whole_steps * step_size + rng.choice([0, 1, 1, batch_size, batch_size + 1, step_size - 1])
@@ -88,12 +102,13 @@ def draw_case(seed):
         other_samples=draw_samples(rng.randint(3, 5)),
         val_samples=max(1, draw_samples(rng.randint(0, 2))),
         stop=rng.random(),
+        splits=splits,
     )
 
 
-def covering_seeds():
+def covering_seeds(splits=False):
     """Few seeds that together check the habits on several workers in allreduce, and resume in each other mode."""
-    shown = {seed: _shown_by(draw_case(seed)) for seed in range(500)}
+    shown = {seed: _shown_by(draw_case(seed, splits)) for seed in range(500)}
     missing = set().union(*shown.values())
     chosen = []
     while missing:

@@ -1,5 +1,6 @@
 """Runs a case on real ranks, and says what must hold. All ranks get all outcomes, so all reach the same verdict."""
 
+import random
 import tempfile
 import time
 import traceback
@@ -10,7 +11,7 @@ from pathlib import Path
 import torch
 
 from nnlo.errors import NnloError, OptionsError, Preempted
-from tests.support.habits.cases import ASYNCHRONOUS
+from tests.support.habits.cases import ASYNCHRONOUS, SPLIT_RANKS
 from tests.support.habits.plain import PlainRun
 from tests.support.loops import running
 from tests.support.rank_files import shared_folder
@@ -33,12 +34,13 @@ class Outcome:
 
 def judge(world, case):
     """Check a case on the first ranks of `world`. Returns "passed", "refused" or "FAILED", and the reason."""
-    comm = world.Split(int(world.rank < case.ranks))
+    takes_part = case.splits or world.rank < case.ranks
+    comm = world.Split(int(takes_part))
     verdict = None
-    if world.rank < case.ranks:
+    if takes_part:
         with shared_folder(comm) as folder:
             try:
-                verdict = _check(comm, case, folder)
+                verdict = (_check_split if case.splits else _check)(comm, case, folder)
             except AssertionError as mismatch:
                 verdict = "FAILED", str(mismatch)
     comm.Free()
@@ -67,10 +69,47 @@ def _check(comm, case, folder):
     return "passed", ""
 
 
-def _check_against_torch(case, outcomes):
+def _check_split(comm, case, folder):
+    """One process equals the unchanged script, and several ranks, resumed at another size, equal one process."""
+
+    def start(ranks, *arguments, **options):
+        part = comm.Split(int(comm.rank < ranks))
+        outcomes = None
+        try:
+            outcomes = _start(part, case, folder, *arguments, **options) if comm.rank < ranks else None
+        except AssertionError as failure:
+            outcomes = failure
+        part.Free()
+        outcomes = _allgather(comm, outcomes)[0]
+        assert isinstance(outcomes, list), outcomes
+        return outcomes
+
+    (alone,) = start(1)
+    _assert_learned([alone], "one process")
+    options = {"checkpoint": folder / "checkpoints", "restore": "auto"}
+    if case.script.can_resume:
+        other = random.Random(case.seed).choice([ranks for ranks in SPLIT_RANKS if ranks != case.ranks])
+        runs = [start(case.ranks, 1 + int(case.stop * len(alone.rows) / 2), **options), start(other, **options)]
+    else:
+        runs = [start(case.ranks)]
+    rows = [rows for outcomes in runs for rows in _join_rows(outcomes)]
+    assert rows == alone.rows, f"the batches are {rows}, and in one process {alone.rows}"
+    if case.script.is_exact:
+        _check_against_torch(case, [alone])
+        _assert_close(runs[0][0].figures | runs[-1][0].figures, alone.figures, case.script.tolerance, "the figures")
+        for worker, outcome in enumerate(runs[-1]):
+            _assert_close(outcome.result, alone.result, case.script.tolerance, f"worker {worker} against one process")
+    return "passed", ""
+
+
+def _join_rows(outcomes):
     assert len({len(outcome.rows) for outcome in outcomes}) == 1, "the workers have different numbers of batches"
     steps = zip(*(outcome.rows for outcome in outcomes), strict=True)
-    rows = [[row for share in shares for row in share] for shares in steps]
+    return [[row for share in shares for row in share] for shares in steps]
+
+
+def _check_against_torch(case, outcomes):
+    rows = _join_rows(outcomes)
     plain = run_plainly(case, rows if case.script.has_random_order else None)
     for worker, outcome in enumerate(outcomes):
         what = f"worker {worker} against torch, with the rows {rows[:7]}... against {plain.rows[:7]}..."

@@ -90,7 +90,7 @@ class Squeeze(Script):
     needs = ("loader",)
 
     def count_samples(self):
-        return 4 * self.case.workers * self.case.batch_size + 2
+        return 4 * self.case.global_batch + 2
 
     def train_on(self, batch):
         assert batch[0].squeeze().dim() == 2 or self.case.mode != "allreduce"
@@ -102,7 +102,7 @@ class DropLast(Script):
     needs = ("loader",)
 
     def make_loader(self, **options):
-        if self.is_plain:  # only the short batch of one worker is dropped
+        if self.is_plain and not self.case.splits:  # only the short batch of one worker is dropped
             kept = len(self.dataset) - len(self.dataset) % self.case.batch_size
             return super().make_loader(sampler=range(kept), **options)
         return super().make_loader(drop_last=True, **options)
@@ -160,6 +160,7 @@ class PreparedDistributedSampler(SetEpoch):
 
 class UnpreparedDistributedSampler(Script):
     replaces = ("loader", "size")
+    can_split = False
     needs = ("epochs",)
 
     def count_samples(self):

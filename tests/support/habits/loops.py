@@ -59,7 +59,7 @@ class Cycle(Steps):
     can_resume = False
 
     def count_samples(self):
-        return 4 * self.case.workers * self.case.batch_size
+        return 4 * self.case.global_batch
 
     def endless(self):
         return itertools.cycle(self.batches())

@@ -67,6 +67,7 @@ class Script:
     #: False if modes other than allreduce may refuse the habit.
     suits_all_modes = True
     can_resume = True
+    can_split = True
     #: False if the loop calls neither `run.epochs` nor `run.steps`, which divide the history.
     declares_epochs = True
     has_random_order = False
@@ -83,7 +84,7 @@ class Script:
         self.stop_at = stop_at
         self.replayed = replayed
         self.is_plain = isinstance(run, PlainRun)
-        self.batch_size = case.batch_size * (case.workers if self.is_plain else 1)
+        self.batch_size = case.global_batch if self.is_plain or case.splits else case.batch_size
         self.rate = 0.03 if case.mode == "vote" else 0.1
         self.progress = Variables(batches=0)
         self.figures = {}
@@ -176,7 +177,7 @@ class Script:
         self.rows.append(batch[2][: self.real_samples(batch)].tolist())
         self.train_on(batch)
         self.progress.batches += 1
-        if self.progress.batches == self.stop_at and self.run.worker == self.case.workers - 1:
+        if self.progress.batches == self.stop_at and self.run.worker == self.run.num_workers - 1:
             signal.raise_signal(signal.SIGUSR1)
 
     def train_on(self, batch):
@@ -216,6 +217,12 @@ class Script:
 
     def states(self):
         return {"model": self.model.state_dict()}
+
+    def split(self, rows):
+        """This worker's part of a global batch that the script has drawn."""
+        if self.case.splits and not self.is_plain:
+            return self.run.split(rows)
+        return rows.tensor_split(self.run.num_workers)[self.run.worker]
 
     def report(self, name, value):
         """Note a figure that the script would print."""

@@ -1,0 +1,184 @@
+"""With `split_batches`, a worker's shard of a pass is a part of each batch that one process would get."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Any
+
+from nnlo.data.cut import LEAST_PART, check_first_axis, choose_least_part, cut_batch, take_part
+from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.loader import mix_seed
+from nnlo.errors import DataError
+from nnlo.loop.data.orders import PassOrder, count_keys
+from nnlo.loop.data.reading import BatchMetadata, BatchReader
+from nnlo.loop.data.shards import MapShard, Shard, WorkerRank
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.tensors.structure import count_samples, list_arrays
+
+_cut_batch = lru_cache(maxsize=1024)(cut_batch)
+_DONE = BatchMetadata(0, 0)
+
+
+@dataclass(eq=False)
+class Splitter:
+    """Cuts global batches.
+
+    Attributes:
+        ready_size: The option `batch`, which states the size of batches that a loader does not collate itself.
+        drawn_size: The largest batch that `Run.split` has got for training.
+    """
+
+    ready_size: int | None
+    drawn_size: int = 0
+
+    def cut(self, samples: int, full: int, worker: WorkerRank) -> list[slice]:
+        """The rows of all workers in a batch, if a full batch has `full` samples. Raises OptionsError for too few."""
+        return _cut_batch(samples, (1,) * worker.world_size, choose_least_part(full, worker.world_size))
+
+    def describe_part(self, samples: int, full: int, worker: WorkerRank) -> BatchMetadata:
+        """This worker's part of a batch. An empty part has the first rows, for a padding batch."""
+        rows = self.cut(samples, full, worker)[worker.rank]
+        size = rows.stop - rows.start
+        return BatchMetadata(
+            0, size, size * worker.world_size / max(1, samples), rows if size else slice(0, LEAST_PART)
+        )
+
+
+def count_rows(batch: Any) -> int:
+    """The samples of a collated batch, or of a list of indices."""
+    return len(batch) if isinstance(batch, Sequence) and not list_arrays(batch) else count_samples(batch)
+
+
+class SplitShard(MapShard):
+    """Cuts the keys of each batch, so that a worker reads and collates only its own samples."""
+
+    is_split = True
+
+    def __init__(
+        self, order: PassOrder, reader: BatchReader, worker: WorkerRank, splitter: Splitter, full: int
+    ) -> None:
+        super().__init__(order, reader, worker)
+        self._splitter = splitter
+        self._full = full or max(map(count_keys, order.batches), default=0)
+        self._plan = [self._describe(order, number) for number in range(len(order.batches))]
+
+    def _describe(self, order: PassOrder, number: int) -> BatchMetadata:
+        part = self._splitter.describe_part(count_keys(order.batches[number]), self._full, self.worker)
+        return part._replace(number=number, order=order)
+
+    def _extend_plan(self) -> None:
+        """List more batches of an endless sampler, and forget those of all but the last two lists."""
+        while self._order.later and self.position + self._reader.depth + 1 >= len(self._plan):
+            done = len(self._plan) - len(self._order.batches)
+            batches = next(self._order.later, None)
+            if batches is None:
+                return
+            self._order = replace(self._order, batches=batches, seed=mix_seed(self._order.seed))
+            self._plan[:done] = [_DONE] * done
+            self._plan += [self._describe(self._order, number) for number in range(len(batches))]
+
+    @property
+    def steps(self) -> int:
+        return len(self._plan)
+
+    @property
+    def has_equal_counts(self) -> bool:
+        last = self._order.batches[-1:]
+        parts = (rows for keys in last for rows in self._splitter.cut(count_keys(keys), self._full, self.worker))
+        return all(rows.stop > rows.start for rows in parts)
+
+    @property
+    def is_short(self) -> bool:
+        return self.steps == 1 and not self.has_equal_counts
+
+    def take(self) -> tuple[Any, BatchMetadata] | None:
+        """An empty part of the last batch is left to `take_padding`, since an evaluation may not need it."""
+        self._extend_plan()
+        if self.position == self.steps - 1 and not self._plan[-1].samples:
+            return None
+        return super().take()
+
+    def take_padding(self) -> tuple[Any, BatchMetadata]:
+        return self._read_next()
+
+    def regroup(self, worker: WorkerRank, steps: int) -> None:
+        self.worker = worker
+        self.position = steps
+        self._plan[steps:] = [self._describe(part.order, part.number) for part in self._plan[steps:] if part.order]
+        self._reader.close()
+
+    def state_dict(self, done: int) -> Tree:
+        return {"position": done}
+
+    def load_state_dict(self, states: Sequence[Tree], own: Tree | None) -> None:
+        self.position = states[0]["position"]
+        self._extend_plan()
+
+
+class RowsShard(Shard):
+    """Reads every batch whole, as one process does, and keeps this worker's rows.
+
+    Args:
+        open_whole: Begins the pass of one process.
+        worker: This worker.
+        splitter: Cuts the batches.
+        full: The size that the first batch has to have, along the first axis of all its arrays.
+    """
+
+    is_split = True
+
+    def __init__(self, open_whole: Callable[[], Shard], worker: WorkerRank, splitter: Splitter, full: int) -> None:
+        self.worker = worker
+        self._open_whole = open_whole
+        self._whole = open_whole()
+        self._splitter = splitter
+        self._full = full
+        self._first_batch: list[float] = []
+
+    @property
+    def steps(self) -> int | None:
+        steps = self._whole.steps
+        return None if steps is None else steps + self.position - self._whole.position
+
+    @property
+    def has_equal_counts(self) -> bool:
+        return True
+
+    def describe_order(self) -> list[float]:
+        return self._first_batch
+
+    def take(self) -> tuple[Any, BatchMetadata] | None:
+        taken = self._whole.take()
+        if taken is None:
+            return None
+        batch = taken[0]
+        if not self.position:
+            check_first_axis(batch, self._full)
+            self._first_batch = fingerprint(batch)
+        self.position += 1
+        samples = count_rows(batch)
+        part = self._splitter.describe_part(samples, self._full, self.worker)
+        assert part.rows is not None
+        return take_part(batch, part.rows, samples), part
+
+    def take_padding(self) -> tuple[Any, BatchMetadata]:
+        raise DataError("split_batches=True: the stream is longer on another worker: let all yield the same batches")
+
+    def regroup(self, worker: WorkerRank, steps: int) -> None:
+        self.worker = worker
+        state = self.state_dict(steps)
+        self._whole.close()
+        self._whole = self._open_whole()
+        self.load_state_dict([state], state)
+
+    def state_dict(self, done: int) -> Tree:
+        return {"position": done, "whole": self._whole.state_dict(self._whole.position - (self.position - done))}
+
+    def load_state_dict(self, states: Sequence[Tree], own: Tree | None) -> None:
+        self.position = states[0]["position"]
+        self._whole.load_state_dict([states[0]["whole"]], states[0]["whole"])
+
+    def close(self) -> None:
+        self._whole.close()

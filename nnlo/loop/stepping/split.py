@@ -1,0 +1,74 @@
+"""The steps of `split_batches`, which have to be those of one process also after the loss of a worker."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from nnlo.data.loader import mix_seed
+from nnlo.loop.collectives import Collectives
+from nnlo.loop.state import Gradients
+from nnlo.loop.stepping.averaged import AveragedStepping
+from nnlo.runtime.accelerator import global_generators
+from nnlo.storage.checkpoint.serialize import Tree
+
+
+class SplitStepping(AveragedStepping):
+    """Repeats a step that the loss of a worker has aborted, and keeps drawn batches independent of the workers."""
+
+    def __init__(self, collectives: Collectives) -> None:
+        super().__init__(collectives)
+        self._before_abort: tuple[Tree, int] | None = None  # the prepared objects, and `LoopState.step`
+        self._passes_at_step = 0
+        self._progress.on_start.append(self._follow_start)
+
+    def _follow_start(self, _: object) -> None:
+        self._passes_at_step = self.state.backward_passes
+        if worker := self._driver.allreduce:
+            worker.rewind = self._rewind
+
+    def backward(self, loss: Tensor, samples: float | None, batch: Any, keywords: dict[str, Any]) -> None:
+        super().backward(loss, samples, batch, keywords)
+        if self._is_aborted and self._before_abort is None:
+            self._before_abort = copy.deepcopy(self.state.objects.state_dict()), self.state.step
+        if self.state.iterators.drawn.fetched:
+            self.state.backward_passes += 1
+            self._reseed()
+
+    @property
+    def _is_aborted(self) -> bool:
+        worker = self._driver.allreduce
+        return worker is not None and worker.rendezvous.lost is not None
+
+    def _reseed(self) -> None:
+        """Dropout draws as many numbers as a part has, which must not decide the first worker's next batch."""
+        seed = mix_seed(self._progress.seeding.seeds.training, self._driver.stream, self.state.backward_passes)
+        for generator in global_generators():
+            generator.manual_seed(seed)
+
+    def _end_step(self, optimizer: Optimizer | None) -> None:
+        if not self._is_aborted:
+            self.state.iterators.note_step()
+            self._passes_at_step = self.state.backward_passes
+        elif self._progress.policy.counts_steps:  # which ends the micro-step later, after the scheduler's step
+            return
+        super()._end_step(optimizer)
+
+    def _rewind(self) -> None:
+        """Undo what the script has done for a step that was not taken, such as the step of a scheduler."""
+        state = self.state
+        state.gradients = Gradients.CLEAN
+        if self._before_abort is None:
+            return
+        objects, step = self._before_abort
+        self._before_abort = None
+        state.objects.load_state_dict(objects)
+        state.objects.load_late_objects()
+        state.objects.end_restoring()
+        state.step = step - self._progress.policy.counts_steps
+        state.backward_passes = self._passes_at_step
+        if state.backward_passes:
+            self._reseed()

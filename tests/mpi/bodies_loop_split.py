@@ -1,0 +1,134 @@
+"""Bodies for test_habits.py: own loops with split batches on up to five ranks, against the unchanged script."""
+
+import itertools
+import signal
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+
+from nnlo.errors import OptionsError
+from tests.support import loops, sharded
+from tests.support.habits.cases import covering_seeds, draw_case
+from tests.support.habits.checks import judge
+from tests.support.loops import Alone, assert_close, batches, network, running, take_step, train
+from tests.support.rank_files import shared_folder
+
+
+@pytest.mark.parametrize("seed", covering_seeds(splits=True))
+def body_a_composed_loop(comm, seed):
+    case = draw_case(seed, splits=True)
+    verdict, reason = judge(comm, case)
+    assert verdict == "passed", f"{case}\n{reason}"
+
+
+class Stream(IterableDataset):
+    def __init__(self, items):
+        self.items = items
+
+    def __iter__(self):
+        return iter(self.items)
+
+
+LOADERS = {
+    "batch sampler": lambda: DataLoader(loops.dataset(), batch_sampler=[range(3), range(3, 30), [30], range(31, 45)]),
+    "lists of keys": lambda: batches(None, sampler=BatchSampler(range(45), 11, False)),
+    "ready batches": lambda: DataLoader(list(batches(11)), None),
+    "stream of batches": lambda: DataLoader(Stream(list(batches(11))), None),
+    "single batch": lambda: batches(11, 3),
+}
+
+
+@pytest.mark.parametrize("name", LOADERS)
+def body_forms_of_data_resume(comm, name):
+    expected = train(Alone(), network(), LOADERS[name]())
+    with shared_folder(comm) as folder:
+        with running(comm, split_batches=True, batch=11, checkpoint=folder) as run:
+            train(run, network(), LOADERS[name](), each_step=lambda _: run.step or signal.raise_signal(signal.SIGUSR1))
+        with running(comm, split_batches=True, batch=11, restore=folder) as run:
+            assert_close(train(run, network(), LOADERS[name]()), expected)
+
+
+def body_an_endless_sampler(comm):
+    def script(run):
+        model = network()
+        loader = batches(23, sampler=itertools.cycle(range(45)))
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), loader)
+        for _, batch in zip(run.steps(30), loader, strict=False):
+            take_step(run, model, optimizer, batch)
+        return model.state_dict()
+
+    with pytest.MonkeyPatch.context() as patch, running(comm, split_batches=True) as run:
+        patch.setattr("nnlo.loop.data.orders._LISTED_KEYS", 0)
+        assert_close(script(run), script(Alone()))
+
+
+def body_class_weights_and_sync_batch_norm_keep_the_history(comm):
+    weights = torch.tensor([0.0, 1.0, 8.0])
+
+    def loss(model, batch):
+        return F.cross_entropy(model(batch[0]), batch[1], weights), weights[batch[1]].sum()
+
+    results = []
+    for ranks in (comm.Split(comm.rank), comm):
+        with running(ranks, split_batches=True) as run:
+            state = train(run, network(nn.SyncBatchNorm(8)), batches(13), loss=loss)
+            entries = run.finish()["epochs"]
+        results.append([state, [entry[name] for entry in entries for name in ("loss", "samples", "updates", "lr")]])
+    assert_close(*results)
+    assert_close(state, train(Alone(), network(nn.BatchNorm1d(8)), batches(13), loss=loss))
+
+
+@pytest.mark.parametrize("wrap", ["fsdp", "ddp"])
+def body_torch_may_distribute_the_model(comm, wrap):
+    expected = train(Alone(), network(), batches(14))
+    with sharded.running(comm, split_batches=True) as run:
+        model = (sharded.fully_shard if wrap == "fsdp" else nn.parallel.DistributedDataParallel)(network())
+        train(run, model, batches(14))
+        assert_close(sharded.whole_weights(model), dict(expected))
+
+
+def body_slices_of_a_tensor_with_a_short_last_batch(comm):
+    data = loops.dataset()
+    with running(comm, split_batches=True) as run:
+        model = network()
+        model, optimizer = run.prepare(model, loops.momentum_sgd(model))
+        for start in range(0, 45, 14):
+            batch = run.split(data[start : start + 14])
+            assert run.sum(len(batch[0])) == min(14, 45 - start)
+            take_step(run, model, optimizer, batch)
+        with torch.no_grad():
+            assert comm.allreduce(run.split([7, 8, 9 + run.worker])) == [7, 8, 9]
+    assert_close(model.state_dict(), train(Alone(), network(), batches(14), epochs=1))
+
+
+REFUSED = {
+    "too small for 5 workers": lambda run: run.prepare(batches(4)),
+    "from a prepared loader or from run.split": lambda run: batches(10),
+    "other batches on each worker": lambda run: run.prepare(
+        DataLoader(Stream(list(loops.dataset())[run.worker :]), 10)
+    ),
+    "state their size": lambda run: run.prepare(DataLoader(list(batches(10)), None)),
+    "first axis": lambda run: run.prepare(DataLoader(Stream(range(20)), 10, collate_fn=lambda _: torch.ones(7, 10))),
+    "train=True": lambda run: run.prepare(batches(10), DataLoader(Stream(loops.dataset(50)), 10))[1],
+}
+
+
+@pytest.mark.parametrize("text", REFUSED)
+def body_what_cannot_be_split_is_refused(comm, text):
+    with running(comm, split_batches=True) as run, pytest.raises(OptionsError, match=text) as refusal:
+        model = network()
+        model, optimizer = run.prepare(model, loops.plain_sgd(model))
+        for batch in REFUSED[text](run):
+            take_step(run, model, optimizer, batch)
+    assert "--" not in str(refusal.value)
+
+
+def body_another_mode_is_refused(comm):
+    with (
+        pytest.raises(OptionsError, match="steps of one process"),
+        running(comm, split_batches=True, mode="local") as run,
+    ):
+        train(run, network(), batches(10))
