@@ -91,7 +91,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=20, help="how many steps of a program are timed")
     parser.add_argument("--out", type=Path, help="a JSON file for the results")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
-    arguments = parse_with_quick(parser, rows=["two"], programs=["fit"], rounds=1, steps=1)
+    arguments = parse_with_quick(parser, rows=["two"], rounds=1, steps=1)
     if arguments.rank:
         run_rank(*json.loads(arguments.rank))
         return

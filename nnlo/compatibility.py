@@ -181,7 +181,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "split_batches=True cuts ready batches along their first axis: state their size by nnlo.init(batch=)"),
         Rule(UNSPLIT_LOSS,
              "run.backward(): with split_batches=True, take each batch from a prepared loader or from run.split(); "
-             "name it by batch= if you have kept it, or have split it under torch.no_grad()"),
+             "if you have kept the batch, name it by batch="),
         Rule(UNSPLIT_LOADER,
              "split_batches=True cuts the batches of this loader only for training: write run.prepare(loader, "
              "train=True)"),

@@ -19,7 +19,7 @@ from nnlo.loop.data.queue import BatchQueue
 from nnlo.loop.data.split import count_rows
 from nnlo.loop.diagnostics.steps import StepWarnings
 from nnlo.loop.distributed.models import load_on_device
-from nnlo.loop.gathering import GatheredRows, join_rows
+from nnlo.loop.gathering import GatheredRows, interleave_samples, join_rows
 from nnlo.loop.group import Answer
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import Fetcher
@@ -129,7 +129,8 @@ class Collectives:
         else:
             full = max(samples, worker.world_size)
             part = take_part(batch, splitter.cut(samples, full, worker)[worker.rank], samples)
-            iterators.append(BatchQueue(), part, splitter.describe_part(samples, full, worker))
+            queue = BatchQueue() if splitter.drawn_size else iterators.drawn  # a script may draw all batches this way
+            queue.take(iterators.append(queue, part, splitter.describe_part(samples, full, worker)))
         return part
 
     def run_together(self, call: str, work: Callable[[], None]) -> None:
@@ -197,11 +198,8 @@ class Collectives:
             rows: Tensor = GatheredRows.apply(tensor, parts, index, counts, self._add_up)  # type: ignore[no-untyped-call]
         else:
             rows = join_rows(parts, index, counts).to(tensor.device)
-        has_samples = all(len(part) == answer.samples for part, answer in zip(parts, answers, strict=True))
-        if (
-            iterator and has_samples and iterator.source.kept_sampler is not None
-        ):  # which gives each worker every n-th sample
-            return rows[torch.cat([torch.arange(len(part)) for part in parts]).argsort(stable=True)]
+        if iterator and iterator.source.kept_sampler is not None:
+            return interleave_samples(rows, list(map(len, parts)), [answer.samples for answer in answers])
         return rows
 
     def _add_up(self, vector: Tensor) -> None:

@@ -41,6 +41,14 @@ def join_rows(parts: list[Tensor], index: int, counts: list[bool]) -> Tensor:
     return torch.cat(parts)
 
 
+def interleave_samples(rows: Tensor, lengths: list[int], samples: list[int]) -> Tensor:
+    """Put joined rows into the order of a `DistributedSampler`, if each of the workers' samples has equally many."""
+    each = len(rows) // max(1, sum(samples))
+    if not each or lengths != [each * count for count in samples]:
+        return rows
+    return rows[torch.cat([torch.arange(length) // each for length in lengths]).argsort(stable=True)]
+
+
 class NormForward:
     """Stands for the `forward` of a prepared `SyncBatchNorm`. A copy or a pickle of the layer gets torch's own."""
 

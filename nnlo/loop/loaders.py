@@ -25,7 +25,6 @@ from nnlo.loop.data.orders import find_rows
 from nnlo.loop.data.reading import BatchMetadata, is_plain
 from nnlo.loop.data.shards import RoundRobinShard
 from nnlo.loop.data.source import FIRST, LoaderSource, ShardingOptions
-from nnlo.loop.data.streams import Sharding
 from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import name_loader
@@ -142,11 +141,12 @@ class Fetcher:
 
     def _gather_states(self, own: torch.Tensor) -> list[torch.Tensor]:
         self._progress.settle()
-        return [answer.value for answer in self._rendezvous.exchange("prepares a loader with a generator", own)]
+        call = "prepares a loader with a generator, or begins a pass after seeding the generator"
+        return [answer.value for answer in self._rendezvous.exchange(call, own)]
 
     def count_batches(self, source: LoaderSource) -> int:
         batches = source.count_batches(self._driver.worker)
-        if source.sharding.kind is Sharding.UNKNOWN:
+        if source.sharding.first_batches and not source.passes:
             self._warnings.measured.add(source.key)
         return batches
 
@@ -175,7 +175,8 @@ class Fetcher:
         if source is not None:
             return source.last_batch.samples if source.last_batch else 0
         repeated = self._iterators.repeated
-        if repeated and not self._iterators.drawn.fetched:
+        is_current = repeated and (repeated is self._iterators.latest or repeated.state is IteratorState.REPEATED)
+        if repeated and is_current and not self._iterators.drawn.fetched:
             return repeated.queue.largest
         return self._iterators.drawn.find_current(0).samples
 
@@ -185,6 +186,9 @@ class Fetcher:
         iterator = LoaderIterator(source, self._progress.policy.epoch)
         partners = sum(other.source is source for other in self._unbegun)  # as in zip(loader, loader)
         self._unbegun.add(iterator)
+        if any(other.source.trains for other in self._unbegun):
+            for other in self._unbegun:
+                other.source.is_zipped = True
         source.note_iterator(iterator)
         return self._yield_batches(iterator, partners)
 
@@ -212,9 +216,8 @@ class Fetcher:
     def _begin(self, iterator: LoaderIterator, partners: int) -> None:
         source = iterator.source
         progress = self._progress
-        if threading.current_thread() is not self._thread:
-            iterator.thread = threading.current_thread()
-        elif not partners:
+        iterator.is_threaded = threading.current_thread() is not self._thread
+        if not (iterator.is_threaded or partners):
             progress.settle()
             progress.policy.begin_pass()
         if progress.policy.epoch is not None:
@@ -224,10 +227,11 @@ class Fetcher:
             self._resume(iterator, saved)
             return
         stage = self._handover.stage
-        may_train = source.trains or (source.trains is None and stage is Stage.SETUP)
-        evaluates = not (may_train and torch.is_grad_enabled()) or stage is Stage.DONE
+        evaluates = not (source.trains and torch.is_grad_enabled()) or stage is Stage.DONE
+        can_meet = (self._driver.allreduce or stage is Stage.SYNC_POINT) and source.trains and not iterator.is_threaded
+        gather = self._gather_states if can_meet else lambda own: [own]
         number = max(source.passes, iterator.epoch or 0) + partners
-        iterator.seeds = source.seed_pass(iterator, progress.seeding.seeds.training, number, evaluates)
+        iterator.seeds = source.seed_pass(iterator, progress.seeding.seeds.training, number, evaluates, gather)
         self._warnings.check_new_pass(iterator)
         self._open_shard(iterator)
 
@@ -322,6 +326,8 @@ class Fetcher:
                 batch, metadata = taken
                 batch = batch if self._driver.device.type == "cpu" else to_device(batch, self._driver.device)
                 iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
+                if iterator.use is Use.READING and iterator.shard.ends_within(iterator.queue.fetched):
+                    iterator.source.count_whole_pass(iterator.seeds)
                 return [batch]
             if not self._end(iterator):
                 return []

@@ -50,7 +50,7 @@ class Preparation:
         if (trains, ahead) != (None, None) and not any(isinstance(item, _LOADERS) for item in given):
             raise OptionsError("run.prepare(): train= and ahead= describe a DataLoader: give it in the same call")
         self._collectives.tell_servers(PREPARE)
-        if self._fetcher.first is None:  # the script of a server has come this far too
+        if self._fetcher.first is None:
             self._stepping.note_prepare()
         for item in sorted(given, key=lambda item: not isinstance(item, nn.Module)):
             if isinstance(item, nn.Module):

@@ -15,6 +15,7 @@ from nnlo.loop.logs import Means
 from nnlo.loop.rendezvous import END_EPOCH, END_PASS, END_PHASE, FINISH, PAUSE, START, TRAIN, Rendezvous
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.seeding import Seeding
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.seeds import keep_random_state
 
 #: A checkpoint waits for the step that ends an accumulation of gradients, but at most this many batches.
@@ -130,7 +131,8 @@ class Progress:
             driver.serve()
         driver.ask(partial(driver.servers.tell, START))
         driver.servers.close()
-        self.rendezvous.meet(START, iterator=iterator)
+        answers = self.rendezvous.meet(START, self._offer_draws(), iterator=iterator)
+        self.state.iterators.follow_draws(answers[0].value)
         driver.at_end.callback(self.seeding.use_scripts)
         if length is None:
             driver.resume()
@@ -155,6 +157,12 @@ class Progress:
             self.restoring.callback(self.state.load_state_dict, saved)
             self.restoring.callback(objects.save_tensors(with_parameters=True))
             self.restoring.callback(objects.distributed.reshard)
+
+    def _offer_draws(self) -> Tree:
+        """On the first worker, what the next orders follow from; nothing if workers may be in different passes."""
+        is_in_pass = self.policy.counts_steps or any(iterator.is_active for iterator in self.state.iterators.trained)
+        may_drift = self._handover.is_training and is_in_pass and not self.rendezvous.is_lockstep
+        return {} if self.driver.worker.rank or may_drift else self.state.iterators.save_draws()
 
     def reload(self) -> None:
         """The script is back where its checkpoint was saved: undo what its code has done again on the way there."""
@@ -257,10 +265,12 @@ class Progress:
             return
         value = self.comparison.describe(self.rendezvous.is_lockstep and self.driver.worker.world_size > 1)
         value["is_used"] = state.is_within_epoch or bool(state.logs)
+        value["draws"] = self._offer_draws()
         answers = self.rendezvous.meet(call, value, call == END_PHASE and self.policy.counts_steps, iterator)
         if not answers:
             return
         state.objects.distributed.reshard()
+        state.iterators.follow_draws(answers[0].value["draws"])
         self.warnings.check_joined()
         calls = [answer.call for answer in answers]
         are_alike = calls.count(call) == len(calls)

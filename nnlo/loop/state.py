@@ -123,7 +123,7 @@ class LoopState:
     def load_state_dict(self, state: Tree) -> None:
         """Load all but the iterators. Raises OptionsError if the state is that of other objects."""
         self.objects.load_state_dict(state["objects"])
-        self.values.update(copy.deepcopy(state.get("values", {})))
+        _update_in_place(self.values, copy.deepcopy(state.get("values", {})))
         self.iterators.load_draws(state["position"])
         self.logs = Means(copy.deepcopy(state["logs"]))
         self.recent_logs = Means(copy.deepcopy(state.get("recent_logs", {})))
@@ -133,3 +133,15 @@ class LoopState:
         self.gradients = Gradients.REDUCED if "gradients" in state else Gradients.CLEAN
         for parameter, gradient in zip(self.objects.module.parameters(), state.get("gradients", ()), strict=False):
             parameter.grad = None if gradient is None else gradient.to(parameter.device, copy=True)
+
+
+def _update_in_place(values: dict[Any, Any], saved: dict[Any, Any]) -> None:
+    """Lists and dicts stay the objects that they are, since the script may have variables for them."""
+    for name, value in saved.items():
+        own = values.get(name)
+        if isinstance(own, dict) and isinstance(value, dict):
+            _update_in_place(own, value)
+        elif isinstance(own, list) and isinstance(value, list):
+            own[:] = value
+        else:
+            values[name] = value

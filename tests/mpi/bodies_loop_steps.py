@@ -596,3 +596,25 @@ def body_sums_keep_their_type(comm):
         assert run.sum(run.worker and 0.5) == 1
         assert_same(run.sum(torch.arange(5000)), 3 * torch.arange(5000))
         assert_same(run.sum(torch.tensor([True, run.is_main])), torch.tensor([3, 1]))
+
+
+DRAWS_OF_SOME_WORKERS = {
+    "a capped validation": lambda run, epoch, loader, other: list(itertools.islice(other, 2)),
+    "a pass of the first worker": lambda run, epoch, loader, other: run.is_main and list(loader),
+    "a seed by rank": lambda run, epoch, loader, other: loader.generator.manual_seed(10 * epoch + run.worker),
+}
+
+
+@pytest.mark.parametrize("name", DRAWS_OF_SOME_WORKERS)
+def body_the_workers_keep_one_order(comm, name):
+    generator = torch.Generator()
+    with running(comm) as run:
+        loaders = [batches(size, shuffle=True, generator=generator) for size in (5, 12)]
+        model, optimizer, loader, other = prepare(run, *loaders)
+        for epoch in run.epochs(3):
+            seen = []
+            for batch in loader:
+                take_step(run, model, optimizer, batch)
+                seen += run.gather(batch[2]).tolist()
+            assert sorted(seen) == list(range(45))
+            DRAWS_OF_SOME_WORKERS[name](run, epoch, loader, other)

@@ -330,6 +330,7 @@ def body_a_validation_keeps_the_shards_of_its_sampler(comm, samples, drop_last):
         assert own == [batch.tolist() for batch in plain][: 1 if len(order) == 14 and run.worker > 1 else None]
         assert len(loader) == len(own)
         assert torch.cat([run.gather(batch) for batch in loader]).tolist() == order
+        assert torch.cat([run.gather(batch.repeat_interleave(2)) for batch in loader])[::2].tolist() == order
     assert ["unprepared" in text for text in warnings] == [True] * (run.is_main and len(order) == 14)
 
 
@@ -364,3 +365,23 @@ def body_a_stream_is_read_only_as_the_script_asks(comm):
         dist.barrier()
         assert torch.cat([run.gather(batch) for batch in loader]).tolist() == list(range(18))
         assert CountedStream.reads == 18 + 2 * run.is_main
+
+
+class ShuffledStream(IterableDataset):
+    def __iter__(self):
+        return iter(torch.randperm(16))
+
+
+def body_a_preview_under_another_seed_makes_no_stream_sharded(comm):
+    with running(comm) as run:
+        torch.manual_seed(1)
+        loader = run.prepare(DataLoader(ShuffledStream(), 2))
+        next(iter(loader))
+        torch.manual_seed(2)
+        assert sorted(run.gather(torch.cat(list(loader))).tolist()) == list(range(16))
+
+
+def body_zipped_loaders_with_equal_samplers_stay_paired(comm):
+    with running(comm) as run:
+        loaders = run.prepare(*(DataLoader(range(16), 2, sampler=DistributedSampler(range(16))) for _ in range(2)))
+        assert [torch.equal(*pair) for pair in zip(*loaders, strict=True)] == [True, True]

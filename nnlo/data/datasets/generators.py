@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
@@ -18,6 +18,9 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Generator, Tensor
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+
+#: Gives the states of a generator on all workers, from this worker's.
+GatherStates = Callable[[Tensor], list[Tensor]]
 
 
 def find_generator(loader: DataLoader[Any]) -> Generator | None:
@@ -52,11 +55,13 @@ class GeneratorPass:
         start: The state from which the order of the pass follows.
         batches: An iterator over the sampler, which draws from the shared generator.
         drawn: How often a batch was asked of that iterator.
+        length: The batches of the pass; of an endless sampler, those that were listed first.
     """
 
     start: Tensor
     batches: Iterator[Any]
     drawn: int = 0
+    length: int = 0
 
 
 class SharedGenerator:
@@ -115,11 +120,11 @@ class SharedGenerator:
         """The script has called `iter()` of a loader."""
         self._unbegun[iterator] = draws_seed
 
-    def begin(self, iterator: Any, loader: str, sampler: Any) -> GeneratorPass:
+    def begin(self, iterator: Any, loader: str, sampler: Any, gather: GatherStates) -> GeneratorPass:
         """Begin a pass, at its first fetch. `sampler` is None if the loader's order is not from the generator."""
         if iterator in self._unbegun:  # else it goes beside the last pass, as in zip()
             self._undo_preview(loader)
-            self._follow_new_seed()
+            self._follow_new_seed(gather)
         self._preview = (loader, self.get_state())
         for _ in filter(None, self._unbegun.values()):
             draw_base_seed(self._copy)
@@ -162,9 +167,9 @@ class SharedGenerator:
         if self._preview and len({loader, self._preview[0]} & self._trained) < 2:
             self.set_state(self._preview[1])
 
-    def _follow_new_seed(self) -> None:
+    def _follow_new_seed(self, gather: GatherStates) -> None:
         state = self.original.get_state()
         seeded = Generator(self.original.device).manual_seed(self.original.initial_seed())
         if self._is_common and not torch.equal(state, self._known) and torch.equal(state, seeded.get_state()):
             self._known = state
-            self.set_state(state)
+            self.set_state(gather(state)[0])

@@ -74,18 +74,23 @@ class FirstBatches:
     def __init__(self, name: str) -> None:
         self._store: Any = dist.group.WORLD.get_group_store()  # type: ignore[union-attr]
         run = self._store.add(f"nnlo/{name}/runs of {dist.get_rank()}", 1)
-        self._own_key = f"nnlo/{name}/{run}/{dist.get_rank()}"
-        self._keys = [f"nnlo/{name}/{run}/{rank}" for rank in (0, dist.get_world_size() - 1)]
+        self._prefix = f"nnlo/{name}/{run}"
+        self._ranks = (0, dist.get_world_size() - 1)
+        self._seeds: list[int] = []
 
-    def publish(self, fingerprint: list[float]) -> None:
-        self._store.set(self._own_key, json.dumps(fingerprint))
+    def publish(self, seed: int, fingerprint: list[float]) -> None:
+        """Give the first batch of a pass. Only passes with the same seed are compared."""
+        if seed not in self._seeds:
+            self._seeds.append(seed)
+            self._store.set(f"{self._prefix}/{seed}/{dist.get_rank()}", json.dumps(fingerprint))
 
     def differ(self, seconds: float | None) -> bool | None:
         """Whether the batches differ; None if a rank has fetched none within `seconds`, or the group's timeout."""
         deadline = time.monotonic() + (self._store.timeout.total_seconds() if seconds is None else seconds)
-        while not self._store.check(self._keys):
+        pairs = [[f"{self._prefix}/{seed}/{rank}" for rank in self._ranks] for seed in self._seeds]
+        while not (keys := next(filter(self._store.check, pairs), None)):
             if time.monotonic() > deadline:
                 return None
             time.sleep(_POLL_SECONDS)
-        first, last = (json.loads(self._store.get(key)) for key in self._keys)
+        first, last = (json.loads(self._store.get(key)) for key in keys)
         return not np.allclose(first, last)

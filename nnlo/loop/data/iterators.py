@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
-from threading import Thread
 from typing import Any, NamedTuple
 
 from torch.utils.weak import WeakIdKeyDictionary
@@ -59,7 +58,7 @@ class LoaderIterator:
         shard: This worker's batches, from the first fetch on.
         seeds: Decide the order and the dataset's random numbers.
         queue: The batches that the script has fetched.
-        thread: The thread that fetches, if that is not the script's.
+        is_threaded: Whether another thread than the script's fetches.
         earlier_reads: The passes over the same loader that have begun before this pass in its epoch.
         depth_at_join: The prefetch depth when the script first joined or logged a result; None before that.
         stepped: The shard's position after the batches of the last optimizer step.
@@ -74,7 +73,7 @@ class LoaderIterator:
     state: IteratorState = IteratorState.OPEN
     use: Use = Use.READING
     padding: Padding = Padding.IF_EMPTY
-    thread: Thread | None = None
+    is_threaded: bool = False
     earlier_reads: int = 0
     depth_at_join: int | None = None
     stepped: int = 0
@@ -87,10 +86,6 @@ class LoaderIterator:
     @property
     def is_exhausted(self) -> bool:
         return self.state in (IteratorState.EXHAUSTED, IteratorState.REPEATED)
-
-    @property
-    def is_threaded(self) -> bool:
-        return self.thread is not None
 
     @property
     def is_trained(self) -> bool:
@@ -180,7 +175,7 @@ class Iterators:
         draining: The exhausted iterator whose batch a prefetcher has given the script, until the next fetch.
         unjoined: The last iterator that was only read, to its end, as long as its results have not been joined.
         of_last_loss: The iterators of the last backward pass.
-        drawn: The parts that `Run.split` has returned, other than in an evaluation.
+        drawn: The parts that `Run.split` has returned for training.
         reads: How many passes over each loader have begun in this epoch.
         resumed: For each loader, the saved positions from which passes go on.
     """
@@ -196,6 +191,7 @@ class Iterators:
         self.drawn = BatchQueue()
         self.reads: Counter[str] = Counter()
         self.resumed: dict[str, list[Tree]] = {}
+        self._latest_trained: LoaderIterator | None = None
         self._sizes: list[int] = []  # of the batches of the last backward pass
         self._advanced: dict[LoaderIterator, None] = {}  # since the last backward pass, by their last fetches
         self._batches = WeakIdKeyDictionary()  # by each of their tensors
@@ -217,6 +213,8 @@ class Iterators:
     def advance(self, iterator: LoaderIterator) -> None:
         """The script has asked an iterator for its next batch."""
         self.latest = iterator
+        if iterator.is_trained:
+            self._latest_trained = iterator
         if iterator.source.trains is False:
             return
         for earlier in self.trained:
@@ -243,7 +241,7 @@ class Iterators:
     def repeated(self) -> LoaderIterator | None:
         """The exhausted iterator whose batches the script is taken to repeat, if it trains on without a fetch."""
         for iterator in self.trained:
-            has_just_ended = iterator is self.latest and iterator.is_exhausted and iterator.queue.fetched > 1
+            has_just_ended = iterator is self._latest_trained and iterator.is_exhausted and iterator.queue.fetched > 1
             if has_just_ended or iterator.state is IteratorState.REPEATED:
                 return iterator
         return None
@@ -386,7 +384,7 @@ class Iterators:
 
     def end_epoch(self) -> None:
         self.lead = None
-        self.latest = self.latest if self.latest and self.latest.is_active else None
+        self._latest_trained = None
         self.resumed = {key: states for key, states in self.resumed.items() if states[0]["spans_epochs"]}
 
     def state_dict(self) -> Tree:
@@ -397,8 +395,17 @@ class Iterators:
                 sources[key] = [source.passes, source.trains, source.prefetch_depth, source.spans_epochs]
         passes = [iterator.state_dict() for iterator in self.trained if iterator.is_active]
         passes += [saved["own"] or saved["all"][0] for states in self.resumed.values() for saved in states]
-        draws = {key: source.save_draws() for key, source in self.sources.items()}
+        draws = self.save_draws()
         return {"loaders": sources, "passes": passes, "draws": None if self._saved_draws is None else draws}
+
+    def save_draws(self) -> dict[str, Tree]:
+        return {key: source.save_draws() for key, source in self.sources.items()}
+
+    def follow_draws(self, first: dict[str, Tree]) -> None:
+        """Let the next passes have the first worker's orders, given its `save_draws`."""
+        for key, source in self.sources.items():
+            if key in first:
+                source.follow_draws(first[key])
 
     def load_draws(self, state: Tree) -> None:
         """Give the loaders the generators and the counts of evaluations that they had in `state`."""

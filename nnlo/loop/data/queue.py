@@ -52,7 +52,7 @@ class BatchQueue:
         waiting: The batches that are neither taken nor skipped.
         taken: The batch that was taken last.
         fetched: The number of batches that were fetched, also before a resume.
-        samples: The samples that were fetched since then.
+        samples: The samples that this process has fetched.
         largest: The samples of the largest batch.
         shares: The different values of `FetchedBatch.share`.
         is_advanced: Whether the next backward pass takes a new batch.

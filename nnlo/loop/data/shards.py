@@ -35,7 +35,7 @@ class WorkerRank(NamedTuple):
 
 def list_pool(state: Tree, batches: int) -> list[int]:
     """The batches that a saved pass assigns, given the number of all its batches."""
-    if "spans" in state:  # the third release has numbered the batches share by share, for `stride` workers
+    if "spans" in state:  # commit 88aec3ff numbers the batches share by share, for `stride` workers
         stride = state["stride"]
         numbers = (number for first, count in state["spans"] for number in range(first, min(first + count, batches)))
         places = (find_share(number, batches, stride) for number in numbers)
@@ -101,6 +101,10 @@ class Shard(ABC):
     @abstractmethod
     def close(self) -> None:
         """Stop reading."""
+
+    def ends_within(self, fetches: int) -> bool:
+        """Whether so many fetches have shown the end of the pass to the worker with the fewest batches."""
+        return self.steps is not None and fetches >= self.steps + self.has_equal_counts
 
     def convert_states(self, states: Sequence[Tree], old_size: int, new_size: int) -> Sequence[Tree]:
         """The saved positions for another batch size. A batch of which only a part was done is taken again."""
@@ -395,5 +399,5 @@ class GraphShard(PartitionShard):
             return
         self.begin_training()
         self.position = own["position"]
-        if "repetition" in own:  # the third release has stored the place within the node's part
+        if "repetition" in own:  # commit 88aec3ff stores the place within the node's part
             self.position += own["repetition"] * self._length - self._span.start

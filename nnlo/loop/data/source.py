@@ -10,13 +10,12 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import OWN_SHARDS, UNKNOWN_SIZE, refuse
 from nnlo.data.cut import LEAST_PART
-from nnlo.data.datasets.generators import GeneratorPass, SharedGenerator, find_generator
+from nnlo.data.datasets.generators import GatherStates, GeneratorPass, SharedGenerator, find_generator
 from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards, set_sampler_epoch
 from nnlo.data.datasets.self_sharding import FirstBatches
 from nnlo.data.datasets.wrappers import set_dataset_epoch
@@ -34,8 +33,6 @@ from nnlo.torch_compat import forget_iterator
 
 #: The key of the first loader that is prepared to train on.
 FIRST = "0"
-#: More batches than a sampler has that comes to an end.
-_ALL_BATCHES = 1 << 22
 
 
 @dataclass(frozen=True)
@@ -91,6 +88,7 @@ class LoaderSource:
 
     Attributes:
         passes: The number of the next pass.
+        is_zipped: Whether a pass has begun together with a pass over a training loader, and so is sharded alike.
         least_part: The smallest part into which a last step is cut. A loop with `drop_last` expects whole batches.
         last_batch: The batch that was fetched last.
         spans_epochs: Whether the loop has carried a pass from one epoch into the next; None until that shows.
@@ -114,6 +112,7 @@ class LoaderSource:
         self.prefetch_depth = prefetch_depth
         self.options = options
         self.passes = 0
+        self.is_zipped = False
         self.least_part = math.inf if loader.drop_last else LEAST_PART
         self.last_batch: FetchedBatch | None = None
         self.spans_epochs: bool | None = None
@@ -135,7 +134,7 @@ class LoaderSource:
     def splitter(self) -> Splitter | None:
         """What cuts this loader's batches. An evaluation takes whole batches in turn, unless they are easy to cut."""
         has_parts = not self.is_stream and self.batch_size >= LEAST_PART * self.options.worker.world_size
-        return self.options.splitter if self.trains or has_parts else None
+        return self.options.splitter if self.trains or self.is_zipped or has_parts else None
 
     @property
     def drops_last_step(self) -> bool:
@@ -146,7 +145,7 @@ class LoaderSource:
     @property
     def kept_sampler(self) -> DistributedSampler[Any] | None:
         """The `DistributedSampler` of a validation loader whose shards stay as they are under torchrun."""
-        if self.trains or not self._is_like_torchrun:
+        if self.trains or self.is_zipped or not self._is_like_torchrun:
             return None
         return find_distributed_sampler(self.loader.batch_sampler, self.options.worker.world_size)
 
@@ -159,7 +158,8 @@ class LoaderSource:
     def count_batches(self, worker: WorkerRank) -> int:
         """The batches of this worker; for training, the most that any worker gets."""
         batches = len(self.loader if self.is_stream else find_batch_sampler(self.loader))
-        if self.splitter or self.sharding.kind is Sharding.BY_GROUP:
+        is_settled = self.passes or self._evaluated or not self.sharding.first_batches  # on all workers
+        if self.splitter or (self.sharding.kind is Sharding.BY_GROUP and is_settled):
             return batches
         if self.drops_last_step:
             return batches // worker.world_size
@@ -186,8 +186,8 @@ class LoaderSource:
 
     # Random numbers.
 
-    def share_generator(self, others: Iterable[LoaderSource], gather: Callable[[Tensor], list[Tensor]]) -> None:
-        """Follow the loader's generator, which `others` may have too; `gather` returns its states on all workers."""
+    def share_generator(self, others: Iterable[LoaderSource], gather: GatherStates) -> None:
+        """Follow the loader's generator, which `others` may have too."""
         ordering = find_generator(self.loader)
         original = ordering or (None if self.orders.has_users_sampler else self.loader.generator)
         if self.options.split and self.key == FIRST:  # each worker shuffles its own part
@@ -206,10 +206,10 @@ class LoaderSource:
             draws_seed = self.loader.generator is self.generator.original and not has_processes
             self.generator.note_iterator(iterator, draws_seed)
 
-    def seed_pass(self, iterator: object, seed: int, number: int, evaluates: bool) -> PassSeeds:
+    def seed_pass(self, iterator: object, seed: int, number: int, evaluates: bool, gather: GatherStates) -> PassSeeds:
         """The seeds of a new pass. If it `evaluates`, they differ from those of earlier evaluations."""
         sampler = find_batch_sampler(self.loader) if self.first_generator else None
-        draws = self.generator.begin(iterator, self.key, sampler) if self.generator else None
+        draws = self.generator.begin(iterator, self.key, sampler, gather) if self.generator else None
         return PassSeeds(seed, number, self._evaluated.get(number, (0, 0)) if evaluates else None, draws)
 
     def resume_pass(self, iterator: object, seed: int, saved: Tree) -> PassSeeds:
@@ -224,7 +224,7 @@ class LoaderSource:
         """Follow a fetch after `earlier` ones. `step_batches` is None if the workers fetch at their own pace."""
         if self.generator and seeds.draws:
             requested = earlier + 1 + self.loader.num_workers * (self.loader.prefetch_factor or 0)
-            batches = requested * step_batches if step_batches else _ALL_BATCHES
+            batches = requested * step_batches if step_batches else seeds.draws.length + 1
             self.generator.advance(seeds.draws, batches, self.key if is_trained else None)
         if seeds.evaluated and earlier and not is_trained:
             self._evaluated = {seeds.number: (seeds.evaluated[0], seeds.evaluated[1] + earlier)}
@@ -232,7 +232,7 @@ class LoaderSource:
     def count_whole_pass(self, seeds: PassSeeds) -> None:
         """A pass has come to its end, and so was no preview."""
         if self.generator and seeds.draws:
-            self.generator.advance(seeds.draws, _ALL_BATCHES, None)
+            self.generator.advance(seeds.draws, seeds.draws.length + 1, None)
             self.generator.keep()
         if seeds.evaluated:
             self._evaluated = {seeds.number: (seeds.evaluated[0] + 1, 0)}
@@ -246,6 +246,12 @@ class LoaderSource:
     def save_draws(self) -> Tree:
         """The keys are part of the file format."""
         return {"evaluated": self._evaluated, "generator": self.generator and self.generator.state_dict()}
+
+    def follow_draws(self, first: Tree) -> None:
+        """Adopt the first worker's `save_draws`, which a pass that only some workers have read makes differ."""
+        self._evaluated = first["evaluated"]
+        if self.generator and not torch.equal(self.generator.get_state(), first["generator"]["state"]):
+            self.generator.set_state(first["generator"]["state"])
 
     def load_draws(self, draws: dict[str, Tree] | None) -> None:
         """Load this loader's entry, if there is one. With None, a run of an earlier release keeps its order."""
@@ -312,7 +318,10 @@ class LoaderSource:
         generator = None
         if self.generator and self.first_generator and seeds.draws:
             generator = self.generator.clone(seeds.draws.start)
-        return replace(self.orders.draw(seed, seeds.number, generator), noise=noise)
+        order = self.orders.draw(seed, seeds.number, generator)
+        if seeds.draws:
+            seeds.draws.length = len(order.batches)
+        return replace(order, noise=noise)
 
     def _open_reader(self, dtype: torch.dtype | None, isolates: bool, info: WorkerInfo) -> BatchReader:
         if self._copy is None or not self.loader.persistent_workers:

@@ -85,7 +85,7 @@ class StreamShard(Shard):
         self._unread: Any = None  # a shallow copy of the dataset from before the first fetch, until the verdict
         start()
         if sharding.kind is Sharding.UNKNOWN and info.num_workers > 1:
-            self._observe_first_batch(start)
+            self._observe_first_batch(start, mix_seed(*seeds))
 
     def _open(self, info: WorkerInfo, seed: int, number: int, may_seed: bool) -> None:
         stream = info.id if self._sharding.kind is Sharding.BY_DATASET else 0
@@ -97,7 +97,7 @@ class StreamShard(Shard):
         self._stream = LocatedStream(batches, info, self._reader.world_size)
         self._batches: Iterator[Any] = self._stream
 
-    def _observe_first_batch(self, start: Callable[[], None]) -> None:
+    def _observe_first_batch(self, start: Callable[[], None], seed: int) -> None:
         sharding = self._sharding
         self._unread = copy.copy(self._loader.dataset)
         first = list(islice(self._stream, 1))
@@ -110,7 +110,7 @@ class StreamShard(Shard):
         elif sharding.first_batches is None:
             sharding.kind = Sharding.BY_NNLO
         else:
-            sharding.first_batches.publish(fingerprint(first))
+            sharding.first_batches.publish(seed, fingerprint(first))
         if self.worker.rank or sharding.kind is not Sharding.UNKNOWN:  # the first batch is the first worker's anyway
             self._decide()
 
@@ -152,6 +152,9 @@ class StreamShard(Shard):
     @property
     def is_short(self) -> bool:
         return 0 < self._read < self._reader.world_size
+
+    def ends_within(self, fetches: int) -> bool:
+        return self._steps is not None
 
     def describe_order(self) -> list[float]:
         return [] if self._sharding.has_own_batches else self._first_batch

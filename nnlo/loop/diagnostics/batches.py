@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from nnlo.logs import LOG
 from nnlo.loop.data.contents import find_differences
-from nnlo.loop.data.iterators import LoaderIterator, LossBatches
+from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches
 from nnlo.loop.data.streams import Sharding
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.group import Answer
@@ -29,6 +29,7 @@ class BatchWarnings:
         self._given: set[str] = set()
         self._guesses: dict[str, str] = {}  # the warning for each loader whose prefetch depth is a guess
         self._resumed: set[str] = set()
+        self._ended: list[LoaderIterator] | None = None  # at the first loss without a batch
         self.has_read = False
         self.measured: set[str] = set()
 
@@ -45,7 +46,7 @@ class BatchWarnings:
             self.warn(
                 "the shards of a validation loader differ in length, since nnlo leaves out the samples that its "
                 "DistributedSampler repeats: if your script joins the results by collectives of its own, leave that "
-                "loader unprepared"
+                "loader unprepared; if it is for training, give run.prepare() train=True"
             )
         number = iterator.seeds.number
         if source.key in self._resumed and iterator.epoch is None and source.read_epoch() in range(number):
@@ -105,11 +106,18 @@ class BatchWarnings:
                 "give each loss its own run.backward(loss, batch=batch)",
                 everywhere=True,
             )
-        listed = [] if batches.new else [iterator for iterator in batches.ended if iterator.source.trains]
-        for iterator in (*listed, *self._iterators.trained):
-            if not iterator.is_exhausted or iterator.is_active or iterator in self._iterators.of_last_loss:
-                continue
-            if (iterator.is_trained and self.has_checkpoints) or not (has_weight or iterator.queue.shares == {1}):
+        if self._iterators.of_last_loss:
+            self._ended = None
+            return
+        if self._ended is None:  # a single loss after a pass may be a regularisation
+            self._ended = [
+                iterator for iterator in (*batches.ended, *self._iterators.trained) if iterator.source.trains
+            ]
+            return
+        for iterator in self._ended:
+            is_kept = iterator.state is (IteratorState.REPEATED if iterator.is_trained else IteratorState.EXHAUSTED)
+            matters = (iterator.is_trained and self.has_checkpoints) or not (has_weight or iterator.queue.shares == {1})
+            if is_kept and matters:
                 self.warn(
                     "the loop trains after the end of a prepared loader. If it trains on batches that it has kept, as "
                     "itertools.cycle() and list() do, nnlo knows neither their sizes nor their position: write "

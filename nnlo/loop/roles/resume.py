@@ -33,7 +33,7 @@ class LoopCheckpoint(RestoredCheckpoint):
     def read_worker(self, number: int) -> Tree:
         saved = self.first_worker.get(number) or super().read_worker(number)
         loop = saved["computing"].get("loop", {})
-        # At the end of an epoch, the third release has stored the random state from before the next one's first lines.
+        # At the end of an epoch, commit 88aec3ff has stored the random state from before the next one's first lines.
         computing = {**saved["computing"], "loop": None, "random": loop.get("random", saved["computing"]["random"])}
         return {**saved, "computing": computing, "ranges": []}
 
@@ -124,7 +124,7 @@ class ScriptStates:
         }
 
     def _migrate_positions(self, numbers: list[int], batches: int) -> dict[int, Tree]:
-        """The positions in a checkpoint of the third release, where the roles have sharded the first loader."""
+        """The positions in a checkpoint of commit 88aec3ff, where the roles have sharded the first loader."""
         restored = self._restored
         job = restored.checkpoint.manifest["job"]
         epoch = restored.epochs_closed
@@ -158,7 +158,7 @@ class ScriptStates:
 
 
 def _migrate_index(saved: Tree, source: LoaderSource | None, workers: int) -> int:
-    """The steps that a pass of the third release has taken; 0 if its sampler has no length."""
+    """The steps that a pass of commit 88aec3ff has taken; 0 if its sampler has no length."""
     if source is None or source.is_stream:
         return int(saved["position"])
     with suppress(TypeError, NotImplementedError):

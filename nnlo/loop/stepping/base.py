@@ -96,7 +96,7 @@ class Stepping(ABC):
             parameter.requires_grad = True
 
     def note_prepare(self) -> None:  # noqa: B027
-        """The script calls `Run.prepare`, and so does the script of a server."""
+        """The script calls `Run.prepare` before it has a loader, so the script of a server has come this far too."""
 
     def note_loaded_weights(self) -> None:  # noqa: B027
         """The script has called `Run.load` for a trained model, during the training."""

@@ -34,7 +34,7 @@ class SplitStepping(AveragedStepping):
         super().backward(loss, samples, batch, keywords)
         if self._is_aborted and self._before_abort is None:
             self._before_abort = copy.deepcopy(self.state.objects.state_dict()), self.state.step
-        if self.state.iterators.drawn.fetched:
+        if self.state.iterators.drawn.fetched and not self.state.iterators.trained:
             self.state.backward_passes += 1
             self._reseed()
 

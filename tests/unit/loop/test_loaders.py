@@ -175,12 +175,14 @@ def test_a_later_start_has_the_orders_of_those_epochs():
 
 def test_the_state_holds_plain_values(tmp_path):
     with running(checkpoint=tmp_path) as run:
-        run.state.update(best=np.float32(0.5), worst=float("inf"))
+        run.state.update(best=np.float32(0.5), worst=float("inf"), curve=[1, 2])
         train(run, network(), batches(45), epochs=1)
     with running(restore=tmp_path) as run:
-        run.state.update(best=9, new=1)
+        curve = []
+        run.state.update(best=9, new=1, curve=curve)
         train(run, network(), batches(45))
-    assert run.state == {"best": 0.5, "worst": float("inf"), "new": 1}
+    assert run.state == {"best": 0.5, "worst": float("inf"), "new": 1, "curve": [1, 2]}
+    assert run.state["curve"] is curve
     with pytest.raises(OptionsError, match=r"run\.state: .*set cannot"), running(checkpoint=tmp_path / "other") as run:
         run.state["seen"] = set()
         train(run, network(), batches(45))
