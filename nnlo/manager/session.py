@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nnlo.runtime.threads import name_machine
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -151,7 +152,10 @@ class Session:
                 )
             threads = await self._set_threads(transport, places)
             if not isinstance(self.world, VirtualWorld):
-                context = replace(context, shares_cores=not has_own_core(transport.rank, places, threads))
+                machines = await all_gather_object(transport, [name_machine(), places[transport.rank][1]])
+                context = replace(context, shares_cores=not has_own_core(transport.rank, machines, threads))
+                if not context.shares_cores:
+                    transport.enable_busy_poll()
             context = await self._open_message_order(transport, job, context, threads)
             context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
             if context.plan.route and not job.loop:
@@ -219,7 +223,7 @@ class Session:
         keep_best_monitor(job, context)
 
     async def _set_threads(self, transport: Transport, places: Sequence[Placement]) -> list[int]:
-        """Fit this rank's threads, and how it waits, to its cores; returns the number of threads of each rank."""
+        """Fit this rank's threads to its cores; returns the number of threads of each rank."""
         if isinstance(self.world, VirtualWorld):
             return await all_gather_object(transport, torch.get_num_threads())
         masters = [node.rank for node in self.job.topology.nodes if not node.worker]
@@ -229,10 +233,7 @@ class Session:
         own = 0
         if not is_guest:
             own = set_threads(transport.rank, places, masters)
-        threads = await all_gather_object(transport, own)
-        if has_own_core(transport.rank, places, threads):
-            transport.enable_busy_poll()
-        return threads
+        return await all_gather_object(transport, own)
 
     async def _open_checkpoints(
         self, transport: Transport, job: Job, context: RankContext, overwrite: bool

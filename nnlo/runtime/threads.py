@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 import os
 import socket
 from collections.abc import Collection, Sequence
 
 #: A host's name and the cores that a rank may use there.
 Placement = tuple[str, Sequence[int]]
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def own_placement() -> Placement:
     """This process's host and cores."""
     return socket.gethostname(), allowed_cores()
+
+
+def name_machine() -> str:
+    """A name that is the same for all processes that share cores, also in containers with host names of their own."""
+    return _BOOT_ID.read_text() if _BOOT_ID.exists() else socket.gethostname()
 
 
 def allowed_cores() -> list[int]:

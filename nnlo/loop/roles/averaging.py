@@ -98,7 +98,7 @@ class GradientMean(Exchange):
             self._queue = self._codec.attach(memory, lambda number: this._pack_for_codec(number))
         else:
             progress = None if self._link else self._transport.progress
-            self._queue = BucketQueue(len(runs), self._start_bucket, progress, self._has_room)
+            self._queue = BucketQueue(len(runs), self._start_bucket, progress, self._may_start)
         if self._bucket_bytes and len(runs) > 1:
             self._track(parameters, layout)
 
@@ -199,21 +199,32 @@ class GradientMean(Exchange):
     def _has_room(self) -> bool:
         return len(self._sums) < _MOST_OPEN_SUMS or self._sums[-_MOST_OPEN_SUMS].ready
 
+    def _may_start(self) -> bool:
+        """The last bucket waits for the end of the backward pass, since it tells whether a bucket is outdated."""
+        return self._queue.started + 1 < len(self._buckets) and self._has_room()
+
     def _start_bucket(self, number: int) -> None:
         bucket = self._buckets[number]
         bucket.pack()
+        if self._queue.is_outdated:
+            bucket.vector[:1] = math.nan
         self._start_sum(multiply_by_samples(bucket.vector, self._weights[self._transport.rank]))
 
     async def _sum_buckets(self) -> bool:
-        """Returns False if a worker's backward pass has added to a bucket that had left, so that all leave again."""
+        """Returns False if a worker's backward pass may have added to a bucket that had left, so that all leave again.
+
+        Such a worker puts a NaN into the last bucket. To read that on a device, the host would have to wait for it.
+        """
         while self._queue.started < len(self._buckets):
             if not self._has_room():
                 await self._rendezvous.wait([self._sums[-_MOST_OPEN_SUMS]])
             self._queue.start_next()
         outdated = torch.tensor([float(self._queue.finish())])
-        if self._tracker:
+        if self._tracker and self._link:
             self._sums.append(self._transport.all_reduce(outdated))
         await self._finish_sums()
+        if self._tracker and not self._link:
+            return not self._buckets[-1].vector[:1].isnan().any()
         return not outdated
 
     def _start_sum(self, vector: Tensor) -> None:
