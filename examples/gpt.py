@@ -1,6 +1,7 @@
 """Trains a small GPT on the characters of a text, with a loop that draws its own batches and counts steps.
 
 python gpt.py
+mpirun -np 4 python gpt.py
 mpirun -np 4 python gpt.py --mode dsgd --text shakespeare.txt
 """
 
@@ -101,12 +102,15 @@ vectors = [parameter for parameter in model.parameters() if parameter.ndim == 1]
 optimizer = torch.optim.AdamW([{"params": matrices}, {"params": vectors, "weight_decay": 0.0}], lr=0.003)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate_factor)
 
-run = nnlo.init(mode=args.mode, checkpoint=args.checkpoint, restore="auto" if args.checkpoint else None)
+splits = args.mode == "allreduce"  # in other modes, each worker takes whole batches
+restore = "auto" if args.checkpoint else None
+run = nnlo.init(mode=args.mode, split_batches=splits, checkpoint=args.checkpoint, restore=restore)
 model, optimizer, scheduler = run.prepare(model, optimizer, scheduler)
 for step in run.steps(args.steps):
-    batch = train_windows[torch.randint(len(train_windows), (BATCH_SIZE,))]  # each worker draws others
+    rows = torch.randint(len(train_windows), (BATCH_SIZE,))
+    batch = train_windows[run.split(rows) if splits else rows]
     optimizer.zero_grad()
-    run.backward(compute_loss(batch), samples=BATCH_SIZE)
+    run.backward(compute_loss(batch), samples=len(batch))
     nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     scheduler.step()

@@ -1,6 +1,7 @@
 """Classifies handwritten digits, with a training loop of its own.
 
 python image_classifier.py
+mpirun -np 4 python image_classifier.py
 mpirun -np 4 python image_classifier.py --mode local
 """
 
@@ -39,7 +40,9 @@ model = nn.Sequential(
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.005)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs)
 
-run = nnlo.init(mode=args.mode, checkpoint=args.checkpoint, restore="auto" if args.checkpoint else None)
+splits = args.mode == "allreduce"  # in other modes, each worker takes whole batches
+restore = "auto" if args.checkpoint else None
+run = nnlo.init(mode=args.mode, split_batches=splits, checkpoint=args.checkpoint, restore=restore)
 model, optimizer, loader, val_loader, scheduler = run.prepare(model, optimizer, loader, val_loader, scheduler)
 
 
@@ -51,7 +54,7 @@ def evaluate():
     for x, y in val_loader:
         correct += (model(x).argmax(1) == y).sum().item()
         count += len(y)
-    return run.mean(correct / max(1, count), count)
+    return run.sum(correct) / run.sum(count)
 
 
 for _ in run.epochs(args.epochs):

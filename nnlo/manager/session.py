@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from nnlo.runtime.threads import name_machine
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -49,7 +48,7 @@ from nnlo.roles.dispatch import run_role
 from nnlo.roles.peers.route import choose_route
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
-from nnlo.runtime.threads import Placement, binding_warning, has_own_core, own_placement, set_threads
+from nnlo.runtime.threads import Placement, binding_warning, has_own_core, name_machine, own_placement, set_threads
 from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Role

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 import os
 import socket
 from collections.abc import Collection, Sequence
+from pathlib import Path
 
 #: A host's name and the cores that a rank may use there.
 Placement = tuple[str, Sequence[int]]
