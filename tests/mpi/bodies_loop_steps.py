@@ -583,10 +583,10 @@ def body_a_buffer_that_changes_after_the_step_is_averaged(comm):
     with running(comm) as run:
         model = network()
         model.register_buffer("total", torch.zeros(()))
-        model, optimizer = run.prepare(model, loops.plain_sgd(model))
-        for step in run.steps(3):
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), batches(5))
+        for step, batch in enumerate(loader):
             assert model.total == step
-            take_step(run, model, optimizer, draw_batch())
+            take_step(run, model, optimizer, batch)
             model.total += run.worker
 
 
