@@ -118,6 +118,9 @@ class _TwoLoaders(Script):
         self.other_loader = self.run.prepare(DataLoader(points, self.batch_size), train=True)
         super().before_training()
 
+    def real_samples(self, batch):
+        return len(batch[0]) if self.is_plain else self.loader.samples
+
     def weight(self, batch):
         return None if self.is_plain else self.loader.samples
 
