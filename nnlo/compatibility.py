@@ -65,6 +65,8 @@ UNKNOWN_SIZE = "ready batches in an own loop, without batch"
 UNSPLIT_LOSS = "run.backward() with neither a prepared loader nor run.split()"
 UNSPLIT_LOADER = "training on a further stream, batch sampler or loader of small batches, without train=True"
 NO_SPLIT = "run.split() without split_batches"
+SHARE_COUNT = "a new run with more or fewer batch shares than workers"
+DISTRIBUTED_SHARES = "automatic batch shares for a model in DDP or FSDP2"
 
 # What a user's own loop may do. It is refused at the call, by `refuse`.
 FIT_OPTION = "an option of fit for the data, the loss or the optimizer"
@@ -186,6 +188,13 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "split_batches=True cuts the batches of this loader only for training: write run.prepare(loader, "
              "train=True)"),
         Rule(NO_SPLIT, "run.split() cuts a global batch: give nnlo.init() split_batches=True"),
+        Rule("--batch-shares", without="--split-batches",
+             message="--batch-shares divides a global batch: give --split-batches too"),
+        Rule("--batch-shares auto", beside="--deterministic",
+             message="--batch-shares auto depends on timing: list the shares, or drop --deterministic"),
+        Rule(SHARE_COUNT, "--batch-shares has {shares} for {workers}: give one for each worker"),
+        Rule(DISTRIBUTED_SHARES,
+             "batch_shares='auto' cannot tell work from waiting within {kind}: list the shares, such as [3, 3, 2, 2]"),
     ),
     "Modes": (
         Rule("--local-lr | --post-local-from", without="--sync-every",

@@ -62,6 +62,7 @@ def option(
     several: bool = False,
     or_function: bool = False,
     or_list: bool = False,
+    or_numbers: bool = False,
     as_switch: float | Path | None = None,
 ) -> Any:
     """Declare one field of an `Options` class.
@@ -82,6 +83,7 @@ def option(
         several: Whether a path takes several words, as a shell makes of a glob; `join_paths` makes one value of them.
         or_function: Whether a program may give a function instead, which is kept as it is.
         or_list: Whether a list of names may stand for a text with commas between them.
+        or_numbers: The same for a list of numbers.
         as_switch: The value that the flag alone, or True, stands for; False then stands for the default.
 
     Returns:
@@ -101,6 +103,7 @@ def option(
         "several": several,
         "or_function": or_function,
         "or_list": or_list,
+        "or_numbers": or_numbers,
         "as_switch": as_switch,
     }
     if isinstance(default, (dict, list)):
@@ -195,6 +198,8 @@ def validate_option(field: dataclasses.Field[Any], hint: Any, value: Any) -> Any
         return field.metadata["as_switch"] if value else field.default
     if isinstance(value, (list, tuple)) and field.metadata.get("or_list") and _has_string_names(tuple(value)):
         value = ",".join(value)
+    if isinstance(value, (list, tuple)) and field.metadata.get("or_numbers"):
+        value = ",".join(map(str, value))
     value = _convert_type(field.name, value, hint)
     _check_limits(field, value)
     return _resolve_choice(field, value)

@@ -15,6 +15,8 @@ from nnlo.tensors.structure import list_arrays, map_leaves
 #: BatchNorm refuses a single sample, and `squeeze()` removes its batch axis.
 LEAST_PART = 2
 ALL_ROWS = slice(0, None)
+#: A positive number for each worker, to which its part of a batch is proportional.
+Shares = tuple[int, ...]
 
 
 def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> list[slice]:
@@ -53,6 +55,13 @@ def cut_batches(sizes: Sequence[int], workers: int, least: float) -> list[tuple[
     return [(index, rows) for index, size in enumerate(sizes) for rows in cut_batch(size, [1] * counts[index], 1)]
 
 
+def cut_probe(samples: int, shares: Shares) -> slice:
+    """The rows on which all ranks try the model: the part with the smallest share, which fits every worker's memory."""
+    parts = cut_batch(samples, shares)
+    busy = (worker for worker, rows in enumerate(parts) if rows.stop > rows.start)
+    return parts[min(busy, key=lambda worker: shares[worker], default=0)]
+
+
 def choose_least_part(batch_size: int, workers: int) -> int:
     """The `least` of `cut_batch` for a run: 1 if full batches have parts of one sample.
 
@@ -70,29 +79,61 @@ class BatchCut:
     Args:
         batch_size: The samples of a full batch.
         worker: The worker, from 0.
-        workers: The number of workers.
+        shares: The shares of all workers.
 
     Raises:
         OptionsError: If a full batch has fewer samples than there are workers.
     """
 
-    def __init__(self, batch_size: int, worker: int, workers: int) -> None:
+    def __init__(self, batch_size: int, worker: int, shares: Shares) -> None:
         self._batch_size = batch_size
-        self.resize(worker, workers)
+        self.resize(worker, shares)
 
-    def resize(self, worker: int, workers: int) -> None:
+    def resize(self, worker: int, shares: Shares) -> None:
         """Cut for another group of workers. Parts that were read ahead have to be read again."""
         self._worker = worker
-        self._workers = workers
-        self._least = choose_least_part(self._batch_size, workers)
+        self._changes = [((0, 0), shares)]
+        self._least = choose_least_part(self._batch_size, len(shares))
 
-    def shares(self, epoch: int, k: int) -> Sequence[int]:
+    def change(self, epoch: int, k: int, shares: Shares) -> None:
+        """Cut by other shares from batch k of an epoch on. No worker may have begun to read these batches."""
+        self._changes.append(((epoch, k), shares))
+
+    def shares(self, epoch: int, k: int) -> Shares:
         """The shares of all workers in batch k of an epoch."""
-        return [1] * self._workers
+        return next(shares for start, shares in reversed(self._changes) if start <= (epoch, k))
 
     def rows(self, epoch: int, k: int, samples: int) -> slice:
         """This worker's rows of batch k of an epoch, which has `samples` samples."""
         return cut_batch(samples, self.shares(epoch, k), self._least)[self._worker]
+
+
+class ShareSchedule:
+    """The shares by round, for a user's own loop, whose batches have no common numbers.
+
+    Attributes:
+        is_automatic: Whether the shares follow the workers' speeds.
+        read_ahead: The most batches that a loader of this worker requests before they are needed.
+        current: The shares of all batches that are fetched in this round.
+        coming: The shares after `delay` further rounds.
+    """
+
+    def __init__(self, shares: Shares, is_automatic: bool = False) -> None:
+        self.is_automatic = is_automatic
+        self.read_ahead = 0
+        self.current = self.coming = shares
+        self.delay = 0
+
+    def change(self, shares: Shares, delay: int = 0) -> None:
+        """Take other shares after `delay` rounds."""
+        self.coming = shares
+        self.delay = delay
+        if not delay:
+            self.current = shares
+
+    def advance(self) -> None:
+        """Go on to the next round."""
+        self.change(self.coming, max(0, self.delay - 1))
 
 
 def check_first_axis(batch: Any, samples: int) -> None:

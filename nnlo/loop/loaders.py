@@ -246,6 +246,8 @@ class Fetcher:
         info = WorkerInfo(*worker, number if epoch is None else epoch, first_step)
         dtype = parameter_dtype(nn.ModuleList(self._state.objects.list_trained()))
         iterator.shard = source.open_shard(iterator.seeds, info, dtype, may_seed=not iterator.is_threaded)
+        if iterator.is_threaded and source.trains and self.splitter and self.splitter.schedule.is_automatic:
+            self._warnings.warn("batch_shares='auto' has no effect on a loader that a thread reads: list the shares")
         if source.trains and self._rendezvous.is_lockstep:
             iterator.shard.cut_last_step(source.least_part)
             # A prefetcher may come to the last step before the first backward pass.

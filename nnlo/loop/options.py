@@ -9,11 +9,13 @@ from torch.optim import Optimizer
 
 from nnlo.algos import MODES, Algorithm, Pattern
 from nnlo.compatibility import FIT_OPTION, LOOP_ACCUMULATION, OWN_STEPS, refuse
+from nnlo.data.cut import ShareSchedule
 from nnlo.data.partition import DataSplit
 from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.data.source import ShardingOptions
 from nnlo.loop.data.split import Splitter
 from nnlo.loop.optimizers import make_cloner
+from nnlo.options import build_options
 from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
@@ -24,6 +26,7 @@ from nnlo.training.config.core import (
     option_names,
 )
 from nnlo.training.config.monitoring import MonitoringArguments
+from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.tracking import TrackingArguments
 
 _SECTIONS = (CheckpointArguments, OutputArguments, MonitoringArguments, TrackingArguments, CallbackArguments)
@@ -31,7 +34,7 @@ _TAKEN = {
     *(name for section in _SECTIONS for name in option_names(section)),
     *("mode", "epochs", "rounds", "seed", "early_stopping", "target_metric", "max_bad_updates", "data_split"),
     *("device", "max_gpus", "master_gpu", "deterministic", "n_servers", "master_trains", "collective_backend"),
-    *("wait", "transport", "on_worker_loss", "stall_timeout", "min_workers", "split_batches"),
+    *("wait", "transport", "on_worker_loss", "stall_timeout", "min_workers", "split_batches", "batch_shares"),
 } - {"dry_run", "snapshots_per_epoch", "log_lr"}
 
 _OF_OPTIMIZER = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "elastic_momentum", "gem_lr")
@@ -65,7 +68,9 @@ def choose_sharding(options: dict[str, Any], algorithm: Algorithm, worker: Worke
     split = DataSplit.of(options.get("data_split", "even" if on_graph else "shared"))
     has_parts = on_graph or split.name != "shared"
     graph_batches = algorithm.sync_every if on_graph else 0
-    splitter = Splitter(options.get("batch")) if options.get("split_batches") else None
+    ranks = build_options(RanksArguments, options)
+    schedule = ShareSchedule(ranks.first_shares(worker.world_size), ranks.has_automatic_shares)
+    splitter = Splitter(options.get("batch"), schedule) if ranks.split_batches else None
     return ShardingOptions(split if has_parts else None, worker, graph_batches, splitter)
 
 

@@ -85,6 +85,7 @@ def init(
             "allreduce" by default, the options of that mode, `checkpoint`, `restore`, `device`, `output` and others.
             With `split_batches=True`, a loader's batch is the global batch, and any number of workers gives the weights
             of one process. `batch` then states the size of ready batches, as of a loader with `batch_size=None`.
+            `batch_shares`, a list or "auto", gives unequal workers unequal parts.
 
     Returns:
         The run. An earlier one of this process is finished first.

@@ -18,7 +18,7 @@ import numpy as np
 from nnlo.comm.agreement import raise_on_all, run_and_gather
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
-from nnlo.data.cut import cut_batch
+from nnlo.data.cut import Shares, cut_probe
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
@@ -149,14 +149,14 @@ def _join_first(texts: Sequence[str]) -> str:
     return "; ".join([*texts[:_NAMED_FILES], *more])
 
 
-def read_first_rows(data: Data, index: SampleIndex, parts: int = 1) -> ProbeBatch:
-    """The first few samples; of a dataset one of a batch's `parts`, since its code may count on that size."""
+def read_first_rows(data: Data, index: SampleIndex, shares: Shares = (1,)) -> ProbeBatch:
+    """The first few samples; of a dataset a part of a batch by `shares`, since its code may count on that size."""
     if isinstance(data, DatasetData):
         if data.sampler:
             rows = data.sampler.batches(0)[0]
         else:
             rows = rows_of([span[1:] for span in index.parts(0, min(data.batch_size, index.samples))])
-        rows = rows[cut_batch(len(rows), [1] * parts)[0]]
+        rows = rows[cut_probe(len(rows), shares)]
         with user_code(f"reading a batch of {type(data.dataset).__name__}"):
             return _make_probe(data, *split_batch(data.read_batch(rows, 0)), len(rows))
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))

@@ -72,7 +72,8 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
         plan = await _plan_files(transport, job, data)
     if not job.splits_batches:
         return plan
-    cut = await run_on_all(transport, partial(BatchCut, job.data.batch_size, data.worker, data.num_workers))
+    shares = job.config.ranks.first_shares(data.num_workers)
+    cut = await run_on_all(transport, partial(BatchCut, job.data.batch_size, data.worker, shares))
     return replace(plan, cut=cut)
 
 
@@ -118,8 +119,8 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     await run_on_all(
         transport, partial(data.processes.set_seed, derive_seed(job.seed, SeedPurpose.LOADERS, data.worker))
     )
-    batch_parts = job.batch_parts if job.splits_batches else 1
-    sample = await run_on_all(transport, partial(read_first_rows, data, index, batch_parts))
+    shares = job.config.ranks.first_shares(job.batch_parts if job.splits_batches else 1)
+    sample = await run_on_all(transport, partial(read_first_rows, data, index, shares))
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
     if data.sampler:

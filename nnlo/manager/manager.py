@@ -91,6 +91,8 @@ class MPIManager:
         synchronous: True is the same as `Algo(synchronous=True)`.
         split_batches: Makes the batch size that of the global batch, of which each worker takes a part. Any number of
             ranks then gives the weights of one process. It implies the mode "allreduce", in which every rank trains.
+        batch_shares: With `split_batches`, each worker's share of a batch, such as [3, 3, 2, 2]; or "auto", to follow
+            the workers' speeds.
         num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
         rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
         callbacks: Called on rank 0 during training.
@@ -193,6 +195,7 @@ class MPIManager:
         *,
         synchronous: bool = False,
         split_batches: bool = False,
+        batch_shares: str | Sequence[int] | None = None,
         num_servers: int = RanksArguments.n_servers,
         rounds: int | None = None,
         callbacks: Sequence[Callback] = (),

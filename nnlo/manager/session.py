@@ -33,6 +33,7 @@ from nnlo.manager.schedule_check import (
     check_scheduler,
     describe_epoch_steps,
 )
+from nnlo.manager.setup.batch_shares import prepare_shares
 from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.loader_generator import align_generators
 from nnlo.manager.setup.measured import record_measured
@@ -143,6 +144,7 @@ class Session:
             scheduler_length = await run_on_rank_zero(transport, partial(_try_scheduler, job, context))
             with report_if_slow("reading the checkpoint"):
                 context = await self._open_checkpoints(transport, job, context, overwrite)
+            context = await prepare_shares(transport, job, context)
             with report_if_slow("choosing the order of the samples"):
                 context = await choose_order(transport, job, context)
             with report_if_slow("trying the formats of --export"):

@@ -65,6 +65,7 @@ class RankContext:
         substitutes: What a user's own loop builds in the place of classes of the roles.
         provenance: On rank 0, a description of the model and the data, which is stored with the results.
         shares_cores: Whether the job has more threads than cores where this rank runs.
+        read_ahead: With automatic batch shares, the most batches that any worker requests before it needs them.
         idle_wait: How a worker waits for what rank 0 has to decide; it may validate meanwhile.
     """
 
@@ -93,6 +94,7 @@ class RankContext:
     substitutes: Mapping[type, Callable[..., Any]] = field(default_factory=dict)
     provenance: Provenance = field(default_factory=dict)
     shares_cores: bool = False
+    read_ahead: int = 0
     idle_wait: IdleWait = field(default=lambda transport, sources: transport.wait(sources))
 
     def choose(self, part: type[T]) -> type[T]:

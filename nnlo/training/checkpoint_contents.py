@@ -152,8 +152,7 @@ class RestoredCheckpoint:
             "seconds": self.master["seconds"],
         }
         entries = {name: earlier[name] for name in ("epochs", "validations", "lost")}
-        if "steps" in earlier:
-            entries["steps"] = earlier["steps"]
+        entries |= {name: earlier[name] for name in ("steps", "batch_shares") if name in earlier}
         return {**entries, "restored": [*earlier.get("restored", []), {**restart, "ranks": earlier["ranks"]}]}
 
     @property

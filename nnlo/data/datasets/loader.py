@@ -23,7 +23,7 @@ from nnlo.data.scheduler import BatchLocator, BatchSpan, find_share
 from nnlo.data.shuffle import count_training_batches
 
 #: The batches that are requested ahead from each loader process.
-_PREFETCH_FACTOR = 2
+PREFETCH_FACTOR = 2
 
 
 class BatchOrder(ABC):
@@ -186,7 +186,7 @@ class DatasetLoader(BatchLoader):
     def preload(self, upcoming: Sequence[BatchSpan]) -> None:
         count = self.order.count_batches
         keys = ((span.epoch, k) for span in upcoming for k in range(span.first, min(span.stop, count(span.epoch))))
-        wanted = islice(keys, _PREFETCH_FACTOR * self.data.processes.count)
+        wanted = islice(keys, PREFETCH_FACTOR * self.data.processes.count)
         self._requests = {key: self._take_request(*key) for key in wanted if self.count_samples(*key)}
 
     def cancel_read_ahead(self) -> None:

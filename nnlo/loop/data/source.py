@@ -294,6 +294,8 @@ class LoaderSource:
         splitter = self.splitter
         if splitter and self.sharding.has_own_batches:
             refuse(OWN_SHARDS, fault="the training data shard themselves")
+        if splitter and splitter.schedule.is_automatic and not may_seed:  # a thread fetches in no certain round
+            splitter = splitter.with_shares((1,) * worker.world_size)
         evaluations, noise = seeds.evaluated or (0, 0)
         seed = seeds.seed if self.key == FIRST else mix_seed(seeds.seed, *self.key.encode())
         seed = mix_seed(seed, evaluations) if evaluations else seed

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from nnlo.data.cut import LEAST_PART, check_first_axis, choose_least_part, cut_batch, take_part
+from nnlo.data.cut import LEAST_PART, Shares, ShareSchedule, check_first_axis, choose_least_part, cut_batch, take_part
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.loader import mix_seed
 from nnlo.errors import DataError
@@ -27,15 +27,24 @@ class Splitter:
 
     Attributes:
         ready_size: The option `batch`, which states the size of batches that a loader does not collate itself.
+        schedule: The shares of the workers.
         drawn_size: The largest batch that `Run.split` has got for training.
     """
 
     ready_size: int | None
+    schedule: ShareSchedule
     drawn_size: int = 0
+
+    def with_shares(self, shares: Shares) -> Splitter:
+        """A splitter that always cuts by these shares."""
+        return replace(self, schedule=ShareSchedule(shares))
 
     def cut(self, samples: int, full: int, worker: WorkerRank) -> list[slice]:
         """The rows of all workers in a batch, if a full batch has `full` samples. Raises OptionsError for too few."""
-        return _cut_batch(samples, (1,) * worker.world_size, choose_least_part(full, worker.world_size))
+        shares = self.schedule.current
+        if len(shares) != worker.world_size:  # a pass and the training may learn of a lost worker at different times
+            shares = (1,) * worker.world_size
+        return _cut_batch(samples, shares, choose_least_part(full, worker.world_size))
 
     def describe_part(self, samples: int, full: int, worker: WorkerRank) -> BatchMetadata:
         """This worker's part of a batch. An empty part has the first rows, for a padding batch."""
@@ -62,11 +71,29 @@ class SplitShard(MapShard):
         super().__init__(order, reader, worker)
         self._splitter = splitter
         self._full = full or max(map(count_keys, order.batches), default=0)
-        self._plan = [self._describe(order, number) for number in range(len(order.batches))]
+        self._plan = [self._describe(order, number, splitter) for number in range(len(order.batches))]
+        self._foreseen = splitter.schedule.current
+        splitter.schedule.read_ahead = max(splitter.schedule.read_ahead, reader.depth)
 
-    def _describe(self, order: PassOrder, number: int) -> BatchMetadata:
-        part = self._splitter.describe_part(count_keys(order.batches[number]), self._full, self.worker)
+    def _describe(self, order: PassOrder, number: int, splitter: Splitter) -> BatchMetadata:
+        part = splitter.describe_part(count_keys(order.batches[number]), self._full, self.worker)
         return part._replace(number=number, order=order)
+
+    def _cut_again(self, start: int, shares: Shares) -> None:
+        """Plan the batches from position `start` on with these shares."""
+        splitter = self._splitter.with_shares(shares)
+        parts = self._plan[start:]
+        self._plan[start:] = [self._describe(part.order, part.number, splitter) for part in parts if part.order]
+
+    def _follow_shares(self) -> None:
+        """The shares of the round decide. The plan foresees them for one batch a round, or the reader starts anew."""
+        schedule = self._splitter.schedule
+        for part in self._plan[self.position : self.position + 1]:
+            if part.order and part != self._describe(part.order, part.number, self._splitter):
+                self._cut_again(self.position, schedule.current)
+        if self._foreseen != schedule.coming:
+            self._foreseen = schedule.coming
+            self._cut_again(self.position + schedule.delay, schedule.coming)
 
     def _extend_plan(self) -> None:
         """List more batches of an endless sampler, and forget those of all but the last two lists."""
@@ -77,7 +104,7 @@ class SplitShard(MapShard):
                 return
             self._order = replace(self._order, batches=batches, seed=mix_seed(self._order.seed))
             self._plan[:done] = [_DONE] * done
-            self._plan += [self._describe(self._order, number) for number in range(len(batches))]
+            self._plan += [self._describe(self._order, number, self._splitter) for number in range(len(batches))]
 
     @property
     def steps(self) -> int:
@@ -96,6 +123,7 @@ class SplitShard(MapShard):
     def take(self) -> tuple[Any, BatchMetadata] | None:
         """An empty part of the last batch is left to `take_padding`, since an evaluation may not need it."""
         self._extend_plan()
+        self._follow_shares()
         if self.position == self.steps - 1 and not self._plan[-1].samples:
             return None
         return super().take()
@@ -106,7 +134,7 @@ class SplitShard(MapShard):
     def regroup(self, worker: WorkerRank, steps: int) -> None:
         self.worker = worker
         self.position = steps
-        self._plan[steps:] = [self._describe(part.order, part.number) for part in self._plan[steps:] if part.order]
+        self._cut_again(steps, self._splitter.schedule.current)
         self._reader.close()
 
     def state_dict(self, done: int) -> Tree:

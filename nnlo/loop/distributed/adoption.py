@@ -106,6 +106,8 @@ class Adoption:
             refuse(terms.DISTRIBUTED_MODE, kind=kind, mode=options["mode"])
         if options.get("compress") not in (None, "none"):
             refuse(terms.DISTRIBUTED_CODEC, kind=kind)
+        if options.get("batch_shares") == "auto":
+            refuse(terms.DISTRIBUTED_SHARES, kind=kind)
         if options.get("bucket_mib") is not None:
             self.collectives.progress.warnings.warn(
                 f"bucket_mib has no effect on a model whose gradients {kind} sends: drop it"

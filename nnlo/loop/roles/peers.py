@@ -13,6 +13,7 @@ from torch import Tensor
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.torch_group import count_group_ranks
+from nnlo.data.cut import ShareSchedule
 from nnlo.data.scheduler import BatchSpan
 from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.distributed.checkpoints import save_shards
@@ -160,6 +161,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         rendezvous: Begins each call of the script.
         mean: Averages its gradients.
         rewind: With split batches, takes the script back to its last step after a worker is lost.
+        schedule: With split batches, the shares by which the script's batches are cut.
         shard_drafts: The shards that the workers have written for the last checkpoint.
     """
 
@@ -170,12 +172,13 @@ class AllreduceWorker(LoopCollectiveWorker):
     def __init__(self, handover: Handover, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._handover = handover
+        self.schedule = ShareSchedule(self.share_policy.shares)
 
     def _make_exchange(self) -> Exchange:
         codec = self._make_reducer() if self._job.algorithm.codec else None
         self._buffer_sum = None
         distributed = self._state.objects.distributed
-        record_size = row_size(len(self._job.sum_names)) + 1
+        record_size = row_size(len(self._job.sum_names)) + 2
         self.rendezvous = StepRendezvous(self._workers, self._engine, record_size, distributed)
         self.mean = GradientMean(self.rendezvous, self._link, codec, self._bucket_bytes)
         slots = self._context.optimized.layout.parameters
@@ -231,18 +234,22 @@ class AllreduceWorker(LoopCollectiveWorker):
         self._handover.has_stepped = False
         rendezvous = self.rendezvous
         are_averaged = self._mean_buffers is not None and torch.equal(self._mean_buffers, self.model.arena.buffers)
-        record = [*own_stats.to_row(), are_averaged]
+        record = [*own_stats.to_row(), self.schedule.read_ahead, are_averaged]
         rows: list[list[float]] = []
         while not rows or any(row[CALL] < Call.END for row in rows):
             rows = await rendezvous.meet(Call.END if own_stats.batches else Call.IDLE, record=record)
-        self._stats_gather.table.copy_(rendezvous.table[:, RECORD:-1])
-        stats = [RoundStats.from_row(row[RECORD:-1]) for row in rows]
+        self._stats_gather.table.copy_(rendezvous.table[:, RECORD:-2])
+        stats = [RoundStats.from_row(row[RECORD:-2]) for row in rows]
         if rendezvous.is_cut_short and not any(worker.batches for worker in stats):
             rendezvous.is_cut_short = False
             await self._align_scripts([])
         if self.has_buffers and any(worker.samples for worker in stats) and not all(row[-1] for row in rows):
             await self.average_buffers(own_stats.samples)
         self._commit_round(stats, self.model.update)
+        if any(worker.batches for worker in stats):
+            self.schedule.advance()
+        if self.share_policy.observe(stats):
+            self.schedule.change(self.share_policy.shares, delay=int(max(row[-2] for row in rows)))
 
     async def _state_dict(self) -> dict[str, Any]:
         """The first worker saves what all have alike. With torch.distributed, optimizers may divide their state."""
@@ -266,6 +273,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         """After a loss, the batches of the micro-step that was under way are assigned again."""
         aborted = self._engine.update.count if self.progress.in_round else 0
         await super()._join(group)
+        self.schedule.change(self.share_policy.shares)
         iterators = [iterator for iterator in self._state.iterators.trained if iterator.is_open]
         steps = [max(0, iterator.shard.position - aborted) for iterator in iterators]
         if self.rewind:

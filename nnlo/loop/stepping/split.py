@@ -29,6 +29,9 @@ class SplitStepping(AveragedStepping):
         self._passes_at_step = self.state.backward_passes
         if worker := self._driver.allreduce:
             worker.rewind = self._rewind
+            assert self._collectives.fetcher.splitter is not None
+            worker.schedule = self._collectives.fetcher.splitter.schedule
+            worker.schedule.change(worker.share_policy.shares)
 
     def backward(self, loss: Tensor, samples: float | None, batch: Any, keywords: dict[str, Any]) -> None:
         super().backward(loss, samples, batch, keywords)

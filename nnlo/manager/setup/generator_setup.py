@@ -19,7 +19,7 @@ from nnlo.comm.base import Transport
 from nnlo.compatibility import OWN_SHARDS, refuse
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples
-from nnlo.data.cut import cut_batch
+from nnlo.data.cut import Shares, cut_probe
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
@@ -145,7 +145,8 @@ async def _plan_split_generator(
     samples, _, needs_stream = first
     await _require_samples(transport, data, samples)
     workers = job.topology.workers
-    sample = await run_on_all(transport, partial(_cut_sample, probe.sample, min(samples, data.batch_size), workers))
+    shares = job.config.ranks.first_shares(workers)
+    sample = await run_on_all(transport, partial(_cut_sample, probe.sample, min(samples, data.batch_size), shares))
     batches = -(-samples // data.batch_size)
     epoch_seed = partial(mix_seed, derive_seed(job.seed, SeedPurpose.SHUFFLE, 0)) if needs_stream else None
     turn = (worker, workers) if is_worker else (0, 1)
@@ -159,11 +160,11 @@ async def _plan_split_generator(
     )
 
 
-def _cut_sample(sample: ProbeBatch | None, samples: int, workers: int) -> ProbeBatch | None:
+def _cut_sample(sample: ProbeBatch | None, samples: int, shares: Shares) -> ProbeBatch | None:
     """A worker's part of the first batch. Raises OptionsError unless the batch's arrays have `samples` rows."""
     if sample is None:
         return None
-    part = take_samples(Batch(sample.x, sample.y, samples), cut_batch(samples, [1] * workers)[0])
+    part = take_samples(Batch(sample.x, sample.y, samples), cut_probe(samples, shares))
     return replace(sample, x=part.x, y=part.y, batch=sample.batch and part)
 
 

@@ -87,6 +87,15 @@ class Prefetcher:
                 return self._assemble(span.epoch, span.first, pending)
         return None
 
+    def locate(self, ahead: int) -> tuple[int, int]:
+        """The epoch and the number of the batch that follows the next `ahead` batches, or else all assigned ones."""
+        for span in self.spans:
+            if ahead < span.count:
+                return span.epoch, span.first + ahead
+            ahead -= span.count
+        last_epoch = self.spans[-1].epoch if self.spans else self.taken[0]
+        return last_epoch + 1, 0
+
     def known_size(self, epoch: int, index: int) -> int | None:
         """The samples that a coming batch will give, if that is known without waiting."""
         if not self._skips_bad_batches and (size := self.loader.batch_size(index)) is not None:

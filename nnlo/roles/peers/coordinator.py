@@ -13,6 +13,7 @@ from nnlo.comm import tags
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import PeerLost, ProtocolError, RanksLost, TrainingError
+from nnlo.logs import announce
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -21,6 +22,7 @@ from nnlo.roles.peers.partition import split_evenly
 from nnlo.roles.peers.recovery import Membership, NewGroup, Position, ReplicaState
 from nnlo.roles.peers.reporting import FullReportRequester
 from nnlo.roles.peers.restore import send_states
+from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, full_report_bytes, view_full_report
 from nnlo.roles.peers.stats import SIGNALLED, RoundStats, row_size
 from nnlo.roles.sync_points import RUNAWAY_MESSAGE
@@ -58,6 +60,8 @@ class PeerCoordinator(Coordinator):
         self._algorithm_report: dict[str, Any] = {}
         self._finished = False
         self._done = False  # no further round follows: training has finished, was stopped or has failed
+        ranks = job.config.ranks
+        self._share_policy = SharePolicy(ranks.first_shares(len(self._workers)), ranks.has_automatic_shares)
         self._restore()
 
     def _open_reports(self, transport: Transport) -> None:
@@ -171,6 +175,8 @@ class PeerCoordinator(Coordinator):
     def _record_round(self, stats: list[RoundStats], flags: int) -> None:
         by_peer = dict(zip(self._workers, stats, strict=True))
         lr_samples = self._lr_samples()
+        if self.job.config.ranks.batch_shares:
+            self._record_shares(stats)
         self._rounds += 1
         self.samples_done += sum(worker.samples + worker.non_finite + worker.unread for worker in stats)
         self.batches_done += sum(worker.batches for worker in stats)
@@ -205,6 +211,16 @@ class PeerCoordinator(Coordinator):
             self.failure = TrainingError(RUNAWAY_MESSAGE)
         elif self._update_filter.failure:
             self.failure = TrainingError(self._update_filter.failure)
+
+    def _record_shares(self, stats: list[RoundStats]) -> None:
+        """Put the shares of a round into the history and the log, if they are new."""
+        self._share_policy.observe(stats)
+        shares = list(self._share_policy.in_effect)
+        entries = self._history.setdefault("batch_shares", [])
+        if not entries or entries[-1]["shares"] != shares:
+            entries.append({"samples": self.samples_done, "shares": shares})
+            text = ",".join(map(str, shares)) if len(set(shares)) > 1 else "equal"
+            announce(f"batch shares after {self.samples_done:,} samples: {text}", self.job.config.verbose)
 
     def _as_update(self, peer: int, stats: RoundStats) -> ReceivedUpdate:
         header = Header(Kind.UPDATE, samples=stats.samples, count=stats.batches, busy_us=round(1e6 * stats.busy))
@@ -312,7 +328,9 @@ class PeerCoordinator(Coordinator):
         peers = list(self._membership.present)
         assigned = None if len(self._pools) > 1 else split_evenly(furthest.left, len(peers))
         control = vars(self.controller.control)
-        await self._membership.announce(NewGroup(peers, self._rounds, furthest.epoch, assigned, state, control))
+        self._share_policy.keep_workers([self._workers.index(peer) for peer in peers])
+        shares = list(self._share_policy.shares)
+        await self._membership.announce(NewGroup(peers, self._rounds, furthest.epoch, assigned, state, control, shares))
         self._set_workers(peers)
 
     def _has_round(self, rounds: int) -> bool:

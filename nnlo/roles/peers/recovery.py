@@ -44,6 +44,7 @@ class NewGroup(NamedTuple):
         spans: The batches of each worker; None if each has data of its own.
         state: What a worker adopts that has completed fewer rounds; None for the others.
         control: The attributes of rank 0's `Control`, which the loss may have kept from some of them.
+        shares: The share of each worker in a split batch.
     """
 
     peers: list[int]
@@ -52,6 +53,7 @@ class NewGroup(NamedTuple):
     spans: list[Spans] | None
     state: ReplicaState | None = None
     control: dict[str, Any] | None = None
+    shares: Sequence[int] = ()
 
 
 async def await_new_group(

@@ -32,6 +32,7 @@ from nnlo.roles.peers.partition import SplitPartition, StaticPartition
 from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_new_group
 from nnlo.roles.peers.reducers import PIECE_BYTES, Exchange, wait_for
 from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
+from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
 from nnlo.roles.peers.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
 from nnlo.roles.sync_points import schedule_sync_points
@@ -71,6 +72,8 @@ class PeerWorker(ABC):
         sync_points = schedule_sync_points(job, self._epoch_samples)
         self.progress = RoundState(sync_points)
         self._cut = context.train_data.cut
+        ranks = job.config.ranks
+        self.share_policy = SharePolicy(ranks.first_shares(workers.size), ranks.has_automatic_shares)
         partition = SplitPartition if self._cut else StaticPartition
         self._partition = partition(
             context.train_data.epoch_batches, workers.rank, workers.size, context.train_data.locator.count_batches
@@ -97,7 +100,7 @@ class PeerWorker(ABC):
         self._reducer = self._make_exchange()
         self._partition.resize(workers.rank, workers.size)
         if self._cut:
-            self._cut.resize(workers.rank, workers.size)
+            self._cut.resize(workers.rank, self.share_policy.shares)
 
     def _make_stats_gather(self) -> StatsAllGather:
         return StatsAllGather(self._workers, len(self._job.sum_names), self.model.full_report.sums)
@@ -271,9 +274,16 @@ class PeerWorker(ABC):
         else:
             self._apply(stats, merged, bad_updates)
         self._advance_epoch(stats)
+        self._follow_speeds(stats)
         progress.stats = stats
         progress.in_round = False
         progress.rounds += 1
+
+    def _follow_speeds(self, stats: list[RoundStats]) -> None:
+        """Put new shares into effect from the first batch that no worker has requested yet."""
+        if self._cut and self.share_policy.observe(stats):
+            epoch, k = self._engine.prefetcher.locate(self._context.read_ahead)
+            self._cut.change(epoch, k, self.share_policy.shares)
 
     def _count_bad_updates(self, count: int) -> None:
         self.progress.bad_in_a_row += count
@@ -428,6 +438,7 @@ class PeerWorker(ABC):
             progress.rounds = group.rounds
             progress.epoch = group.epoch
         progress.in_round = False
+        self.share_policy.restart(group.shares)
         self._set_group(workers)
         if self._plan.sends_gradient:
             self._reducer.set_lr_factor(progress.lr_factor)

@@ -1,6 +1,6 @@
 """Synchronous steps that wait for no worker in particular, once workers are found to differ in speed.
 
-Each step is planned from the measured speeds (see `roles.server.speeds`). A worker that keeps up computes its share of
+Each step is planned from the measured speeds (see `roles.speeds`). A worker that keeps up computes its share of
 batches at the current weights, and sends their mean gradient. The step waits for these workers, but not long for one
 that is overdue. A worker that is too slow for a share only tries a batch now and then, in case it has become faster.
 
@@ -21,7 +21,7 @@ from nnlo.comm.messages import Header
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.scheduler import NO_BATCHES, BatchScheduler, BatchSpan
 from nnlo.logs import announce
-from nnlo.roles.server.speeds import Patience, SpeedMonitor, plan_step
+from nnlo.roles.speeds import Patience, SpeedMonitor, plan_step
 from nnlo.training.scale import Scale
 
 #: A step goes on without overdue workers when no update has come for this fraction of its length so far.

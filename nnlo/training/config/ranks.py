@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from nnlo.options import Options, option
+from nnlo.errors import OptionsError
+from nnlo.options import Options, option, split_words
 
 #: The mode of --split-batches.
 SPLIT_MODE = "allreduce"
@@ -22,6 +23,13 @@ class RanksArguments(Options):
         False,
         help="make --batch the global batch, of which each worker takes a part, so that any number of ranks gives the "
         "weights of one process; implies --mode allreduce and --master-trains",
+    )
+    batch_shares: str | None = option(
+        None,
+        help="with --split-batches, each worker's share of a batch, such as 3,3,2,2; or auto, to follow the workers' "
+        "speeds; by default, the shares are equal",
+        metavar="SHARES",
+        or_numbers=True,
     )
     master_trains: bool = option(
         False,
@@ -57,8 +65,37 @@ class RanksArguments(Options):
         metavar="BACKEND",
     )
 
+    def check(self) -> None:
+        if self.batch_shares is None or self.has_automatic_shares:
+            return
+        words = split_words(self.batch_shares)
+        if not words or not all(word.isdecimal() and int(word) for word in words):
+            raise OptionsError(
+                f"--batch-shares must be auto or whole numbers above 0, such as 3,3,2,2, not {self.batch_shares!r}"
+            )
+
+    @property
+    def has_automatic_shares(self) -> bool:
+        """Whether the shares of a batch follow the workers' speeds."""
+        return self.batch_shares == "auto"
+
+    @property
+    def fixed_shares(self) -> tuple[int, ...]:
+        """The shares that the user has listed, if any."""
+        return () if self.has_automatic_shares else tuple(map(int, split_words(self.batch_shares or "")))
+
+    def first_shares(self, workers: int) -> tuple[int, ...]:
+        """The shares with which so many workers begin: equal, unless the user has listed a share for each."""
+        return self.fixed_shares if len(self.fixed_shares) == workers else (1,) * workers
+
     def recorded(self) -> dict[str, Any]:
-        omitted = {("split_batches", False), ("master_trains", False), ("n_servers", 1), ("collective_backend", "auto")}
+        omitted = {
+            ("split_batches", False),
+            ("batch_shares", None),
+            ("master_trains", False),
+            ("n_servers", 1),
+            ("collective_backend", "auto"),
+        }
         return {name: value for name, value in super().recorded().items() if (name, value) not in omitted}
 
 

@@ -24,7 +24,7 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import Preempted
 from nnlo.roles.server.master import Master
-from nnlo.roles.server.speeds import Patience, SpeedMonitor, plan_step
+from nnlo.roles.speeds import Patience, SpeedMonitor, plan_step
 from tests.support.callbacks import Told
 from tests.support.counting import (
     BATCH,

@@ -27,12 +27,12 @@ TESTS = Path(__file__).parents[2]
 
 #: Options whose effect a tiny training on the virtual clock does not show, so that they have tests of their own.
 TESTED_ELSEWHERE = """
-    bucket_mib cache_data callback check_data checkpoint_every checkpoint_interval collective_backend compile
-    copy_command data deterministic device dry_run evaluate exchange export feature_columns fused graph_attempts
-    graph_file keep label_columns log_file log_level log_lr loss master_gpu master_trains max_bad_updates max_gpus
-    min_workers mode model model_params monitor n_servers on_bad_file on_worker_loss output overwrite predict
-    preload_data replay report restore sample_axis save_model save_trainable_only split_batches stall_timeout
-    team_backend tensorboard track train_data transport trial_name val_data verbose wait weights
+    batch_shares bucket_mib cache_data callback check_data checkpoint_every checkpoint_interval collective_backend
+    compile copy_command data deterministic device dry_run evaluate exchange export feature_columns fused
+    graph_attempts graph_file keep label_columns log_file log_level log_lr loss master_gpu master_trains
+    max_bad_updates max_gpus min_workers mode model model_params monitor n_servers on_bad_file on_worker_loss output
+    overwrite predict preload_data replay report restore sample_axis save_model save_trainable_only split_batches
+    stall_timeout team_backend tensorboard track train_data transport trial_name val_data verbose wait weights
 """.split()  # noqa: SIM905
 
 

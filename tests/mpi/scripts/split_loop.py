@@ -1,4 +1,4 @@
-"""A loop with split batches and a scheduler, whose second worker dies within a step: split_loop.py KIND."""
+"""A loop with split batches and a scheduler, whose second worker dies within a step: split_loop.py KIND [unequal]."""
 
 import os
 import signal
@@ -24,12 +24,15 @@ def train(comm):
     model = torch.nn.Linear(4, 1).double()
     optimizer = torch.optim.Adam(model.parameters(), 0.1)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-    run = nnlo.init(comm=comm, split_batches=True, verbose=False)
+    shares = [3, 2, 1][: comm.size] if "unequal" in sys.argv else None
+    run = nnlo.init(comm=comm, split_batches=True, batch_shares=shares, verbose=False)
     run.prepare(model, optimizer, scheduler)
 
     def train_on(batch, is_last):
         if comm.rank == 1 and run.step == 2 and is_last:
             os.kill(os.getpid(), signal.SIGKILL)
+        if shares and run.num_workers == 2:
+            assert len(batch) in ((6, 2), (2,))[run.worker]  # of a full batch and of the last
         with run.no_sync(not is_last):
             run.backward(model(batch).square().mean())
         if is_last:

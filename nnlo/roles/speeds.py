@@ -42,14 +42,20 @@ class SpeedMonitor:
     The test is Page's CUSUM, in both directions, on the logarithm of a worker's time relative to the mean of its step.
     The noise is estimated from how these change from step to step.
 
+    Args:
+        patience: How long a difference has to last.
+        least_noise: The fraction by which times are taken to vary at least.
+        recent: The number of times of which `estimate` takes the median.
+
     Attributes:
         are_unequal: Set once the workers are found to differ, and never cleared.
     """
 
-    def __init__(self, patience: Patience) -> None:
+    def __init__(self, patience: Patience, least_noise: float = _LEAST_NOISE, recent: int = _RECENT_TIMES) -> None:
         self.are_unequal = False
         self._patience = patience
-        self._times: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_RECENT_TIMES))
+        self._least_noise = least_noise
+        self._times: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=recent))
         self._deviations: dict[int, float] = {}  # in the last step
         self._noises: deque[float] = deque(maxlen=16)
         self._evidence: dict[tuple[int, int], tuple[float, float]] = {}  # its sum and seconds, by worker and sign
@@ -58,6 +64,11 @@ class SpeedMonitor:
     def seem_equal(self) -> bool:
         """Whether the workers have been compared in some steps, and were not found to differ."""
         return len(self._noises) >= _RECENT_TIMES and not self.are_unequal
+
+    @property
+    def noise(self) -> float:
+        """The fraction by which a time varies by chance; known once two steps have been compared."""
+        return max(self._least_noise, statistics.fmean(self._noises))
 
     def record(self, worker: int, seconds: float) -> None:
         """Note the time that a worker has needed for a batch."""
@@ -83,7 +94,7 @@ class SpeedMonitor:
         return self.are_unequal
 
     def _add_evidence(self, deviations: Mapping[int, float], step_seconds: float) -> None:
-        noise = max(_LEAST_NOISE, statistics.fmean(self._noises))
+        noise = self.noise
         for worker, deviation in deviations.items():
             for sign in (1, -1):
                 total, seconds = self._evidence.pop((worker, sign), (0.0, 0.0))
