@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from torch import Tensor
 
@@ -44,6 +45,9 @@ _LINKS = {
     "BCEWithLogitsLoss": "sigmoid",
     "binary_cross_entropy_with_logits": "sigmoid",
 }
+
+#: By the id of their objects. The roles of a process share one, so that callbacks see the first worker's state.
+_COMPILED: WeakValueDictionary[int, CompiledOptimizer] = WeakValueDictionary()
 
 
 def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: bool) -> Job:
@@ -201,7 +205,8 @@ def _with_optimizers(job: Job, model: Any) -> Job:
     """The job with the compiled optimizer as `get_optimizer`, and with optimizers that apply the constraints."""
     if getattr(model, "optimizer", None) is not None and job.builder.get_optimizer is None:
         job = replace(job, builder=copy.copy(job.builder))
-        job.builder.get_optimizer = CompiledOptimizer(model.optimizer)
+        own = CompiledOptimizer(model.optimizer)
+        job.builder.get_optimizer = _COMPILED.setdefault(id(own.optimizer), own)
     if job.torch_optimizer and (compiled := find_compiled_optimizer(job)):
         compiled.switch_on(job.torch_optimizer.settings)
     if not any(variable.constraint for variable in model.trainable_weights):

@@ -25,6 +25,7 @@ from nnlo.loop.rendezvous import PREPARE, START
 from nnlo.loop.stepping.base import Stepping
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
+from nnlo.training.seeds import GeneratorState
 
 _LOADERS = (DataLoader, PreparedLoader)
 
@@ -83,6 +84,8 @@ class Preparation:
             self._follow_move(item)
             if self._driver.handover.stage is not Stage.DONE:
                 self._stepping.adopt(item)
+        elif isinstance(item, GeneratorState.KINDS):
+            item = GeneratorState(item)
         elif not (hasattr(item, "state_dict") and hasattr(item, "load_state_dict")):
             refuse(terms.UNKNOWN_OBJECT, kind=type(item).__name__)
         self._objects.add(item, self._progress.policy.moment)

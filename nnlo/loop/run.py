@@ -56,7 +56,15 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.history import History
-from nnlo.training.seeds import JobSeeds, SeedPurpose, derive_seed, keep_random_state, read_script_seed, seed_everything
+from nnlo.training.seeds import (
+    GeneratorState,
+    JobSeeds,
+    SeedPurpose,
+    derive_seed,
+    keep_random_state,
+    read_script_seed,
+    seed_everything,
+)
 
 T = TypeVar("T")
 
@@ -255,7 +263,8 @@ class Run:
         last call before the training. It then ends its process.
 
         Args:
-            *objects: Models, optimizers, DataLoaders, schedulers and so on, in any order. None is passed through.
+            *objects: Models, optimizers, DataLoaders, schedulers, random generators and so on, in any order. None is
+                passed through.
             train: Whether the loop trains on these loaders, so that their `len` is the same on all workers. By default,
                 that holds for the first loader, and for any other from its first `backward` on.
             ahead: How many batches the loop fetches from these loaders before it needs them, as a prefetcher does.
@@ -270,7 +279,7 @@ class Run:
             >>> model, optimizer, loader, val_loader = run.prepare(model, optimizer, loader, val_loader)
         """
         prepared = self._preparation.prepare(objects, train, ahead)
-        if any(unwrap(item) in self._state.objects for item in objects):
+        if any(unwrap(item) in self._state.objects or isinstance(item, GeneratorState.KINDS) for item in objects):
             self._state.objects.load_late_objects()
         return prepared[0] if len(prepared) == 1 else tuple(prepared)
 

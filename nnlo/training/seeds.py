@@ -14,6 +14,7 @@ import numpy as np
 import torch
 
 from nnlo.runtime.accelerator import global_generators
+from nnlo.tensors.structure import is_array, map_leaves
 
 #: torch does not tell whether it was seeded. The seed that it draws itself has 64 bits, and those of nnlo have 63.
 _SCRIPT_SEED_LIMIT = 2**44
@@ -143,3 +144,30 @@ def keep_random_state() -> Iterator[None]:
         set_random_state(state)
         for generator, generator_state in generators:
             generator.set_state(generator_state)
+
+
+@dataclass
+class GeneratorState:
+    """Gives a script's own random generator the two methods by which checkpoints hold an object."""
+
+    KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+
+    generator: Any
+
+    def state_dict(self) -> dict[str, Any]:
+        generator = self.generator
+        if isinstance(generator, torch.Generator):
+            return {"state": generator.get_state()}
+        if isinstance(generator, random.Random):
+            return {"state": generator.getstate()}
+        is_legacy = isinstance(generator, np.random.RandomState)
+        state = generator.get_state(legacy=False) if is_legacy else generator.bit_generator.state
+        return {"state": map_leaves(state, is_array, np.ndarray.tolist)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if isinstance(self.generator, random.Random):
+            self.generator.setstate(state["state"])
+        elif isinstance(self.generator, np.random.Generator):
+            self.generator.bit_generator.state = state["state"]
+        else:
+            self.generator.set_state(state["state"])

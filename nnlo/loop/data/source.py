@@ -133,7 +133,7 @@ class LoaderSource:
     @property
     def splitter(self) -> Splitter | None:
         """What cuts this loader's batches. An evaluation takes whole batches in turn, unless they are easy to cut."""
-        has_parts = not self.is_stream and self.batch_size >= LEAST_PART * self.options.worker.world_size
+        has_parts = not self.is_stream and self.batch_size >= self.options.worker.world_size
         return self.options.splitter if self.trains or self.is_zipped or has_parts else None
 
     @property

@@ -195,6 +195,17 @@ def test_workers_draw_other_masks_and_resume_exactly():
     assert_same(train(restore="saved"), whole, 0)
 
 
+def test_a_callback_saves_the_state_of_a_worker_in_its_process():
+    model = make(None)
+    model.compile(keras.optimizers.Adam(0.01), "mse")
+    nnlo.fit(
+        model, (X, ONE_HOT), callbacks=[keras.callbacks.ModelCheckpoint("last.keras")], split_batches=True, **QUIET
+    )
+    saved = keras.saving.load_model("last.keras").optimizer.variables
+    assert saved[-1].value.any()
+    torch.testing.assert_close([part.value for part in saved], [part.value for part in model.optimizer.variables])
+
+
 def test_callbacks_of_keras_do_what_they_do_there():
     def callbacks(name):
         return [

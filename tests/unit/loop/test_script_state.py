@@ -82,3 +82,22 @@ def test_an_own_counter_of_passes_that_starts_over_is_named(counts_passes, tmp_p
             for _ in run.steps(steps):
                 take_step(run, model, optimizer, next(batches))
     assert sum("leave set_epoch to nnlo" in text for text in texts) == counts_passes
+
+
+@pytest.mark.parametrize(
+    "make", [torch.Generator().manual_seed, np.random.default_rng, np.random.RandomState, random.Random]
+)
+def test_a_prepared_generator_resumes(make, tmp_path):
+    def draw(generator):
+        return torch.rand((), generator=generator) if isinstance(generator, torch.Generator) else generator.random()
+
+    drawn = []
+    for steps in (2, 4):
+        model = network()
+        with running(checkpoint=tmp_path, restore="auto") as run:
+            model, optimizer, generator = run.prepare(model, loops.plain_sgd(model), make(1))
+            for _ in run.steps(steps):
+                drawn.append(draw(generator))
+                take_step(run, model, optimizer, loops.dataset()[:])
+    generator = make(1)
+    assert drawn == [draw(generator) for _ in range(4)]
