@@ -253,6 +253,24 @@ _TORCH_CLASSIFIERS = {
     "BCEWithLogitsLoss",
     "SoftMarginLoss",
 }
+#: The functions of torch.nn.functional that mean the same as a class, by their names.
+_FUNCTION_NAMES = {
+    "cross_entropy": "CrossEntropyLoss",
+    "nll_loss": "NLLLoss",
+    "binary_cross_entropy_with_logits": "BCEWithLogitsLoss",
+    "mse_loss": "MSELoss",
+    "l1_loss": "L1Loss",
+    "smooth_l1_loss": "SmoothL1Loss",
+    "huber_loss": "HuberLoss",
+    "poisson_nll_loss": "PoissonNLLLoss",
+}
+_BINARY = "BCELoss for probabilities, as torch's binary_cross_entropy takes, or binary_crossentropy for logits"
+#: Names that mean one loss in torch, and are close to the name of another loss here.
+_TWO_MEANINGS = {
+    "binary_cross_entropy": _BINARY,
+    "bce": _BINARY,
+    "kl_div": "KLDivLoss for log-probabilities, as torch's kl_div takes, or kl_divergence for logits",
+}
 
 
 @cache
@@ -296,7 +314,9 @@ def get_loss(spec: str | Callable[..., Any] | None) -> Loss:
         return _from_function(spec, load_function(spec, f"loss '{spec}'"))
     if spec in LOSSES:
         return LOSSES[spec]
-    for name in (spec, f"{spec}Loss"):
+    if spec in _TWO_MEANINGS:
+        raise OptionsError(f"--loss: '{spec}' has two meanings: give {_TWO_MEANINGS[spec]}")
+    for name in (spec, f"{spec}Loss", _FUNCTION_NAMES.get(spec)):
         if name in torch_losses():
             return _from_torch(name)
     raise _unknown_loss_error(spec)

@@ -33,28 +33,42 @@ _OPTIMIZER_MODES = {
     "compressed_sgd_vote": "--mode vote",
 }
 
-_ACCUMULATION = ("sync_every", ", the number of batches behind one update")
-#: Words of other training libraries, each with the option that takes its place here and a remark.
+_WORLD_SIZE = "rank 0 trains only with --split-batches or --master-trains"
+_NUM_WORKERS = "if you mean processes that read data, give that number to a DataLoader"
+_ACCUMULATION = (
+    "sync_every",
+    ", the batches behind one update; they count by their samples, and where workers take their own steps, as in "
+    "local, easgd and on graphs, nothing accumulates",
+)
+_UPDATES = ", the number of updates; with a parameter server, each worker's update may count by itself"
+_MIXED = " with bf16 or fp16, for mixed precision; the weights keep their type"
+_CHECKPOINT = ", to go on from a checkpoint of nnlo's, and not from other files"
+#: Words of Keras, Lightning, transformers and accelerate, each with the option that takes its place here and a remark
+#: that names any difference.
 OTHER_WORDS = {
-    "max_steps": ("rounds", ", the number of updates"),
+    "max_steps": ("rounds", f"{_UPDATES}, and no number of epochs ends the run earlier"),
     "max_epochs": ("epochs", ""),
-    "num_train_epochs": ("epochs", ""),
-    "per_device_train_batch_size": ("batch", ""),
+    "num_train_epochs": ("epochs", ", a whole number"),
+    "per_device_train_batch_size": ("batch", "; with split batches, multiply it by the workers"),
     "gradient_accumulation_steps": _ACCUMULATION,
     "accumulate_grad_batches": _ACCUMULATION,
-    "max_grad_norm": ("clip_norm", ""),
-    "gradient_clip_val": ("clip_norm", ""),
-    "precision": ("amp", " with bf16 or fp16"),
-    "mixed_precision": ("amp", " with bf16 or fp16"),
-    "validation_split": ("train_split", ", the share to train on: 0.8 holds out a fifth"),
-    "steps_per_epoch": ("rounds", ", the number of updates in all; an epoch is always one pass over the data"),
-    "validation_freq": ("validate_every", ", in batches; each epoch is validated too, unless that is 0"),
-    "initial_epoch": ("restore", ", to go on from a checkpoint"),
-    "shuffle": ("train_data", " as a DataLoader with shuffle=False to keep the order; other data are always shuffled"),
-    "class_weight": ("class_weights", ""),
-    "warmup_steps": ("warmup", ", in epochs"),
-    "resume_from_checkpoint": ("restore", ""),
-    "output_dir": ("output", ""),
+    "max_grad_norm": ("clip_norm", "; without it, nothing is clipped"),
+    "gradient_clip_val": ("clip_norm", ", or clip_value for gradient_clip_algorithm='value'"),
+    "precision": ("amp", _MIXED),
+    "mixed_precision": ("amp", _MIXED),
+    "validation_split": (
+        "train_split",
+        ", the share to train on: 0.8 holds out a fifth, but at random places, and not the last rows as Keras does; "
+        "for a time series, give the last rows as validation data instead",
+    ),
+    "steps_per_epoch": ("rounds", f"{_UPDATES}. It is for the whole run: an epoch is always one pass over the data"),
+    "validation_freq": ("validate_every", ", in batches and not epochs; each epoch is validated too, unless that is 0"),
+    "initial_epoch": ("restore", f"{_CHECKPOINT}; it also loads the weights and the optimizer's state"),
+    "shuffle": ("train_data", " as a DataLoader with shuffle=False to keep the order; arrays and files are shuffled"),
+    "class_weight": ("class_weights", "; unlike in Keras, they weight validation too, and are divided by their mean"),
+    "warmup_steps": ("warmup", ", in epochs and not steps; the rate decays afterwards only with a schedule"),
+    "resume_from_checkpoint": ("restore", _CHECKPOINT),
+    "output_dir": ("output", ", for the results; checkpoints have a folder of their own"),
 }
 
 
@@ -86,7 +100,8 @@ def _own_options(name: str, value: Any, convert: Callable[[str, Any], Any]) -> d
             return {"classes": f"0-{convert(name, value) - 1}", "data_split": "label"}
         case "world_size" | "num_workers":
             ranks = convert(name, value) + (name == "num_workers")
+            remark = _NUM_WORKERS if name == "num_workers" else _WORLD_SIZE
             raise OptionsError(
-                f"{flag_of(name)}: the launcher sets the ranks: drop it, and start with mpirun -np {ranks}"
+                f"{flag_of(name)}: the launcher sets the ranks: drop it, and start with mpirun -np {ranks}; {remark}"
             )
     raise OptionsError(f"{flag_of(name)}: MPI connects the ranks: drop it, and start with mpirun -np N --host A,B")

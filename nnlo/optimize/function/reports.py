@@ -30,7 +30,7 @@ _AWAITED = "awaited"
 _DEADLOCK_SECONDS = 2.0
 
 
-def _choose_pruned_class() -> type[TrialPruned]:
+def choose_pruned_class() -> type[TrialPruned]:
     """In a script that has imported Optuna, `except optuna.TrialPruned` catches the exception too."""
     of_optuna = getattr(sys.modules.get("optuna"), "TrialPruned", TrialPruned)
     return TrialPruned if of_optuna is TrialPruned else type("TrialPruned", (TrialPruned, of_optuna), {})
@@ -75,7 +75,7 @@ class Reports:
                 self._steps.add(int(step))
             self.is_stopped = self._ask_dispatcher(self._link) if self._link else self._await_verdict()
         if self.is_stopped:
-            raise _choose_pruned_class()(f"the trial is stopped after report {len(self.figures)}")
+            raise choose_pruned_class()(f"the trial is stopped after report {len(self.figures)}")
         self._after_report()
 
     def _ask_dispatcher(self, link: DispatcherLink) -> bool:

@@ -11,7 +11,7 @@ import torch
 
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
-from nnlo.optimize.function.reports import Reports
+from nnlo.optimize.function.reports import Reports, choose_pruned_class
 from nnlo.optimize.space import Integer, Real, Space
 from nnlo.optimize.trial import Parameters
 from nnlo.runtime.trial_scope import TrialScope
@@ -92,7 +92,12 @@ class Trial:
         self.user_attrs[key] = value
 
     def suggest_float(self, name: str, low: float, high: float, *, step: float | None = None, log: bool = False) -> Any:
-        """`params[name]`. Warns if the space has another range, and raises OptionsError for a value outside this."""
+        """`params[name]`, which is drawn as the space says. The range may be narrower than the space's.
+
+        Raises:
+            TrialPruned: If the value is outside a narrower range.
+            OptionsError: If the range does not fit the space.
+        """
         return self._read_number(name, float(low), float(high), step, log)
 
     def suggest_uniform(self, name: str, low: float, high: float) -> Any:
@@ -108,8 +113,18 @@ class Trial:
         return self._read_number(name, int(low), int(high), None if step == 1 else step, log)
 
     def suggest_categorical(self, name: str, choices: Sequence[Any]) -> Any:
-        """`params[name]`. Raises OptionsError unless it is among the choices."""
-        return self._read(name, list(choices), name in self.params and self.params[name] in choices)
+        """Like `suggest_float`, for one of these choices."""
+        fits = name in self.params and self.params[name] in choices
+        return self._read(name, list(choices), fits, any(value in choices for value in self._list_limits(name)))
+
+    def _list_limits(self, name: str) -> list[Any]:
+        """The choices that the space has for a parameter of this trial, or the two ends of its range."""
+        if name not in self.params:
+            return []
+        dimension = self._space.by_name[name]
+        if isinstance(dimension, Integer | Real):
+            return [dimension.low, dimension.high]
+        return [self._space.decode({name: value})[name] for value in dimension.grid(2)]
 
     def _read_number(self, name: str, low: float, high: float, step: float | None, log: bool) -> Any:
         scale = "log" if log else step
@@ -121,16 +136,19 @@ class Trial:
             fits = step is None or abs(math.remainder(value - low, step)) < 1e-6 * step
         if isinstance(dimension, Integer) and isinstance(low, float) and step is None:
             raise OptionsError(f"the space has only whole numbers for {name}: write {name!r}: {entry!r} there")
-        if (
-            fits
-            and isinstance(dimension, Integer | Real)
-            and (dimension.low, dimension.high, dimension.log) != (low, high, log)
-        ):
+        numbers = [number for number in self._list_limits(name) if isinstance(number, int | float)]
+        least = min(numbers, default=math.inf)
+        most = max(numbers, default=-math.inf)
+        if fits and isinstance(dimension, Integer | Real) and (low < least or most < high or dimension.log != log):
             warn_once(f"{name} is drawn as the space says, and not as the function suggests: give both the same range")
-        return self._read(name, entry, fits)
+        is_narrower = least < low <= most or least <= high < most
+        return self._read(name, entry, fits, is_narrower and isinstance(value, int | type(low)))
 
-    def _read(self, name: str, entry: object, fits: bool) -> Any:
-        if not fits:
-            problem = f"is {self.params[name]!r}" if name in self.params else "is not among this trial's parameters"
-            raise OptionsError(f"{name} {problem}: write {name!r}: {entry!r} in the space")
-        return self.params[name]
+    def _read(self, name: str, entry: object, fits: bool, is_narrower: bool) -> Any:
+        if fits:
+            return self.params[name]
+        problem = f"is {self.params[name]!r}" if name in self.params else "is not among this trial's parameters"
+        if is_narrower:
+            reason = f"{name} {problem}, outside its range {entry!r}, which depends on another parameter"
+            raise choose_pruned_class()(reason)
+        raise OptionsError(f"{name} {problem}: write {name!r}: {entry!r} in the space")

@@ -53,7 +53,7 @@ from nnlo.runtime.watchdog import Hung
 from nnlo.storage.provenance import list_layers, spell_value
 from nnlo.tensors.pt_files import read_pt
 from nnlo.training.config.core import TrainingArguments, model_option_names
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import SeedPurpose, derive_seed, get_random_state, seed_everything, set_random_state
 from nnlo.training.stopping import EarlyStopping
 
 #: Options of `fit` for files that are named after one training.
@@ -184,13 +184,26 @@ class PythonSearchConfig(SearchConfig):
         for position in _PROBE_POSITIONS:
             point = space.decode(space.from_unit(np.full(len(space.names), position)))
             with suppress(Hung), self._trying_model(seconds):
-                self._try_model({name: value for name, value in point.items() if name in source.parameters})
+                self._try_model({name: value for name, value in point.items() if name in source.parameters}, point)
             if self._model_summary:
                 return
 
-    def _try_model(self, params: Mapping[str, Any]) -> None:
+    def _call_build(self, params: Mapping[str, Any], searched: Mapping[str, Any]) -> Any:
+        """`build(**params)`. If `build` misses another of the `searched` values in its **kwargs, it gets that too."""
+        state = get_random_state()
         try:
-            built = self._build(**params)
+            return self._build(**params)
+        except KeyError as error:
+            kinds = {parameter.kind for parameter in inspect.signature(self._build).parameters.values()}
+            missed = {name: value for name, value in searched.items() if error.args == (name,) and name not in params}
+            if not (missed and inspect.Parameter.VAR_KEYWORD in kinds):
+                raise
+        set_random_state(state)
+        return self._call_build({**params, **missed}, searched)
+
+    def _try_model(self, params: Mapping[str, Any], searched: Mapping[str, Any]) -> None:
+        try:
+            built = self._call_build(params, searched)
         except Exception:
             return
         model = check_model(built)
@@ -247,10 +260,11 @@ class PythonSearchConfig(SearchConfig):
 
     # Trials.
 
-    def _build_model(self, options: Mapping[str, Any]) -> nn.Module:
+    def _build_model(self, parameters: Parameters, options: Mapping[str, Any]) -> nn.Module:
         """A new model for the options of a trial, and from its seed."""
         seed_everything(derive_seed(options.get("seed", TrainingArguments.seed), SeedPurpose.MODEL))
-        return check_model(self._build(**options["model_params"]))
+        searched = self.spell_as_given(self.space.decode(parameters))
+        return check_model(self._call_build(options["model_params"], searched))
 
     def restore_objects(self) -> None:
         """Undo what the last trial has changed in the user's objects, such as callbacks and shared layers."""
@@ -265,7 +279,7 @@ class PythonSearchConfig(SearchConfig):
 
     def _create_manager(self, comm: Any, parameters: Parameters, overrides: Mapping[str, Any]) -> MPIManager:
         trial_options = self._own_options(parameters)
-        model = self._build_model(trial_options)
+        model = self._build_model(parameters, trial_options)
         del trial_options["model_params"]
         names = ("callbacks", "loss", "metrics", "step", "validation_step", "early_stopping", "target_metric")
         objects = [item for name in names for item in _as_list(trial_options.get(name))]
@@ -281,16 +295,17 @@ class PythonSearchConfig(SearchConfig):
         """The user's model for `parameters`, in eval mode, with the `weights` of a .pt file and no shared layers."""
         with collect_afterwards():
             try:
-                return self._build_separate_model(self._own_options(parameters), weights)
+                return self._build_separate_model(parameters, weights)
             finally:
                 self._shared.restore()
 
-    def _build_separate_model(self, options: Mapping[str, Any], weights: bytes) -> Any:
+    def _build_separate_model(self, parameters: Parameters, weights: bytes) -> Any:
+        options = self._own_options(parameters)
         self._shared.begin_trial()
-        first_parts = ModelParts(self._build_model(options))  # what two models have in common is shared
+        first_parts = ModelParts(self._build_model(parameters, options))  # what two models have in common is shared
         self._shared.begin_trial()
         collect_now()
-        module = self._build_model(options)
+        module = self._build_model(parameters, options)
         shared = first_parts.find_shared(module)
         self._shared.save(shared)
         load_stored_state(module, read_pt(io.BytesIO(weights)), Path("best_weights.pt"))

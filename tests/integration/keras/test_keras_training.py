@@ -414,3 +414,18 @@ def test_averaged_batches_count_with_what_their_loss_is_the_mean_over(masks, set
     for name, values in expected.items():
         assert [epoch[name] for epoch in history["epochs"]] == pytest.approx(values, rel=1e-5), name
     assert ("acc" in history["epochs"][0]) == (masks or "ignore_class" not in settings)
+
+
+def test_a_build_may_read_searched_options_from_its_keywords():
+    def build(**params):
+        assert "weight_decay" not in params
+        model = keras.Sequential([keras.Input(X.shape[1:], params["batch_size"]), keras.layers.Dense(3)])
+        model.compile(keras.optimizers.AdamW(params["learning_rate"] / 2), "mse")
+        return model
+
+    space = {"learning_rate": [1e-6, 0.03], "batch_size": [4], "weight_decay": [0.25]}
+    result = nnlo.search(build, space, (X, ONE_HOT), (X, ONE_HOT), trials=2, epochs=2, verbose=False)
+    optimizer = result.best_model.optimizer
+    assert result.best_params["learning_rate"] == 0.03
+    assert (float(optimizer.learning_rate), optimizer.weight_decay) == pytest.approx((0.03, 0.25))
+    assert result.best_model.evaluate(X, ONE_HOT, 4, verbose=0) == pytest.approx(result.best_value, 1e-5)

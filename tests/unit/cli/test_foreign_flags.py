@@ -85,3 +85,12 @@ def test_the_words_of_other_libraries_get_the_option_that_takes_their_place(word
         command.checked({word: 1})
     with pytest.raises(OptionsError, match=f": give --{option.replace('_', '-')}"):
         command.parse([f"--{word}", "1"])
+
+
+@pytest.mark.parametrize(
+    ("word", "difference"),
+    [("validation_split", "not the last rows"), ("class_weight", "validation too"), ("num_workers", "DataLoader")],
+)
+def test_advice_names_the_difference(word, difference):
+    with pytest.raises(OptionsError, match=difference):
+        TrainingDriver.command().checked({word: 1})

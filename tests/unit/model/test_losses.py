@@ -361,3 +361,28 @@ def test_a_loss_with_parameters_is_refused_as_they_would_not_be_trained(in_folde
 def test_bce_without_a_sigmoid_suggests_one():
     with pytest.raises(OptionsError, match="'BCELoss' takes outputs from 0 to 1: end the model with a sigmoid, or"):
         get_loss("BCELoss")(torch.tensor([0.5, 1.5]), torch.tensor([0.0, 1.0]))
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "cross_entropy",
+        "nll_loss",
+        "binary_cross_entropy_with_logits",
+        "mse_loss",
+        "l1_loss",
+        "smooth_l1_loss",
+        "huber_loss",
+        "poisson_nll_loss",
+    ],
+)
+def test_the_name_of_a_function_of_torch_means_that_function(name):
+    output = torch.linspace(-2, 3, 12).view(4, 3)
+    labels = torch.tensor([0, 2, 1, 1]) if name in ("cross_entropy", "nll_loss") else torch.eye(4, 3)
+    torch.testing.assert_close(get_loss(name)(output, labels), getattr(torch.nn.functional, name)(output, labels))
+
+
+@pytest.mark.parametrize("name", ["binary_cross_entropy", "bce", "kl_div"])
+def test_a_name_with_two_meanings_is_refused_with_both(name):
+    with pytest.raises(OptionsError, match=r"probabilities.* for logits"):
+        get_loss(name)

@@ -160,6 +160,20 @@ def test_reports_may_be_keywords_and_too_many_are_named(caplog):
     assert "more reports than epochs=" in caplog.text
 
 
+@pytest.mark.parametrize("by_choices", [False, True])
+def test_a_value_outside_a_dependent_range_prunes_its_trial(by_choices, caplog):
+    def objective(trial):
+        wide = trial.suggest_int("wide", 1, 3)
+        return (
+            trial.suggest_categorical("thin", range(1, wide + 1)) if by_choices else trial.suggest_int("thin", 1, wide)
+        )
+
+    trials = nnlo.search(objective, {"wide": (1, 3), "thin": (1, 3)}, trials=9, hyper_opt="grid", verbose=False).trials
+    assert sorted(trial["value"] for trial in trials if trial["status"] == "done") == [1, 1, 1, 2, 2, 3]
+    assert ["depends on another" in trial["reason"] for trial in trials if trial["status"] == "pruned"] == [True] * 3
+    assert not caplog.text
+
+
 def test_a_suggestion_that_differs_from_the_space_is_named(caplog):
     options = {"trials": 1, "hyper_opt": "random", "verbose": False}
     nnlo.search(lambda trial: trial.suggest_loguniform("rate", 0.1, 1), {"rate": (0.1, 1.0)}, **options)
