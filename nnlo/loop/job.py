@@ -60,7 +60,7 @@ def build_loop_manager(
     roles = stepping.roles(stepping.handover, state, optimizers, length, data is not None, "log_every" in options)
     options = options | describe_optimizer(options["mode"], optimizers.first, objects.module)
     options |= {"epochs": length.epochs, "scale": "off"}
-    options.pop("batch", None)
+    roles.batch_size = options.pop("batch", first.batch_size if first else 0)
     model = trained[0] if trained else objects.module
     name = type(model).__name__.removeprefix("FSDP" if has_shards(model) else "")
     source = ModelSpec(name, "nnlo.init()", lambda: objects.module, get_datasets=lambda: (DataLoader(range(1)), None))  # type: ignore[arg-type]

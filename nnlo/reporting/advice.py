@@ -22,7 +22,9 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     """The global batch, for the first line of the log; empty if it is unknown, or needs no attention."""
     workers = job.topology.workers
     batch = data.generated_size or job.data.batch_size
-    if workers == 1 or job.data.is_full_batch or (job.loop and not job.loop.has_dataset):
+    if job.loop and not job.loop.has_dataset:
+        batch = job.loop.batch_size
+    if workers == 1 or job.data.is_full_batch or not batch:
         return ""
     if job.splits_batches and batch // workers < LEAST_PART:
         return f"global batch {batch}, with parts of one sample, on which BatchNorm and squeeze() may fail"

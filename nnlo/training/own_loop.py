@@ -28,6 +28,7 @@ class OwnLoop(ABC):
         has_several_optimizers: Whether the script has prepared more than one.
         has_shards: Whether it has prepared a model that torch shards.
         has_dataset: Whether the job's data stand for the script's; otherwise they are a placeholder.
+        batch_size: The size of the script's batches, as its first loader or the option `batch` states it; else 0.
         monitored: The names that callbacks and options follow.
         finished_reason: On rank 0, why the checkpoint leaves nothing to train; None if it does.
     """
@@ -39,6 +40,7 @@ class OwnLoop(ABC):
     has_several_optimizers: bool
     has_shards: bool
     has_dataset: bool
+    batch_size = 0
     monitored: list[str]
     finished_reason: str | None = None
 
