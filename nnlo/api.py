@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.adapter import adapter_of
 from nnlo.comm import choose_comm, is_inside_job
@@ -23,6 +24,7 @@ from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.loop.run import separate_runs
 from nnlo.manager.checks import choose_masterless_world
+from nnlo.manager.setup.instances import load_trained_state
 from nnlo.manager.sharing import broadcast_model
 from nnlo.optimize.function.run import run_function_search
 from nnlo.optimize.python.config import search_options
@@ -31,7 +33,7 @@ from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor
 from nnlo.prediction.setup import align_batches, open_inputs, resolve_list
-from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model
+from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model, wrap_instances
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import Values, training_options
@@ -67,7 +69,7 @@ def fit(
     *,
     step: Callable[..., Any] | None = None,
     validation_step: Callable[..., Any] | None = None,
-    scheduler: Callable[..., Any] | None = None,
+    scheduler: LRScheduler | Sequence[LRScheduler] | Callable[..., Any] | None = None,
     sample_weights: Any = None,
     callbacks: Sequence[Callback] = (),
     verbose: bool = True,
@@ -83,13 +85,14 @@ def fit(
         model: A torch module or a Keras model. That keeps the loss, metrics and optimizer of its `compile()`, unless
             others are given, and also takes `class_weight` and `sample_weight`.
         train_data: A torch `Dataset`, `IterableDataset` or `DataLoader`; arrays of any library as (x, y), a dict or a
-            table; or HDF5 files: a path, a glob or a list of paths. It has to be the same on all ranks.
+            table; HDF5 files: a path, a glob or a list of paths; or any other iterable, whose items are batches.
+            It has to be the same on all ranks.
         val_data: The validation data, in the same forms.
         step: `step(model, batch)` returns the loss, or a dict with "loss", further numbers to record and optionally
             "samples", the weight of the batch in means. `step(model, batch, optimizers)` calls `backward` and `step`
             itself, with what the function in `optimizer` returns.
         validation_step: The same for validation; `step` by default.
-        scheduler: A function from the optimizer to a torch learning rate scheduler.
+        scheduler: A torch learning rate scheduler, a list of them, or a function from the optimizer to a scheduler.
         sample_weights: The weight of each training sample in the loss and the metrics: an array or a list, or True if
             the batches are (x, y, weights). Validation samples have the weight 1, unless their batches have weights.
         callbacks: Called on rank 0 during training.
@@ -99,7 +102,8 @@ def fit(
             In the function of a search, it is the ranks of the trial.
         **options: The options of `TrainingDriver` by their names, with its defaults: `epochs=3`, `mode="easgd"`.
             `loss`, `optimizer` and `metrics` take objects too, as in `Algo`. `seed` is by default the one that the
-            script has given `torch.manual_seed` on rank 0.
+            script has given `torch.manual_seed` on rank 0. An optimizer or scheduler object of torch's goes on from
+            its state, and holds the trained state afterwards.
 
     Returns:
         The history, on every rank. If `restore` finds a training that has finished, `model` gets its final weights,
@@ -125,7 +129,7 @@ def fit(
     option_set = training_options()
     options |= {"step": step, "validation_step": validation_step, "scheduler": scheduler}
     options |= {"sample_weights": sample_weights, "callbacks": callbacks}
-    options = check_keywords(option_set, options, "fit()", adapter_of(model).is_keras)
+    options = check_keywords(option_set, wrap_instances(options, model), "fit()", adapter_of(model).is_keras)
     options = adapt_to_trial(options)
     if options.keys() & {"log_level", "log_file"}:
         output = build_options(OutputArguments, options)
@@ -138,6 +142,7 @@ def fit(
         if "seed" not in options:
             manager.job = replace(manager.job, seeds=replace(seeds, split=split_seed, earlier_fits=earlier_fits))
         history = manager.train_in_place(model)
+    load_trained_state(manager.job)
     adapter_of(model).keep_history(history)
     EARLIER_FITS[given] = (earlier_fits + 1, history["split_seed" if "earlier_fits" in history else "seed"])
     return history

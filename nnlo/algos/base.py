@@ -21,6 +21,7 @@ from nnlo.compress import Codec, CodecSpec
 from nnlo.compress.levels import IntegerLevels
 from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
 from nnlo.optim.groups import OptimizedModel
+from nnlo.optim.instances import OptimizerInstances
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 
@@ -83,7 +84,14 @@ class InitContext:
 
     def build_optimizer(self, vector: Tensor) -> FlatOptimizer | None:
         """An optimizer for `vector`, shape (n,); None if the mode has none."""
-        return self.optimizer.build(vector, self.groups) if self.optimizer else None
+        return self.build_stepper(self.optimizer, vector) if self.optimizer else None
+
+    def build_stepper(self, spec: OptimizerSpec, vector: Tensor) -> FlatOptimizer:
+        """The optimizer that takes this rank's steps on `vector`."""
+        stepper = spec.build(vector, self.groups)
+        if isinstance(spec.source, OptimizerInstances) and isinstance(self.groups, OptimizedModel):
+            self.groups.stepper = stepper
+        return stepper
 
 
 #: An alias of `InitContext`.

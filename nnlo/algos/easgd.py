@@ -212,7 +212,7 @@ class Easgd(ServerAlgorithm):
         spec = self.worker_optimizer or self.options.worker_spec
         if momentum := self.options.elastic_momentum:
             return LookAheadSGD(x, self.rate, momentum, spec.settings.get("weight_decay", 0.0))
-        return spec.build(x, place.groups)
+        return place.build_stepper(spec, x)
 
     def start(self, x: Tensor, weights: Tensor, state: State) -> None:
         """Continue from `weights` and reset the optimizer: a refused update may have left inf or nan in its state."""

@@ -76,7 +76,7 @@ class Hogwild(ServerAlgorithm):
 
     def init_master(self, w: Tensor, place: InitContext) -> State:
         """The master's optimizer takes no steps; it only provides the learning rate."""
-        return {"optimizer": place.build_optimizer(w)}
+        return {"optimizer": place.optimizer.build(w, place.groups) if place.optimizer else None}
 
     def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
         return w

@@ -81,7 +81,7 @@ class Local(CollectiveAlgorithm):
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         """`u` scales with the learning rate: it is stored for a rate of `u_factor` times the initial one."""
         assert self.worker_optimizer is not None
-        state = {"w": x.clone(), "delta": update, "optimizer": self.worker_optimizer.build(x, place.groups)}
+        state = {"w": x.clone(), "delta": update, "optimizer": place.build_stepper(self.worker_optimizer, x)}
         state |= {"factor": 1.0, "averages": self.averaged_until > 0}
         return state | ({"u": torch.zeros_like(x), "u_factor": 1.0} if self.options.outer_momentum else {})
 

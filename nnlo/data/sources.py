@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import os
-from collections.abc import Iterable, Mapping, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from typing import Any
 
@@ -21,7 +22,7 @@ from torch.utils.data import (
 from nnlo.adapter import is_keras
 from nnlo.data.arrays.dataset import ArrayDataset, holds_arrays
 from nnlo.data.base import PIECE_SAMPLES, BatchSize, Data
-from nnlo.data.datasets.batches import PyDatasetData
+from nnlo.data.datasets.batches import PyDatasetData, wrap_batches
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
@@ -41,12 +42,13 @@ def as_data(source: Any, batch_size: BatchSize | None = None, name: str = "data"
         source: A map-style dataset, an IterableDataset, a DataLoader, arrays or tables of any library and of one
             length (one, a pair, a tuple or a dict), or a `Data`, which is returned as it is. For HDF5 files (see
             `names_files`) the result is an `H5Data`, and `source` is its file list.
+            Other iterables yield batches of their own size.
         batch_size: The samples in a batch of one worker; None for those of a DataLoader, or else 100. With
             "all", each step takes all samples; a `Data` or a DataLoader then gives the pieces to compute.
         name: What the source is called in messages.
 
     Raises:
-        OptionsError: If the source is none of these, or a DataLoader whose batches nnlo cannot reproduce.
+        OptionsError: If the source is none of these, or an iterator that can be read only once.
     """
     return open_data(source, SampleKeys(), batch_size, name)
 
@@ -88,6 +90,8 @@ def _wrap_samples(source: Any, batch_size: int | None, name: str) -> Data:
         return source
     if is_keras(source, "PyDataset"):
         return PyDatasetData(source, name)
+    if yields_batches(source):
+        return wrap_batches(source)
     if isinstance(source, DataLoader):
         return _wrap_loader(source, batch_size, name)
     size = DEFAULT_BATCH_SIZE if batch_size is None else batch_size
@@ -98,13 +102,28 @@ def _wrap_samples(source: Any, batch_size: int | None, name: str) -> Data:
     if isinstance(source, (type, Mapping)) or not (hasattr(source, "__getitem__") and hasattr(source, "__len__")):
         actual = f"the class {source.__name__}" if isinstance(source, type) else type(source).__name__
         fix = ": give it a __len__" if hasattr(source, "__getitem__") and not hasattr(source, "__len__") else ""
-        if isinstance(source, Iterable) and not isinstance(source, Mapping):
+        if isinstance(source, Iterator):
             fix = (
-                f": write class Stream(IterableDataset) with an __iter__ that yields from a new {actual}, and give "
-                "DataLoader(Stream(), batch_size=None) if its items are batches, or Stream() if they are samples"
+                ", which can be read only once: write class Stream(IterableDataset) with an __iter__ that yields from "
+                f"a new {actual}, and give DataLoader(Stream(), batch_size=None) if its items are batches, or Stream() "
+                "if they are samples"
             )
         raise OptionsError(f"{name} must be a nnlo.Data, Dataset, DataLoader, arrays or files, not {actual}{fix}")
     return DatasetData(source, size)
+
+
+def yields_batches(source: Any) -> bool:
+    """Whether a source can only be iterated, in each epoch anew; its items then count as batches."""
+    if isinstance(source, DataLoader):
+        is_unbatched = source.batch_sampler is None and type(source.sampler) in (SequentialSampler, RandomSampler)
+        return is_unbatched or type(source).__iter__ is not DataLoader.__iter__
+    if not isinstance(source, Iterable) or isinstance(source, Data | IterableDataset | Mapping):
+        return False
+    if (hasattr(source, "__getitem__") and isinstance(source, Sized)) or is_keras(source, "PyDataset"):
+        return False
+    if isinstance(source, Iterator):  # the iterators of Python and torch cannot begin again
+        return inspect.isfunction(type(source).__iter__) and not type(source).__module__.startswith("torch.")
+    return not (holds_arrays(source) or hasattr(type(source), "ncattrs"))
 
 
 def check_batching(source: Any, data: Data, name: str, is_batch_chosen: bool) -> str:
@@ -153,9 +172,6 @@ def _has_only_arrays(part: Any) -> bool:
 
 
 def _wrap_loader(loader: DataLoader[Any], batch_size: int | None, name: str) -> Data:
-    own_batches = "or yield its batches from generate_data() of a nnlo.Data"
-    if type(loader).__iter__ is not DataLoader.__iter__:
-        raise OptionsError(f"{name}: {type(loader).__name__} has its own __iter__: give a DataLoader, {own_batches}")
     if isinstance(loader.dataset, IterableDataset):
         return IterableData(loader, (loader.batch_size or 1) if batch_size is None else batch_size)
     if has_own_batches(loader):
@@ -189,11 +205,6 @@ def has_own_batches(source: Any) -> bool:
 def _wrap_batch_sampler(loader: DataLoader[Any], batch_size: int | None, name: str) -> Data:
     """The data of a loader whose batch sampler, or with `batch_size=None` whose sampler, yields the batches."""
     batches: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    if type(batches) in (SequentialSampler, RandomSampler):
-        raise OptionsError(
-            f"{name}: with batch_size=None, nnlo cannot count the samples: give the DataLoader a batch_size, "
-            "or yield its batches from generate_data() of a nnlo.Data"
-        )
     size = getattr(batches, "batch_size", None)
     if batch_size not in (None, size):
         raise OptionsError(

@@ -29,7 +29,8 @@ from nnlo.manager.facts import describe_data, describe_world
 from nnlo.manager.guard import JobGuard
 from nnlo.manager.rank_zero import Reporting
 from nnlo.manager.session import Session, TrainingResult
-from nnlo.manager.sharing import all_gather_tensors, broadcast_model
+from nnlo.manager.setup.instances import share_trained_state
+from nnlo.manager.sharing import all_gather_tensors, broadcast_model, broadcast_optimizer
 from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weights
 from nnlo.model import ModelBuilder
 from nnlo.optim import Schedule
@@ -368,14 +369,18 @@ class MPIManager:
         If the checkpoint to resume from is that of a finished training, the model and the history are that one's.
         """
         histories = []
+        instances = self.job.instances
 
         async def run(session: Session, transport: Transport) -> TrainingResult | None:
             with announce_if_slow("sending the model to all ranks", transport.rank, self.job.config.verbose):
                 await broadcast_model(transport, model, model)
+                for optimizer in instances.optimizers if instances else ():
+                    await broadcast_optimizer(transport, optimizer)
             result = None
             with self._accept_finished(transport.rank):
                 result = await session.train(transport)
             await broadcast_model(transport, model, model)
+            await share_trained_state(transport, self.job)
             history = result.history if result else self.history
             own_history = history if transport.rank == 0 else None
             histories.append((await all_gather_tensors(transport, own_history))[0])

@@ -23,6 +23,7 @@ from nnlo.manager.data_setup import plan_training_data, plan_validation_data, un
 from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.setup.agree import Agreement, agree
 from nnlo.manager.setup.constants import warn_of_different_constants
+from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
 from nnlo.manager.setup.loss_mean import warn_if_loss_is_no_mean
 from nnlo.manager.setup.own_model import borrow_model, forbid_old_views, forbid_original, shape_and_place
 from nnlo.manager.setup.probe import (
@@ -94,6 +95,9 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         module = await borrow_model(transport, job, loan)
         if job.loop is None:
             await run_on_all(transport, partial(refuse_unused_methods, job, module))
+            attach_stand_ins(module, loan)
+            if transport.rank == 0:
+                warn_of_hooks(job, module)
         await run_on_all(transport, partial(shape_and_place, job, module, train_data.sample, place))
     job = await run_on_all(transport, partial(adopt_schedulers, job, module))
     job = await run_on_all(transport, partial(fit_scale, job, train_data, module))
@@ -115,6 +119,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
             await warn_if_loss_is_no_mean(transport, agreement.job, module, train_data, facts.training)
     with report_if_slow("trying the optimizer, and connecting the ranks"):
         job, context = await build_rank(transport, agreement, module, train_data, val_data, place)
+    for trainer in list_stand_ins(module):
+        trainer.count_steps = partial(count_optimizer_steps, job, train_data.locator)
     if transport.rank == 0:
         warn_of_unread_options(job, validates=val_data is not None)
         warn_of_few_batches(job, train_data.batches)

@@ -14,10 +14,13 @@ from torch import nn
 from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
+from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import DataError, TrainingError
 from nnlo.manager.guard import JobGuard
 from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure
 from nnlo.manager.result import save_result, watch_all_tensors
+from nnlo.manager.setup.instances import keep_trained_state, warn_of_separate_states
+from nnlo.manager.setup.lightning import list_stand_ins
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
 from nnlo.reporting.advice import announce_server_wait
@@ -34,6 +37,7 @@ from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import make_coordinator
 from nnlo.roles.plan import Backend
 from nnlo.runtime.status import describe_ending
+from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.storage.io.export import ModelExporter
 from nnlo.training.callbacks import Callback, CallbackList
@@ -118,10 +122,13 @@ async def _train(
         else []
     )
     _warn_of_hazards(job, context, history)
+    warn_of_separate_states(job)
     check = LearningCheck(job, is_resumed=context.restored is not None)
     callbacks = CallbackList([*reporting.callbacks, log, check, *progress])
     coordinator = make_coordinator(job, context, Observers(callbacks, state, history))
     model = coordinator.validation.model.module
+    for trainer in list_stand_ins(model):
+        trainer.locate = partial(_locate_callbacks, coordinator, context.train_data)
     state.model = model
     state.recorder = coordinator.recorder
     coordinator.recorder.trend = check.trend
@@ -160,10 +167,19 @@ async def _train(
             guard.report(**describe_ending(error))
         else:
             guard.report(state=history["outcome"], exit_code=0)
+    keep_trained_state(job, context.optimized, transport.id)
+    if job.instances:
+        job.instances.keep_control(coordinator.controller.state_dict())
     state.controller = None  # it holds this rank's context, with its shared memory
     log.log_written(files.written if files else ())
     await raise_on_all(transport, coordinator.failure or write_error)
     state.recorder = None
+
+
+def _locate_callbacks(coordinator: Coordinator, data: TrainingDataPlan) -> WorkerInfo:
+    """The epoch that callbacks were last told of, and the step that training has reached."""
+    place = data.locator.at(coordinator.job.schedule_epoch(coordinator.samples_done, data.samples))
+    return place._replace(epoch=coordinator.validation.announced_epoch)
 
 
 def _warn_of_hazards(job: Job, context: RankContext, history: History) -> None:

@@ -13,6 +13,7 @@ from nnlo.logs import LOG, announce
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
+from nnlo.manager.setup.instances import keep_finished_state
 from nnlo.reporting.files import OutputFiles
 from nnlo.roles.context import RankContext
 from nnlo.runtime.status import read_status
@@ -109,6 +110,7 @@ def load_checkpoint(
         lacks_files = files is not None and is_own and _has_missing_results(restored)
         if lacks_files or state.keeps_result:
             state.history = load_result(restored, context.module, context.layout)
+            keep_finished_state(job, restored)
         if files and state.history and lacks_files:
             _write_missing_results(state.history, job, context, files)
             reason = f"{reason}; its results, which were missing, are now in {files.folder}"

@@ -35,6 +35,7 @@ from nnlo.manager.schedule_check import (
 )
 from nnlo.manager.setup.batch_shares import prepare_shares
 from nnlo.manager.setup.generator_setup import follow_torch_group
+from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.loader_generator import align_generators
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
@@ -284,6 +285,7 @@ class Session:
                 context.team.close()
         if context.torch_group:  # not after an error: it would wait for collectives that never end
             context.torch_group.close()
+        keep_trained_state(job, context.optimized, transport.id)
         LOG.info("done", extra=log_extra)
         await collect_local_state(transport, context.local_state)
         if job.config.training.worker_accuracy:

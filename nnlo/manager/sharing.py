@@ -81,7 +81,7 @@ async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> Non
 
     own = optimizer.state_dict()
     outline = map_leaves(own, _is_dense, describe) if transport.rank == 0 else None
-    first = (await all_gather_tensors(transport, outline if _can_pickle(outline) else None))[0]
+    first = (await all_gather_tensors(transport, outline if can_pickle(outline) else None))[0]
     if first is None:
         return
     if transport.rank:
@@ -107,11 +107,12 @@ def _outline_state(state: dict[str, Any]) -> tuple[dict[str, str], dict[str, Any
         if _is_dense(value):
             identity = (value.device, value.data_ptr(), value.dtype, value.shape, value.stride())
             names[name] = first_names.setdefault(identity, name)
-    sent = {name: value for name, value in state.items() if isinstance(value, Tensor) or _can_pickle(value)}
+    sent = {name: value for name, value in state.items() if isinstance(value, Tensor) or can_pickle(value)}
     return names, sent | {name: torch.empty_like(state[name], device="meta") for name in names}
 
 
-def _can_pickle(value: object) -> bool:
+def can_pickle(value: object) -> bool:
+    """Whether `all_gather_tensors` can send the value."""
     try:
         save_to_bytes(value)
     except (PicklingError, AttributeError, TypeError):

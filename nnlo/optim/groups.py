@@ -58,6 +58,8 @@ class OptimizedModel:
     gives_module: bool = False
     steps_module: bool = False
     optimizers: Any = None
+    #: The optimizer that takes this rank's steps, if a script's object is to get its state.
+    stepper: Any = None
 
     def __len__(self) -> int:
         return len(self.groups)

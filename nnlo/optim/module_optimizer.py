@@ -132,7 +132,7 @@ class ModuleOptimizer(FlatOptimizer):
                 if parameter in optimizer.state:
                     stand_in = stand_ins[parameter]
                     optimizer.state[stand_in] = place_state(optimizer.state.pop(parameter), stand_in, group)
-            group["params"] = [stand_ins[parameter] for parameter in group["params"]]
+            group["params"][:] = [stand_ins[parameter] for parameter in group["params"]]  # LBFGS keeps this list
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
         if self._condition is not None and not self._condition:

@@ -106,6 +106,10 @@ class OptimizerSet(FlatOptimizer):
     def _select(self, index: int, module: nn.Module) -> Any:
         return as_list(self.given)[index]
 
+    def copy_initial_groups(self) -> Optimizer:
+        """A copy of `optimizer`, so that trying a scheduler leaves the initial rates as they are."""
+        return _AllGroups([self.optimizer])
+
     def average_with(self, average: Average, memory: Tensor) -> None:
         """From now on, average gradients with that function, in `memory`, which is as long as the weights."""
         self._average = (average, memory)

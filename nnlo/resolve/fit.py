@@ -7,6 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.adapter import adapter_of, as_optimizer_function, as_torch_module
 from nnlo.algos import MODES
@@ -16,6 +18,8 @@ from nnlo.errors import OptionsError
 from nnlo.manager import MPIManager
 from nnlo.model.label_weights import spell_class_weights
 from nnlo.model.spec import ModelSpec
+from nnlo.optim.instances import OptimizerInstances
+from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.spec import MODEL_OPTIMIZER, check_optimizer
 from nnlo.options import build_options
 from nnlo.resolve.option_set import OptionSet
@@ -42,6 +46,22 @@ def check_model(model: object) -> nn.Module:
     if has_shards(model):
         refuse(SHARDED_FIT)
     return model
+
+
+def wrap_instances(keywords: Values, model: nn.Module) -> Values:
+    """The keywords with one optimizer function for torch's optimizer and scheduler objects. Raises OptionsError."""
+    options = dict(keywords)
+    name = "worker_optimizer" if options.get("worker_optimizer") else "optimizer"
+    schedulers = as_list(options.pop("scheduler")) if _are_all(options["scheduler"], LRScheduler) else []
+    if not (schedulers or _are_all(options.get(name), Optimizer)):
+        return keywords
+    if schedulers and options.get("lr") is not None:
+        raise OptionsError("the scheduler has taken its rates from the optimizer: drop --lr")
+    return options | {name: OptimizerInstances(options.get(name) or schedulers[0].optimizer, schedulers, model)}
+
+
+def _are_all(given: object, kind: type) -> bool:
+    return bool(given) and all(isinstance(item, kind) for item in as_list(given))
 
 
 def check_keywords(option_set: OptionSet, keywords: Values, function: str, is_of_keras: bool) -> dict[str, Any]:

@@ -20,9 +20,9 @@ from nnlo.data.base import BatchSize
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.data.sample_weights import SampleWeights
-from nnlo.data.sources import add_sample_weights, check_batching, has_own_batches, open_data
+from nnlo.data.sources import add_sample_weights, check_batching, has_own_batches, open_data, yields_batches
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG, announce_if_slow
+from nnlo.logs import LOG, announce, announce_if_slow
 from nnlo.manager import MPIManager
 from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
@@ -299,6 +299,11 @@ class ResolvedConfig:
         keys = self.sample_keys(warns)
 
         def reader(dataset: Any, default_batch: BatchSize | None, name: str) -> Data:
+            if is_batch_chosen and name == "train_data" and default_batch != "all" and yields_batches(dataset):
+                raise OptionsError(
+                    f"--batch has no effect, since the items of {name} count as batches: drop it or, if they are "
+                    "samples, give a class Stream(IterableDataset) whose __iter__ yields them"
+                )
             has_own_batch = isinstance(dataset, (Data, DataLoader)) and not is_batch_chosen
             return open_data(dataset, keys, None if has_own_batch else default_batch, name)
 
@@ -378,6 +383,11 @@ def build_manager(
     is_batch_chosen = any("batch" in layer for layer in layers)
     for name, source, reader in (("train_data", resolved.train_set, data), ("val_data", resolved.val_set, val_data)):
         if reader is None or (is_batch_searched and isinstance(source, DataLoader)):
+            continue
+        if yields_batches(source):
+            if is_rank_zero:
+                items = f"the items of {name} ({type(source).__name__})"
+                announce(f"{items} count as batches; the first has {reader.batch_size} samples", config.verbose)
             continue
         warning = check_batching(source, reader, name, is_batch_chosen)
         if warning and is_rank_zero:

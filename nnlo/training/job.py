@@ -29,6 +29,7 @@ from nnlo.model.metrics import batch_metrics
 from nnlo.model.step import sum_names
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.groups import OptimizedModel
+from nnlo.optim.instances import OptimizerInstances
 from nnlo.optim.schedules import SchedulerFunction, choose_scheduler
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
@@ -335,6 +336,12 @@ class Job:
     def torch_optimizer(self) -> OptimizerSpec | None:
         """The optimizer that parameter groups are for: the workers' own, or that of `--optimizer`; None without one."""
         return self.algorithm.worker_optimizer or self.optimizer
+
+    @property
+    def instances(self) -> OptimizerInstances | None:
+        """The script's optimizer and scheduler objects, if `fit` was given any."""
+        source = self.torch_optimizer and self.torch_optimizer.source
+        return source if isinstance(source, OptimizerInstances) else None
 
     def base_rate(self, layout: Layout, model: OptimizedModel) -> float:
         """The learning rate that schedules scale: that of the workers if they have one, else that of `--optimizer`."""

@@ -37,6 +37,14 @@ class _Stream(IterableDataset):
         return iter(self.samples)
 
 
+class _Batches:
+    def __init__(self, samples, batch):
+        self.loader = DataLoader(samples, batch)
+
+    def __iter__(self):
+        yield from self.loader
+
+
 #: What holds one array. Files are written to the working directory.
 ARRAYS = {
     "numpy": lambda array: array.astype(np.float64 if array.dtype.kind == "f" else array.dtype),
@@ -54,6 +62,7 @@ SAMPLES = {
     "samples": lambda samples, _: samples,
     "loader": lambda samples, batch: DataLoader(samples, batch, shuffle=True),
     "stream": lambda samples, _: _Stream(samples),
+    "batches": _Batches,
 }
 CONTAINERS = (*ARRAYS, *SAMPLES, "file")
 #: "parameters" has the names of forward's parameters. Forms with "extra" have an array that is neither input nor label.

@@ -1,14 +1,19 @@
-"""`Data` for a dataset whose items are whole batches: Keras' `PyDataset`."""
+"""`Data` for sources whose items are whole batches: Keras' `PyDataset`, and plain iterables."""
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from typing import Any
 
+from torch.utils.data import DataLoader, IterableDataset
+
 from nnlo.data.base import Data, count_batch, split_batch
 from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.wrappers import IterableData
 from nnlo.errors import OptionsError
 from nnlo.runtime.rng import isolated_rng
+from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 
 
 class PyDatasetData(Data):
@@ -53,3 +58,25 @@ class PyDatasetData(Data):
     def generate_data(self) -> Iterator[Any]:
         for number in range(self.worker, self._dataset.num_batches, self.num_workers):
             yield self._dataset[number]
+
+
+class _BatchStream(IterableDataset[Any]):
+    def __init__(self, source: Any) -> None:
+        self.source = source
+        self.shards_itself = getattr(source, "shards_itself", False)
+        if hasattr(source, "set_epoch"):
+            self.set_epoch = source.set_epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        batches: Iterator[Any] = iter(self.source)
+        # An object that is its own iterator has one position, and passes may overlap.
+        return copy.copy(batches) if batches is self.source else batches
+
+
+def wrap_batches(source: Any) -> IterableData:
+    """The `Data` of an iterable of batches. Its batch size is that of the first batch."""
+    data = IterableData(DataLoader(_BatchStream(source), batch_size=None), 1)
+    with isolated_rng(0), WorkerContext(WorkerInfo):
+        if first := next(data.checked_batches(), None):
+            data.batch_size = count_batch(*first)
+    return data

@@ -26,6 +26,7 @@ from nnlo.logs import LOG, warn_once
 from nnlo.model.inspect.fingerprint import ModelFingerprint
 from nnlo.model.user_code import user_code
 from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.optim.plain_state import to_plain_state_dict
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
@@ -103,6 +104,7 @@ class TrainingController:
         self._fingerprint: ModelFingerprint | None = None
         self.attributes = AttributeWatcher(job, context)
         self.schedulers = self._build_schedulers()
+        self._first_rates = [_plain(group.get("lr")) for group in self.optimizer.param_groups] if self._initial else []
         self.is_stepwise = (
             any(config.interval == "step" for config in self.schedulers)
             or job.config.schedule.is_user_code
@@ -123,7 +125,9 @@ class TrainingController:
         """An optimizer with the groups and settings of those that take the steps; plain SGD if the mode has none."""
         layout = self._context.layout
         optimizer: Optimizer
-        if spec := self._job.torch_optimizer:
+        if isinstance(self._context.optimized.optimizers, OptimizerSet):
+            optimizer = self._context.optimized.optimizers.copy_initial_groups()
+        elif spec := self._job.torch_optimizer:
             optimizer = spec.build(torch.empty(layout.numel, dtype=layout.dtype), self._context.optimized).optimizer
         else:
             rate = self._job.algorithm.rate
@@ -423,6 +427,9 @@ class TrainingController:
         """Raises OptionsError if a saved state would override what this job asks for."""
         if self.schedulers and state["scheduler"] is None:
             LOG.warning("--restore: its run had no scheduler, so this one starts from its beginning")
+        is_manual = isinstance(self._context.optimized.optimizers, OptimizerSet)
+        if is_manual and state["initial_lrs"] == self._first_rates:  # as 0.2.0 stored them
+            return
         if state["groups"] and state["initial_lrs"] != [group["lr"] for group in self._initial]:
             raise OptionsError(
                 f"--restore: a scheduler or a callback of its run has changed the learning rate, which began at "

@@ -39,6 +39,13 @@ class SliceOptimizerSpec(OptimizerSpec):
 
 
 class _SliceModuleOptimizer(ModuleOptimizer):
+    def _create_optimizer(self) -> torch.optim.Optimizer:
+        """Drop any initial state of the other slices, which would replace the trained state when slices are joined."""
+        optimizer = super()._create_optimizer()
+        for parameter in set(self._module.parameters()) - {parameter for parameter, _ in self._parameters}:
+            optimizer.state.pop(parameter, None)
+        return optimizer
+
     def parameter_names(self) -> list[str]:
         """The names of the whole model's parameters, by their numbers in `state_dict`."""
         names = {parameter: name for name, parameter in self._module.named_parameters()}

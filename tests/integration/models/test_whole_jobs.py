@@ -1,6 +1,6 @@
 """Random jobs go the whole way: train, validate, save, load and predict equal plain torch and scikit-learn.
 
-A seed draws a container, a form of sample, a model and a loss. NNLO_TEST_JOBS=500 runs more seeds.
+A seed draws a container, a form of sample, a model, a loss and a form of optimizer. NNLO_TEST_JOBS=500 runs more seeds.
 """
 
 import os
@@ -131,6 +131,7 @@ class Job:
         self.batch = TRAIN_SAMPLES if self.kind is Scripted else choose([4, 6])  # no hook shows TorchScript's batches
         self.predicts_with_labels = choose([False, True])
         self.predicting_ranks = choose([1, 3])
+        self.gives_instances = choose([False, True])
 
     def __str__(self):
         return f"{self.seed}-{self.container}-{self.form}-{self.kind.__name__}-{self.task_name}"
@@ -175,7 +176,7 @@ def record_batches(job, model, x):
 
 
 def train_plainly(job, inputs, labels, batches):
-    """A model that has been trained on the last `batches`; those before them are of nnlo's checks."""
+    """The model, optimizer and scheduler after the last `batches`; those before them are of nnlo's checks."""
     model = job.make_model()
     [optimizer], [scheduler] = make_optimizer(model)
     steps = -(-TRAIN_SAMPLES // job.batch)
@@ -187,11 +188,11 @@ def train_plainly(job, inputs, labels, batches):
             job.task.plain_loss(job.call(model, [x[rows] for x in inputs]), torch.tensor(labels[rows])).backward()
             optimizer.step()
         scheduler.step()
-    return model
+    return model, optimizer, scheduler
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.script`")
-@pytest.mark.parametrize("job", list(map(Job, range(int(os.environ.get("NNLO_TEST_JOBS", "39"))))), ids=str)
+@pytest.mark.parametrize("job", list(map(Job, range(int(os.environ.get("NNLO_TEST_JOBS", "42"))))), ids=str)
 def test_each_stage_equals_the_plain_one(job, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     inputs, labels = job.make_samples(TRAIN_SAMPLES)
@@ -203,6 +204,10 @@ def test_each_stage_equals_the_plain_one(job, tmp_path, monkeypatch, caplog):
     score = metrics.balanced_accuracy_score if classifies else metrics.r2_score
     options = {"loss": job.task.loss, "optimizer": make_optimizer, "batch": job.batch, "epochs": EPOCHS}
     options |= {"metrics": ["acc", score] if classifies else [score], "verbose": False}
+    if job.gives_instances:
+        [options["optimizer"]], [options["scheduler"]] = make_optimizer(model)
+    if job.container == "batches":
+        del options["batch"]
     names = {}
     if job.form.startswith("extra"):
         names = {"features_name": ["image", "v"][: len(inputs)], "labels_name": "truth"}
@@ -215,7 +220,10 @@ def test_each_stage_equals_the_plain_one(job, tmp_path, monkeypatch, caplog):
             nnlo.fit(model, *data, **options, **names)
         options["loss"] = "mse"
     figures = nnlo.fit(model, *data, output="out", **options, **names)["epochs"][-1]
-    plain = train_plainly(job, inputs, labels, batches)
+    plain, optimizer, scheduler = train_plainly(job, inputs, labels, batches)
+    if job.gives_instances:
+        torch.testing.assert_close(options["optimizer"].state_dict(), optimizer.state_dict())
+        assert options["scheduler"].state_dict() == scheduler.state_dict()
     torch.testing.assert_close(list(model.parameters()), list(plain.parameters()))
 
     output = job.call(plain, val_inputs).detach()

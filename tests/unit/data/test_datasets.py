@@ -309,7 +309,6 @@ def test_a_generator_may_yield_any_structure():
 @pytest.mark.parametrize(
     ("source", "said"),
     [
-        (DataLoader(X, None), "batch_size=None"),
         ((X, Y[1:]), r"lengths \[42, 43\]"),
         (iter([]), "not list_iterator"),
     ],

@@ -1,0 +1,73 @@
+"""Brings the trained state back to a script's optimizer and scheduler objects, from whichever rank holds the state."""
+
+from __future__ import annotations
+
+import torch
+
+from nnlo.algos import Pattern
+from nnlo.comm.base import Transport
+from nnlo.logs import LOG
+from nnlo.manager.sharing import all_gather_tensors, can_pickle
+from nnlo.optim.groups import OptimizedModel
+from nnlo.storage.checkpoint.serialize import load_object_state
+from nnlo.tensors.structure import map_tensors
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
+from nnlo.training.job import Job
+
+
+def _master_steps(job: Job) -> bool:
+    return job.algorithm.pattern is Pattern.SERVER and not (job.server.in_place or job.algorithm.worker_optimizer)
+
+
+def _has_slices(job: Job) -> bool:
+    return _master_steps(job) and job.topology.servers > 1
+
+
+def warn_of_separate_states(job: Job) -> None:
+    """Warn if no single state stands for the whole training."""
+    if job.instances and job.topology.workers > 1 and not (_master_steps(job) or "optimizer" in job.algorithm.alike):
+        LOG.warning(
+            "each worker has an optimizer state of its own in this mode, and your optimizer will hold the first "
+            "worker's: for a common state, give --mode allreduce"
+        )
+
+
+def keep_trained_state(job: Job, model: OptimizedModel, peer: int) -> None:
+    """Copy the state of this peer's optimizer, which may lie in shared memory, when its role has ended."""
+    if job.instances and model.stepper and (peer < job.topology.servers) == _master_steps(job):
+        job.instances.trained[peer] = map_tensors(model.stepper.state_dict(), lambda part: part.to("cpu", copy=True))
+    model.stepper = None
+
+
+def keep_finished_state(job: Job, restored: RestoredCheckpoint) -> None:
+    """Take the state from the checkpoint of a finished training."""
+    if job.instances is None:
+        return
+    job.instances.keep_control(restored.master["control"])
+    saved = restored.master.get("stepper")
+    if not _master_steps(job):
+        worker = restored.read_worker(next(filter(restored.has_worker, range(1, restored.history["ranks"])), 1))
+        saved = worker.get("alike", saved) if "optimizer" in job.algorithm.alike else worker
+    job.instances.trained[0] = map_tensors(saved["algorithm"]["optimizer"], torch.clone)
+
+
+async def share_trained_state(transport: Transport, job: Job) -> None:
+    """Give every rank the trained state, and rank 0's rates and schedulers; all ranks call this."""
+    if (instances := job.instances) is None:
+        return
+    holders = await all_gather_tensors(transport, list(instances.trained))
+    is_first = transport.id == min((peer for peers in holders for peer in peers), default=None)
+    for trained in await all_gather_tensors(transport, instances.trained if is_first or _has_slices(job) else {}):
+        instances.trained |= trained
+    states = [{key: part for key, part in state.items() if can_pickle(part)} for state in instances.scheduler_states]
+    gathered = await all_gather_tensors(transport, (instances.settings, states))
+    instances.settings, instances.scheduler_states = gathered[0]
+
+
+def load_trained_state(job: Job) -> None:
+    """Update the script's objects, once the model is back on its own device."""
+    if (instances := job.instances) is None:
+        return
+    instances.load_trained(_has_slices(job))
+    for scheduler, state in zip(instances.schedulers, instances.scheduler_states, strict=False):
+        load_object_state(scheduler, state)

@@ -1,0 +1,125 @@
+"""Lets a Lightning module count epochs and steps without a `Trainer`, and names the hooks that are not called."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Callable
+from contextlib import ExitStack, nullcontext
+from types import SimpleNamespace
+from typing import Any
+
+from torch import nn
+
+from nnlo.algos import Pattern
+from nnlo.data.scheduler import BatchLocator
+from nnlo.logs import LOG, warn_once
+from nnlo.runtime.worker_info import WorkerInfo, get_worker_info
+from nnlo.training.job import Job
+
+#: How the names of the methods begin that only a `Trainer` calls.
+_HOOKS = ("on_", "configure_", "optimizer_", "lr_scheduler_", "backward", "setup", "teardown", "prepare_", "transfer_")
+
+
+class TrainerStandIn:
+    """What a Lightning module reads of its `_trainer`. All but the two counters answers as without a `Trainer`.
+
+    Attributes:
+        locate: Gives the place in the training outside a step, as in a callback.
+        count_steps: Gives the optimizer's steps before a place.
+    """
+
+    def __init__(self, module: Any) -> None:
+        self._earlier = vars(module)["_trainer"]
+        self.locate: Callable[[], WorkerInfo] = WorkerInfo
+        self.count_steps: Callable[[WorkerInfo], int] = lambda place: 0
+        for name in ("global_rank", "local_rank", "logger", "loggers"):
+            setattr(self, name, getattr(module, name))
+        # `to_onnx` and `to_torchscript` reach the module's batch hooks by way of these three.
+        self.lightning_module = module
+        self.profiler = SimpleNamespace(profile=nullcontext)
+        self._data_connector = SimpleNamespace(_datahook_selector=SimpleNamespace(get_instance=lambda hook: module))
+
+    @property
+    def current_epoch(self) -> int:
+        return (get_worker_info() or self.locate()).epoch
+
+    @property
+    def global_step(self) -> int:
+        return self.count_steps(get_worker_info() or self.locate())
+
+    @property
+    def barebones(self) -> bool:
+        """Makes `self.log` return at once."""
+        warn_once("what the module gives to self.log is not recorded: return it from the step, in a dict with 'loss'")
+        return True
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        if self._earlier is not None:
+            return getattr(self._earlier, name)
+        fix = "give the module the value as an argument, or move this code to a nnlo.Callback"
+        if name in ("strategy", "optimizers", "lr_scheduler_configs"):
+            fix = "for manual optimization, give a step(model, batch, optimizers) that calls loss.backward()"
+        raise RuntimeError(f"nnlo has no Lightning Trainer, and so no trainer.{name}: {fix}")
+
+
+def _find_base(module: nn.Module) -> type | None:
+    """The class `LightningModule`, if `module` is an instance."""
+    packages = filter(None, map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")))
+    return next((each.LightningModule for each in packages if isinstance(module, each.LightningModule)), None)
+
+
+def list_stand_ins(module: nn.Module) -> list[TrainerStandIn]:
+    """The stand-ins of the module and its submodules."""
+    trainers = (vars(part).get("_trainer") for part in module.modules())
+    return [trainer for trainer in trainers if isinstance(trainer, TrainerStandIn)]
+
+
+def attach_stand_ins(module: nn.Module, loan: ExitStack) -> None:
+    """Give each Lightning module in the model a stand-in, until `loan` is closed."""
+    if list_stand_ins(module):  # two roles of a process share the model
+        return
+    for part in filter(_find_base, module.modules()):
+        if getattr(part, "fabric", None) is None:
+            loan.callback(setattr, part, "_trainer", vars(part)["_trainer"])
+            vars(part)["_trainer"] = TrainerStandIn(part)
+            warnings.filterwarnings("ignore", r".*self\.log\(\).*barebones")
+            loan.callback(_remove_filter, warnings.filters[0])
+
+
+def _remove_filter(entry: object) -> None:
+    """Unlike `catch_warnings`, this works for virtual ranks, which end in any order."""
+    warnings.filters = [other for other in warnings.filters if other != entry]
+
+
+def count_optimizer_steps(job: Job, locator: BatchLocator, place: WorkerInfo) -> int:
+    """The optimizer's steps before a place in the training; with asynchronous workers, as if all were equally fast."""
+    algorithm = job.algorithm
+    if algorithm.worker_optimizer is not None or algorithm.pattern is Pattern.GOSSIP:
+        return place.step
+    steps = 0
+    for epoch in range(place.epoch + 1):
+        first, stop = locator(epoch, 0).step, locator(epoch + 1, 0).step
+        if place.step < stop:
+            steps += (place.step - first) // algorithm.sync_every
+        else:
+            steps += -((first - stop) // algorithm.sync_every)
+    return steps if algorithm.synchronous else steps * job.topology.workers // job.server.aggregate
+
+
+def warn_of_hooks(job: Job, module: nn.Module) -> None:
+    """Name, in one warning, the methods that a Lightning module overrides in vain."""
+    base = _find_base(module)
+    if base is None:
+        return
+    names = [name for name in dir(base) if name.startswith(_HOOKS) and name != "configure_optimizers"]
+    if job.loss.step.validation is None:
+        names.append("validation_step")
+    names = [name for name in names if getattr(type(module), name) is not getattr(base, name)]
+    fixes = ["move what the hooks do to the step or to a nnlo.Callback"] if names != ["validation_step"] else []
+    if "validation_step" in names:
+        fixes.append("give validation_step=lambda model, batch: model.validation_step(batch, 0), and return the loss")
+    if names:
+        LOG.warning("nnlo does not call %s of %s: %s", ", ".join(names), type(module).__name__, "; ".join(fixes))

@@ -1,0 +1,45 @@
+"""The counters of a Lightning module, and what nnlo says of the missing Trainer."""
+
+import pytest
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError
+from tests.support.lightning import fit_recording
+
+
+def test_the_counters_go_on_after_a_resume(tmp_path):
+    options = {"checkpoint": tmp_path, "restore": "auto"}
+    assert fit_recording(epochs=1, **options)[-3:] == [(0, 0), (0, 1), (0, 2)]
+    assert fit_recording(epochs=2, **options)[-3:] == [(1, 3), (1, 4), (1, 5)]
+
+
+@pytest.mark.parametrize("splits", [False, True])
+def test_accumulated_batches_count_as_one_step(splits):
+    options = {"split_batches": True, "comm": VirtualWorld(3)} if splits else {}
+    assert set(fit_recording(epochs=2, sync_every=2, **options)) == {(0, 0), (0, 1), (1, 2), (1, 3)}
+
+
+def test_a_callback_sees_the_counters():
+    seen = []
+
+    class Reader(nnlo.Callback):
+        def on_epoch_begin(self, epoch, logs):
+            seen.append((self.manager.model.current_epoch, self.manager.model.global_step))
+
+        on_epoch_end = on_epoch_begin
+
+    fit_recording(epochs=2, callbacks=[Reader()])
+    assert seen == [(0, 0), (0, 3), (1, 3), (1, 6)]
+
+
+def test_one_warning_names_what_is_not_called(caplog):
+    fit_recording(epochs=1, comm=VirtualWorld(3))
+    assert caplog.text.count("does not call on_train_epoch_start, validation_step of Net") == 1
+    fit_recording(epochs=1, validation_step=lambda model, batch: model.validation_step(batch, 0))
+    assert "does not call on_train_epoch_start of Net" in caplog.text
+
+
+def test_the_missing_trainer_names_the_way_out():
+    with pytest.raises(OptionsError, match=r"trainer\.max_epochs: give the module the value"):
+        fit_recording(lambda model: model.trainer.max_epochs)
