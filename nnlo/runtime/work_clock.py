@@ -24,7 +24,8 @@ class WorkClock:
         self._began = 0.0
         self._seconds = 0.0
 
-    def _now(self) -> float:
+    def now(self) -> float:
+        """The time, without what does not count."""
         if not self._skips_waiting:
             return self._clock()
         waited = _seconds_without_core()
@@ -35,10 +36,10 @@ class WorkClock:
                 return now - waited
 
     def __enter__(self) -> None:
-        self._began = self._now()
+        self._began = self.now()
 
     def __exit__(self, *_: object) -> None:
-        self._seconds += self._now() - self._began
+        self._seconds += self.now() - self._began
 
     def take_seconds(self) -> float:
         """The seconds since the last call."""

@@ -20,6 +20,7 @@ from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
+from nnlo.runtime.work_clock import WorkClock
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.flat import Arena, count_elements
 from nnlo.tensors.gradients import GradientVector
@@ -62,6 +63,7 @@ class LoopEngine(GradientEngine):
         self.prefetcher = _MicroStepNumbers(transport, self.prefetcher.loader)
         slots = {find_parameter(context.module, slot.name): slot for slot in context.layout.parameters}
         self._gradients = GradientVector(slots, self._gradient)
+        self._work_clock = WorkClock(transport.clock, context.shares_cores and job.config.ranks.has_automatic_shares)
         self._has_codec = job.algorithm.codec is not None
         self._used_micro_steps = 0
         self._totals = self._metric_sums.numpy() if self._metric_sums.is_cpu else None
@@ -119,13 +121,14 @@ class LoopEngine(GradientEngine):
         self._used_micro_steps = 0
         while result.count < max_batches and self.activity is not Activity.IDLE:
             began = self._transport.clock()
+            began_work = self._work_clock.now()
             micro_step = await self._await_micro_step(before)
             if micro_step is None:
                 self.activity = Activity.IDLE
                 break
             if micro_step.loss is not None:
                 self._take_micro_step(micro_step, after)
-            result.busy += self._transport.clock() - began - self._team_wait_seconds
+            result.busy += self._work_clock.now() - began_work - self._team_wait_seconds
             self._transport.trace.add("compute", began, micro_step.samples)
             result.samples += micro_step.samples
             result.count += 1
@@ -184,9 +187,9 @@ class LoopEngine(GradientEngine):
     def waiting(self) -> Iterator[None]:
         """A context for time within a micro-step that is spent on waiting for other workers."""
         self._watchdog.end()
-        began = self._transport.clock()
+        began = self._work_clock.now()
         yield
-        self._team_wait_seconds += self._transport.clock() - began
+        self._team_wait_seconds += self._work_clock.now() - began
         if self.activity is Activity.TRAINING:
             self._watchdog.begin()
 
