@@ -325,7 +325,7 @@ async def taking_what_is_not_there_is_refused(transport: Transport) -> None:
             try:
                 channel.recv_header()
             except ProtocolError as error:
-                assert f"rank {peer}" in str(error)
+                assert f"peer {peer}" in str(error)
             else:
                 raise AssertionError("a message out of nothing")
             channel.post_recv()

@@ -285,7 +285,7 @@ class VirtualChannel(Channel):
         if not self._arrived and self._lost:
             raise PeerLost(self.peer)
         if not self._arrived:
-            raise ProtocolError(f"no message from rank {self.peer} to take")
+            raise ProtocolError(f"no message from peer {self.peer} to take")
         self._arrived = False
         header = Header.read(self.incoming.numpy().data)
         self._transport.world.charge(self._transport.process, self.incoming[: header.nbytes])

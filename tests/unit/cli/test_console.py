@@ -30,7 +30,10 @@ run("Tool", main)
         ("2>&1 > /dev/null | head -1", "0 ..."),
         ("2> /dev/full > /dev/null", ""),
         ("2>&1 > /dev/full | tail -1", "199 ..."),
-        ("2>&1 > /dev/full | grep standard", "standard output cannot be written (No space left on device): "),
+        (
+            "2>&1 > /dev/full | grep standard",
+            "nnlo: warning: standard output cannot be written (No space left on device): ",
+        ),
     ],
 )
 @pytest.mark.slow
