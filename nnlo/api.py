@@ -79,11 +79,15 @@ def fit(
     """Train a model in this process or, under mpirun, on all ranks, each of which calls this.
 
     Training starts from the weights and buffers that `model` has on rank 0. Each rank trains the object that
-    it passes, and at the end all have the same weights. No file is written unless an option such as `output` names one.
+    it passes, and at the end all have the same weights. Files are written only with an option such as `output`.
+
+    With `split_batches=True`, the batch size is the size of the global batch. Each rank computes a part of every batch,
+    so any number of ranks takes the steps of one process. Without this option, each worker takes whole batches, and
+    by default rank 0 is a parameter server.
 
     Args:
-        model: A torch module or a Keras model. That keeps the loss, metrics and optimizer of its `compile()`, unless
-            others are given, and also takes `class_weight` and `sample_weight`.
+        model: A torch module or a Keras model. A Keras model keeps the loss, metrics and optimizer of its `compile()`,
+            unless others are given, and also takes `class_weight` and `sample_weight`.
         train_data: A torch `Dataset`, `IterableDataset` or `DataLoader`; arrays of any library as (x, y), a dict or a
             table; HDF5 files: a path, a glob or a list of paths; or any other iterable, whose items are batches.
             It has to be the same on all ranks.
@@ -101,8 +105,8 @@ def fit(
             In a callback, a metric or a step of a running job, the default is the calling rank alone.
             In the function of a search, it is the ranks of the trial.
         **options: The options of `TrainingDriver` by their names, with its defaults: `epochs=3`, `mode="easgd"`.
-            `loss`, `optimizer` and `metrics` take objects too, as in `Algo`. `seed` is by default the one that the
-            script has given `torch.manual_seed` on rank 0. An optimizer or scheduler object of torch's goes on from
+            `loss`, `optimizer` and `metrics` take objects too, as in `Algo`. `seed` is by default the seed that the
+            script has given `torch.manual_seed` on rank 0. A torch optimizer or scheduler object continues from
             its state, and holds the trained state afterwards.
 
     Returns:
@@ -113,13 +117,13 @@ def fit(
         OptionsError: Before training, if the settings cannot work.
         DataError: If the data cannot be read or the results cannot be written.
         TrainingError: If training fails.
-        Preempted: If a signal has stopped it after a checkpoint. Unless this is caught, the script exits with 85.
+        Preempted: If a signal has stopped training after a checkpoint. Unless this is caught, the script exits with 85.
 
     Example:
         >>> model = torch.nn.Linear(8, 2)
         >>> x = torch.randn(200, 8)
         >>> data = torch.utils.data.TensorDataset(x, (x.sum(1) > 0).long())
-        >>> history = nnlo.fit(model, data, train_split=0.8, optimizer=torch.optim.AdamW, lr=0.01, batch=20, epochs=3)
+        >>> history = nnlo.fit(model, data, split_batches=True, batch=20, epochs=3, lr=0.01, train_split=0.8)
         >>> [epoch["samples"] for epoch in history["epochs"]]
         [160, 320, 480]
     """
@@ -167,7 +171,7 @@ def search(
     No file is written unless `output` or `checkpoint` names a folder.
 
     Each trial starts from the same seed, and with callbacks, loss and metrics in the state in which they were given.
-    What these store in their own attributes is gone after the trial.
+    What these objects store in their own attributes is gone after the trial.
 
     Args:
         build: A function or class that returns a new torch module or Keras model. Each rank of a trial calls it.
@@ -177,24 +181,25 @@ def search(
         space: The values to try, by name: a list of choices, `(low, high)`, `(low, high, "log")`, `(low, high, step)`,
             or a dict as in a `--search-space` file. Two ints give whole numbers. A name goes to `build` and to the
             optimizer, scheduler, loss and step functions that take it; the others are options of `fit` or settings of
-            the optimizer. The `**kwargs` of `build` get the names that are no options.
+            the optimizer. The `**kwargs` of `build` get the names that are not options.
         train_data: The training data, in any form that `fit` takes.
         val_data: The validation data, by which trials are compared.
         trials: The number of trials; 10 by default.
         verbose: Shows the progress of the search.
         comm: An mpi4py communicator; by default all ranks that the launcher has started. With a `VirtualWorld`, one
-            trial after another is trained on that.
+            trial after another is trained on the virtual clock.
         **options: The keywords of `fit`, which apply to every trial, and the options of `OptimizationDriver` by their
             names: `block_size=3`, `figure_of_merit="val_acc"`, `pruner="asha"`, `trial_timeout="10m"`. Other
             keywords go to `build`, if it names them. `direction` is "minimize" or "maximize".
 
     Returns:
         On every rank, a result with `best_params`, `best_value`, `best_model` and `trials`. The model has the weights
-        that `best_value` was measured with; with `n_fold`, those of the first fold. `trials` is a list of flat dicts,
-        for `pandas.DataFrame(result.trials)`.
+        that `best_value` was measured with; with `n_fold`, the weights of the first fold. `trials` is a list of flat
+        dicts, for `pandas.DataFrame(result.trials)`.
 
     Raises:
-        OptionsError: Before the first trial, if the settings cannot work, or differ from those of the search to resume.
+        OptionsError: Before the first trial, if the settings cannot work, or differ from the settings of the search to
+            resume.
         DataError: If the results cannot be written.
         TrainingError: If no trial gives a result, or more than `max_failures` fail in a row.
         Preempted: If a signal has stopped a search that has a folder; `opt_restore=True` resumes it.
@@ -203,8 +208,9 @@ def search(
         >>> def build(width):
         ...     return torch.nn.Sequential(torch.nn.Linear(8, width), torch.nn.ReLU(), torch.nn.Linear(width, 2))
         >>> x = torch.randn(200, 8)
+        >>> data = x, (x.sum(1) > 0).long()
         >>> space = {"width": [16, 32], "lr": (1e-3, 1e-1, "log")}
-        >>> result = nnlo.search(build, space, (x, (x.sum(1) > 0).long()), train_split=0.8, trials=3, epochs=2)
+        >>> result = nnlo.search(build, space, data, split_batches=True, train_split=0.8, trials=3, epochs=2)
         >>> sorted(result.best_params), len(result.trials)
         (['lr', 'width'], 3)
         >>> result.best_model(x).shape
@@ -235,7 +241,7 @@ def predict(
         data: Any data that `fit` takes, or their inputs alone. Nothing is shuffled. The last item of a tuple counts as
             the labels unless `forward` requires it; in `((a, b), None)`, all arrays are inputs.
         step: `step(model, batch)` returns the outputs, in place of a call of the model. The batch includes any labels,
-            except for those in files.
+            unless the data are files.
         verbose: Shows progress.
         comm: As for `fit`.
         **options: `batch`, `device`, `max_gpus`, `deterministic`, `features_name`, `labels_name`, `feature_columns`,
@@ -243,8 +249,8 @@ def predict(
 
     Returns:
         On every rank, a tensor on the CPU with the rows in the order of the data. If the output is not one tensor, a
-        dict with its tensors by name or position: {"logits": ...}, {"0": ..., "1": ...}. Those without a row
-        for each sample along axis 0 are left out, with a warning. A list of ids, or one from `step`, stays a list.
+        dict with its tensors by name or position: {"logits": ...}, {"0": ..., "1": ...}. Tensors without a row
+        for each sample along axis 0 are left out, with a warning. A list of ids, or a list from `step`, stays a list.
 
     Raises:
         OptionsError: If the model does not fit the data.

@@ -25,7 +25,7 @@ class Cause(StrEnum):
 
 
 class NnloError(Exception):
-    """Base class of all errors of this library; a driver that ends with one exits with its `exit_code`.
+    """Base class of all errors of this library; a driver that ends with such an error exits with its `exit_code`.
 
     `agreed` is set once every rank is known to raise the same error, so that all can exit in order, without an abort.
     `is_duplicate` is then set on all ranks but the first, which alone prints an uncaught refusal.

@@ -65,8 +65,8 @@ class InitContext:
     """The rank whose state is initialised, and what the state can be built from.
 
     `index` is the number of the worker, from 1 to `workers`; 0 is the master. `seed` is the same on all ranks.
-    `optimizer` is that of `--optimizer`, None if the mode has none. `neighbours`: from how many others a node of a
-    graph receives in the first round.
+    `optimizer` describes the optimizer of `--optimizer`, None if the mode has none. `neighbours`: from how many others
+    a node of a graph receives in the first round.
     """
 
     index: int
@@ -197,7 +197,7 @@ class Algorithm(ABC):
             x.copy_(weights)
 
     def probe(self, x: Tensor, state: State) -> None:  # noqa: B027
-        """Called before each gradient is computed at x; may move x for that, which `local` then undoes."""
+        """Called before each gradient is computed at x; may move x first, and `local` then undoes the move."""
 
     @abstractmethod
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
@@ -280,7 +280,7 @@ class ServerAlgorithm(Algorithm):
 
     @property
     def follows(self) -> bool:
-        """Whether a worker's weights are those of the last reply, whatever it had before."""
+        """Whether a worker's weights are the weights of the last reply, whatever it had before."""
         return self.reply_is_weights and not self.pull_first
 
     @property
@@ -345,7 +345,7 @@ class ServerAlgorithm(Algorithm):
         return x
 
     def meet(self, x: Tensor, w: Tensor, state: State) -> None:
-        """Change a worker's weights and those of the centre as an exchange of this worker does; `state`: its own."""
+        """Change a worker's weights and the centre weights as an exchange does; `state` is the worker's state."""
         raise NotImplementedError
 
     def answered(self, worker: int, w: Tensor, state: State) -> None:
@@ -426,12 +426,12 @@ def total(updates: Sequence[Update]) -> Tensor:
 class Mode:
     """An entry in the registry of modes.
 
-    `defaults`: values of options that suit the mode and override those of the model; its optimizer settings apply only
-    if no other optimizer is chosen. `instead`: for a mode without `--optimizer`, what to use in place of each of its
-    options. `clips`: whether the optimizer is given gradients, which can be clipped.
-    `votes`: whether it is given votes, for which the rate of other modes is too high. `scale`: its rule in
-    `nnlo.algos.scaling`; None if nothing changes with the number of workers.
-    `warnings`: for options that are easily mistaken in this mode, what a user who gives one is told.
+    `defaults`: values of options that suit the mode and override the model's defaults; its optimizer settings apply
+    only if no other optimizer is chosen. `instead`: for a mode without `--optimizer`, what to use in place of each of
+    its options. `clips`: whether the optimizer is given gradients, which can be clipped. `votes`: whether it is given
+    votes, for which the learning rate of other modes is too high. `scale`: its rule in `nnlo.algos.scaling`; None if
+    nothing changes with the number of workers. `warnings`: for options that are easily mistaken in this mode, the
+    warning that each option causes.
     """
 
     options: type[Options]

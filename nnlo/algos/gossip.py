@@ -54,7 +54,7 @@ class GossipAlgorithm(Algorithm):
     def mixings(self, nodes: int) -> tuple[Mixing, ...]:
         """The mixing weights of successive rounds; after the last, they start again from the first.
 
-        Of a graph that a function gives, only those of round 0.
+        If a function gives the graph, only the weights of round 0 are returned.
         Raises OptionsError if the graph is impossible for this number of nodes, or does not suit the algorithm.
         """
         if nodes not in self._mixings:
@@ -62,7 +62,7 @@ class GossipAlgorithm(Algorithm):
         return self._mixings[nodes]
 
     def mixing(self, number: int, nodes: int, present: Sequence[int]) -> Mixing:
-        """The mixing weights of round `number` among those of all `nodes` that are `present`. Raises OptionsError."""
+        """The mixing weights of round `number` among the `present` nodes, out of `nodes`. Raises OptionsError."""
         if self.graph.graph_function:
             return self.graph.function_mixing(number, nodes, present)
         mixings = self.mixings(len(present))

@@ -125,7 +125,7 @@ class Reduction(Codec[SettingsT]):
     def reduce(self, vector: Tensor, own: Tensor | None, state: State) -> Iterator[Tensor]:
         """Overwrite `vector` with the compressed sum of all ranks' vectors, and `own` with this rank's part of it.
 
-        The caller has to sum each tensor that is yielded over all ranks, in place, before it asks for the next one.
+        The caller has to sum each tensor that is yielded over all ranks, in place, before it asks for the next tensor.
         Together they take `nbytes` bytes. The parts of all ranks add up to the sum.
         """
 

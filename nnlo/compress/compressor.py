@@ -36,7 +36,7 @@ class Compressor:
         feedback: whether to use error feedback.
         seed: the seed of the sender's random stream.
         tells: keep in `sent`, shape (n,), the last vector as its receivers decode it, which takes another pass. It is
-            for a sender whose next vector contains what this one has left out; `feedback` implies it.
+            for a sender whose next vector contains what this vector has left out; `feedback` implies it.
         device: where the vectors are. A `state` from a checkpoint moves there when it is first used.
         in_place: save memory: `feedback` does not imply `tells`, and `encode_if` overwrites its vector.
     """
@@ -89,7 +89,7 @@ class Compressor:
             is_finite: `flag_finite` of `vector` and of all else that is sent with it. If it is false, the residual
                 stays as it is.
             vector: any values; it is left unchanged, unless `in_place`.
-            memory: receives the encoding, which is that of zeros if there is nothing to send.
+            memory: receives the encoding, which encodes zeros if there is nothing to send.
 
         Returns:
             Whether there is anything to send, bool of shape () on the device.
@@ -121,8 +121,9 @@ class Compressor:
     def reduce(self, vector: Tensor, share: float) -> Iterator[Tensor]:
         """Overwrite `vector` with the compressed mean of all ranks' vectors, each weighted by its `share`.
 
-        The caller has to sum each tensor that is yielded over all ranks, in place, before it asks for the next one.
-        `share` is this rank's weight; those of all ranks add up to 1. Raises TypeError if the codec is no Reduction.
+        The caller has to sum each tensor that is yielded over all ranks, in place, before it asks for the next tensor.
+        `share` is this rank's weight; the weights of all ranks add up to 1. Raises TypeError if the codec is no
+        Reduction.
         """
         if not isinstance(self.codec, Reduction):
             raise TypeError(f"{type(self.codec).__name__} cannot be summed in transit")

@@ -46,29 +46,30 @@ class Data:
 
     Override `load_data(file) -> (x, y)`, and nnlo shards and shuffles the samples and batches them.
     Override `generate_data()` instead to make the batches yourself. If it reads `self.file_names`, each
-    worker finds its own share of the files there. If it reads no files, every worker runs the whole
-    generator but trains only on its share of the batches: batch k belongs to worker k mod `num_workers`.
+    worker finds its own shard of the files there. If it reads no files, every worker runs the whole
+    generator but trains only on its shard of the batches: batch k belongs to worker k mod `num_workers`.
     With `shards_itself = True` each worker trains on everything that its own copy yields. A run that
     resumes within an epoch runs the generator from the start of that epoch and skips the batches that
     were already trained on; with another number of workers, the epoch starts over. Its batches may have
     any structure. If it shuffles with the global generators of torch, numpy or Python, these are seeded for
     it in each epoch, alike on all workers; workers that see different orders all the same are refused. If it has
-    a method `set_epoch(epoch)`, that is called before each epoch of training.
+    a method `set_epoch(epoch)`, the method is called before each epoch of training.
 
     Draw random numbers in `load_data` from numpy or from a random generator of your own, not from
-    torch's global one: it runs concurrently with training, which draws dropout masks from it.
-    Files that fit into memory are read once, so `load_data` augments them once: do that in the model's
+    torch's global generator: `load_data` runs concurrently with training, which draws dropout masks from that
+    generator. Files that fit into memory are read once, so `load_data` augments them once: augment in the model's
     `forward()` if each epoch should have samples of its own.
 
     Arrays have the samples along axis 0; a model with several inputs or outputs takes lists of arrays.
     Row i of `x` and row i of `y` are the same sample.
 
     Args:
-        batch_size: The number of samples in a batch of one worker, or "all" if each step is to take all samples.
+        batch_size: The number of samples in a batch of one worker, or with `split_batches` in the global batch; "all"
+            if each step is to take all samples.
         cache: A folder into which the listed files are copied before training, once on each host; the copies are
             deleted when the run ends. None for the environment's DATA_CACHE.
         copy_command: Copies one file there, for example "cp {} {}". None for the environment's DATA_COPY_COMMAND; if
-            that is not set either, Python copies the files.
+            that variable is not set either, Python copies the files.
 
     Raises:
         OptionsError: If an argument is invalid.
@@ -147,7 +148,7 @@ class Data:
         self._file_names = list(names)
 
     def set_file_names(self, names: Sequence[str]) -> None:
-        """Name the files for `count_data` and `generate_data`; a training reads those that its manager is given."""
+        """Name the files for `count_data` and `generate_data`; a training reads the files given to its manager."""
         self.file_names = [name for name in names if name]
 
     set_full_file_names = set_file_names
@@ -181,7 +182,7 @@ class Data:
         return type(self).generate_data is not Data.generate_data
 
     def checked_batches(self) -> Iterator[tuple[Any, Any]]:
-        """One epoch of `generate_data`, as `split_batch` gives it. Raises DataError for anything that is no batch."""
+        """One epoch of `generate_data`, as `split_batch` gives it. Raises DataError for an invalid batch."""
         source = f"generate_data() of {type(self).__name__}"
         batches = self.generate_data()
         if not isinstance(batches, Iterable):
@@ -200,7 +201,7 @@ class Data:
             yield x, y
 
     def list_feature_members(self) -> list[str]:
-        """The names of the arrays in `x`, if that is a list and the files, once inspected, have names for them."""
+        """The names of the arrays in `x`, if `x` is a list and the files, once inspected, have names for them."""
         return []
 
     @property

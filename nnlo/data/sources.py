@@ -40,10 +40,10 @@ def as_data(source: Any, batch_size: BatchSize | None = None, name: str = "data"
 
     Args:
         source: A map-style dataset, an IterableDataset, a DataLoader, arrays or tables of any library and of one
-            length (one, a pair, a tuple or a dict), or a `Data`, which is returned as it is. For HDF5 files (see
-            `names_files`) the result is an `H5Data`, and `source` is its file list.
-            Other iterables yield batches of their own size.
-        batch_size: The samples in a batch of one worker; None for those of a DataLoader, or else 100. With
+            length (a single array, a pair, a tuple or a dict), or a `Data`, which is returned as it is. For HDF5 files
+            (see `names_files`) the result is an `H5Data`, and `source` is its file list. Other iterables yield batches
+            of their own size.
+        batch_size: The samples in a batch of one worker; None for the batch size of a DataLoader, or else 100. With
             "all", each step takes all samples; a `Data` or a DataLoader then gives the pieces to compute.
         name: What the source is called in messages.
 

@@ -66,13 +66,13 @@ def analyze(
     Args:
         model: The model, with the same weights on all ranks.
         loss: As for `nnlo.fit`: a name, or a function of output and labels that returns the mean over a batch. None
-            for the model's own loss, or for that of `step`.
+            for the model's own loss, or for the loss of `step`.
         data: The training data, in any form that `nnlo.fit` takes.
         val_data: The validation data, for `gap`.
         others: Further minima: models, state_dicts or files of weights. Each is measured, and the path to it.
         runs: Trainings for the plane, by name: a folder of snapshots, or a list of weights in their order.
         step: `step(model, batch)` returns the loss, as for `nnlo.fit`.
-        batch: The samples that the model gets at once; by default those of a `DataLoader`, or 100.
+        batch: The samples that the model gets at once; by default the batch size of a `DataLoader`, or 100.
         seed: For the random vectors.
         verbose: Shows progress.
         comm: An mpi4py communicator or a `VirtualWorld`; by default all ranks that the launcher has started.
@@ -83,7 +83,7 @@ def analyze(
         What `nnlo landscape` writes to landscape.json, on every rank.
 
     Raises:
-        OptionsError: If the options cannot work, or the model has no second derivative and one is needed.
+        OptionsError: If the options cannot work, or the model has no second derivative and a measure needs it.
         DataError: If data or weights cannot be read, or the loss is not finite.
     """
     model = as_torch_module(model)
@@ -119,26 +119,26 @@ def _list_run(run: Run) -> Sequence[tuple[float, Weights]]:
 
 
 def eigenvalues(model: nn.Module, loss: Any, data: Any, count: int = 5, **options: Any) -> list[float]:
-    """The `count` largest eigenvalues of the Hessian, in falling order. The other arguments are those of `analyze`."""
+    """The `count` largest eigenvalues of the Hessian, in falling order. The other arguments are as for `analyze`."""
     return list(analyze(model, loss, data, measure="spectrum", eigenvalues=count, **options)["eigenvalues"])
 
 
 def trace(model: nn.Module, loss: Any, data: Any, **options: Any) -> tuple[float, float]:
-    """An estimate of the Hessian's trace, and its standard error. The arguments are those of `analyze`."""
+    """An estimate of the Hessian's trace, and its standard error. The arguments are as for `analyze`."""
     results = analyze(model, loss, data, measure="trace", **options)
     return results["trace"], results["trace_error"]
 
 
 def sharpness(model: nn.Module, loss: Any, data: Any, **options: Any) -> float:
-    """Keskar's sharpness, in per cent. The arguments are those of `analyze`."""
+    """Keskar's sharpness, in per cent. The arguments are as for `analyze`."""
     return float(analyze(model, loss, data, measure="sharpness", **options)["sharpness"])
 
 
 def scaled_eigenvalue(model: nn.Module, loss: Any, data: Any, **options: Any) -> float:
-    """The largest eigenvalue of diag(w) H diag(w). The arguments are those of `analyze`."""
+    """The largest eigenvalue of diag(w) H diag(w). The arguments are as for `analyze`."""
     return float(analyze(model, loss, data, measure="scaled", **options)["scaled_eigenvalue"])
 
 
 def barrier(model: nn.Module, loss: Any, data: Any, other: Weights, **options: Any) -> float:
-    """The barrier of the loss on the line to the weights `other`. The other arguments are those of `analyze`."""
+    """The barrier of the loss on the line to the weights `other`. The other arguments are as for `analyze`."""
     return float(analyze(model, loss, data, others=[other], measure="path", **options)["barrier"])

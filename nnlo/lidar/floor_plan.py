@@ -36,7 +36,7 @@ class _Room(NamedTuple):
 
 
 class FloorPlan:
-    """The density of walls, as a bicubic spline through the pixels; outside the plan, that of its nearest edge.
+    """The density of walls, as a bicubic spline through the pixels; the edges' values extend beyond the plan.
 
     Args:
         pixels: Shape (rows, columns), from 0 for free space to 1 for a wall.

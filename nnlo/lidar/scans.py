@@ -45,7 +45,7 @@ class Lidar(Options):
     round_density: bool = option(True, help="round densities to 0 or 1")
 
     def scan(self, plan: FloorPlan, places: Points) -> Scans:
-        """Take a scan at each of the places, shape (scans, 2). Raises DataError if one is within a wall."""
+        """Take a scan at each of the places, shape (scans, 2). Raises DataError if a place is within a wall."""
         if (is_solid := plan.density(places) >= SOLID).any():
             x, y = places[is_solid.argmax()]
             raise DataError(f"the scan at ({x:.1f}, {y:.1f}) is within a wall")

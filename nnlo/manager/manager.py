@@ -78,8 +78,8 @@ class MPIManager:
     Creating it starts nothing. Arguments that have the name of an option of `TrainingDriver` have its default too.
 
     Args:
-        comm: An mpi4py communicator. None, or one of size 1, trains in this process alone with the same loops; a
-            `nnlo.comm.virtual.VirtualWorld` runs all ranks in this process on a virtual clock.
+        comm: An mpi4py communicator. None, or a communicator of size 1, trains in this process alone with the same
+            loops; a `nnlo.comm.virtual.VirtualWorld` runs all ranks in this process on a virtual clock.
         data: A `Data` that reads the training files or generates batches, or anything that `nnlo.data.as_data` takes,
             such as a Dataset, a DataLoader or a pair of arrays; `train_list` is then None.
         algo: The algorithm, with optimizer, loss and metrics.
@@ -90,7 +90,7 @@ class MPIManager:
         num_masters: Above 1, rank 0 is the root of `num_masters - 1` aggregators, which share the workers.
         num_processes: The ranks of each worker; each of them computes a part of every batch.
         synchronous: True is the same as `Algo(synchronous=True)`.
-        split_batches: Makes the batch size that of the global batch, of which each worker takes a part. Any number of
+        split_batches: Makes the batch size refer to the global batch, of which each worker takes a part. Any number of
             ranks then gives the weights of one process. It implies the mode "allreduce", in which every rank trains.
         batch_shares: With `split_batches`, each worker's share of a batch, such as [3, 3, 2, 2]; or "auto", to follow
             the workers' speeds.
@@ -129,7 +129,7 @@ class MPIManager:
         checkpoint_every: Writes checkpoints after this time too, for example "10m".
         keep: The number of latest checkpoints to keep.
         keep_best: Keeps the best checkpoint too, for example by ("val_acc", "max").
-        restore: The folder to resume from; "auto" for that of `checkpoint`, if there is a checkpoint in it.
+        restore: The folder to resume from; "auto" for the folder of `checkpoint`, if there is a checkpoint in it.
         record: A file to record the order of the workers' messages in.
         replay: The recorded run to repeat.
         wait: How an idle rank waits: "sleep" or "spin".
@@ -274,7 +274,7 @@ class MPIManager:
         val_list: FileList,
         val_data: Data | None = None,
     ) -> Self:
-        """Create a manager whose settings are in `config`; the other arguments are those of the constructor."""
+        """Create a manager whose settings are in `config`; the other arguments are as for the constructor."""
         manager = cls.__new__(cls)
         manager._set_up(config, comm, data, algo, model_builder, train_list, val_list, val_data)
         return manager
@@ -365,8 +365,9 @@ class MPIManager:
     def train_in_place(self, model: nn.Module) -> History:
         """Train `model`, which the builder returns itself; returns the history on every rank.
 
-        On every rank, `model` gets the state that it has on rank 0 before the training, and the trained one after it.
-        If the checkpoint to resume from is that of a finished training, the model and the history are that one's.
+        On every rank, `model` gets the state that it has on rank 0 before the training, and the trained state after it.
+        If the checkpoint to resume from belongs to a finished training, the model and the history come from that
+        training.
         """
         histories = []
         instances = self.job.instances

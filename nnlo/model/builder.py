@@ -20,7 +20,7 @@ class ModelBuilder:
 
     The names of a run's files begin with `name`: the name of the class, unless the class or an instance sets another.
 
-    Four hooks are optional. Define one as a method of the subclass, or give an instance a function.
+    Four hooks are optional. Define a hook as a method of the subclass, or give an instance a function.
 
     Attributes:
         training_step: `(model, batch)` returns the loss, or a dict with "loss", further numbers to record and
@@ -28,7 +28,8 @@ class ModelBuilder:
         validation_step: `(model, batch)` does the same for validation; `training_step` by default.
         get_optimizer: `(model)` returns a torch optimizer or, for such a step, a list of them.
         get_scheduler: `(optimizer)` returns a torch learning rate scheduler.
-        model_metrics: metrics that belong to the model. They replace the default ones, and those of `Algo` add to them.
+        model_metrics: metrics that belong to the model. They replace the default metrics, and the metrics of `Algo` add
+            to them.
         draw_samples: `(model, batches, figure)` draws on a matplotlib figure, given the trained model in eval mode and
             an iterator over the validation batches. The run saves the picture at its end.
 
@@ -72,12 +73,12 @@ class ModelBuilder:
 
 
 class ModelPytorch(ModelBuilder):
-    """Builds a ready-made model, or that of a .py file.
+    """Builds a ready-made model, or the model of a .py file.
 
     Args:
         comm: kept as the attribute `comm`; may be None.
-        source: the name of a ready-made model, such as "mnist", the path of a .py file with get_model(), or that
-            of a Keras model.
+        source: the name of a ready-made model, such as "mnist", the path of a .py file with get_model(), or the path of
+            a Keras model.
         weights: the weights to start from, a .safetensors file, a state_dict written by torch.save, or a file of Keras.
         **params: the arguments of get_model().
 
@@ -122,7 +123,7 @@ class ModelFromJson(ModelPytorch):
         comm: kept as the attribute `comm`; may be None.
         filename: the file.
         custom_objects: the classes and functions that it names and Keras does not have, by name.
-        weights: the weights to start from: an .h5 or .keras file, or one that a training has written.
+        weights: the weights to start from: an .h5 or .keras file, or a file that a training has written.
 
     Raises:
         OptionsError: if the file or Keras is missing; from `build_model`, for a layer that is unknown or holds code.

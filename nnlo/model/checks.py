@@ -232,7 +232,7 @@ def _check_call(subject: str, function: Loss | Metric, output: Tensors, y: Tenso
 def check_gradient(module: nn.Module, x: Any, y: Any, loss: Loss) -> None:
     """Raises OptionsError if a small batch, which has passed `check_fit`, gives no gradient to train with.
 
-    A model may do without one in eval mode, so it is tried again in training mode.
+    A model may do without a gradient in eval mode, so it is tried again in training mode.
     """
     with trial_mode(module, loss):
         if loss.of(loss.step(module, x, y)).requires_grad:

@@ -55,7 +55,7 @@ class Loss:
         labels: converts and checks the labels; if None, `function` gets them unchanged, lists included.
         classifies: whether accuracy is meaningful.
         threshold: a single output above it means the second of two classes.
-        unreduced: `function` without the mean: a value for each element, or for each label where that spans the
+        unreduced: `function` without the mean: a value for each element, or for each label where a label spans the
             classes. Only a loss that has it can be weighted.
         step: runs the model on a batch. If it gives a loss itself, `function` is not used.
     """

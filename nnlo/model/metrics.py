@@ -48,9 +48,9 @@ _RESERVED_NAME = re.compile(
 class Metric:
     """A metric: (output, labels) -> scalar tensor, the sum over the samples of the batch.
 
-    If there are several outputs, it is that of the first. A sample with several positions, such as pixels, counts with
-    their mean. A single output above `threshold`, which is 0 for logits, means the second of two classes;
-    with `is_multilabel`, each of several outputs is such a decision. `mode` is "min" or "max" if it is known which is
+    If there are several outputs, it measures the first output. A sample with several positions, such as pixels, counts
+    with their mean. A single output above `threshold`, which is 0 for logits, means the second of two classes; with
+    `is_multilabel`, each of several outputs is such a decision. `mode` is "min" or "max" if it is known which is
     better. `validation_threshold` is set if the outputs of validation were observed, which may be of another kind.
     """
 
@@ -80,7 +80,7 @@ class Metric:
         return total if scores.numel() == samples else total / (scores.numel() // samples)
 
     def scores(self, output: Tensor, target: Tensor) -> Tensor:
-        """The score of each element of one output, or of each label where that spans the classes."""
+        """The score of each element of one output, or of each label where a label spans the classes."""
         scores: Tensor = self.function(output, self.prepare_labels(output, target), self.threshold)
         return scores
 
@@ -217,7 +217,7 @@ def get_metrics(names: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[M
         loss: Tells how outputs stand for classes.
 
     Raises:
-        OptionsError: If one is none of these, or if its name cannot be used.
+        OptionsError: If a metric is none of these, or if its name cannot be used.
     """
     if isinstance(names, str) and names:
         raise OptionsError(f"metrics must be a list of names: give ['{names}']")

@@ -35,7 +35,7 @@ class ScaledStep:
 
     A batch whose gradient overflows is computed again with half the scale, so that no sample is lost. If the
     loss itself is not finite, no scale would help: the gradient is left as it is, for the caller to check.
-    `gradient`, shape (n,), is the memory that holds the gradients of all parameters. `scale` is the first one.
+    `gradient`, shape (n,), is the memory that holds the gradients of all parameters. `scale` is the initial scale.
     """
 
     def __init__(self, step: GradientStep, gradient: Tensor, scale: float | None = None) -> None:

@@ -97,7 +97,7 @@ def place_objective(
 
 
 class Replica:
-    """A copy of `module` on `device`. To evaluate another module of the same kind, it takes over that one's weights."""
+    """A copy of `module` on `device`. To evaluate another module of the same kind, it loads that module's weights."""
 
     def __init__(self, module: nn.Module, device: torch.device) -> None:
         self.module = copy_to(module, HOST)

@@ -64,7 +64,7 @@ def ready_made() -> list[str]:
 
 
 def load_model(spec: str | os.PathLike[str]) -> ModelSpec:
-    """The model that `--model` names: a ready-made one, or a .py file or one of Keras. Raises OptionsError."""
+    """The model that `--model` names: a ready-made model, a .py file or a Keras file. Raises OptionsError."""
     text = os.fspath(spec)
     select_backend()
     if text.endswith((".json", *KERAS_SUFFIXES)):

@@ -57,7 +57,7 @@ class GradientStep:
     def batch_weight(self) -> float | None:
         """From the start of a backward pass, the weight of its batch in means; None if that is its number of samples.
 
-        This waits for the device if only that knows the weight.
+        This waits for the device if only the device knows the weight.
         """
         if self._weight is None and self._weighted_sums is not None:
             self._weight = float(self._weighted_sums[len(self._weighted_sums) // 2])

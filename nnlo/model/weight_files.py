@@ -41,7 +41,7 @@ _SAVE_ADVICE = "write it with torch.save(model.state_dict(), ...)"
 def load_weights(model: nn.Module, path: Path) -> None:
     """Load the model's weights from a .safetensors file, or from a state_dict that torch.save wrote.
 
-    Every tensor must be in the file with the right shape; tied tensors may be stored once. Those that
+    Every tensor must be in the file with the right shape; tied tensors may be stored once. Tensors that
     --save-trainable-only has left out must be in the model as they were in that training. The file fits a model with
     and without torch.compile. A Keras model takes Keras' files too.
 

@@ -142,7 +142,7 @@ class LabelWeightedLoss(WeightedLoss):
 class ModuleWeightedLoss(WeightedLoss):
     """A user's instance of CrossEntropyLoss or NLLLoss, which divides by the total weight of the batch's labels.
 
-    It trains as torch does on the joined batch. Its `weight` is that of the loss alone; its `ignore_index` holds
+    It trains as torch does on the global batch. Its `weight` is that of the loss alone; its `ignore_index` holds
     for the named metrics too.
     """
 

@@ -12,13 +12,13 @@ __all__ = ["MPIManager", "get_device"]
 
 
 def get_device(comm: Any, num_masters: int = 1, gpu_limit: int = -1, gpu_for_master: bool = False) -> str:
-    """Deal the GPUs of each host to its ranks, for a script that sets CUDA_VISIBLE_DEVICES. All ranks call this.
+    """Assign the GPUs of each host to its ranks, for a script that sets CUDA_VISIBLE_DEVICES. All ranks call this.
 
-    `MPIManager` needs no such call: it deals the GPUs that it sees.
+    `MPIManager` needs no such call: it assigns the GPUs that it sees.
 
     Args:
         comm: An mpi4py communicator.
-        num_masters: The first so many ranks are masters.
+        num_masters: The number of masters, which are the first ranks.
         gpu_limit: The number of GPUs to use on each host; -1 for all.
         gpu_for_master: Whether the masters get GPUs too.
 

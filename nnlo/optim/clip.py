@@ -15,7 +15,7 @@ from nnlo.errors import OptionsError
 class Clip:
     """Gradient clipping: first of each element's magnitude (`value`), then of the norm (`norm`); None for no limit.
 
-    The norm is that of the whole gradient, as in Pascanu et al. 2013, arXiv 1211.5063, algorithm 1.
+    The norm is taken over the whole gradient, as in Pascanu et al. 2013, arXiv 1211.5063, algorithm 1.
     """
 
     norm: float | None = None
@@ -27,7 +27,7 @@ class Clip:
                 raise OptionsError(f"--clip-{name} must be a finite number above 0, not {limit!r}")
 
     def __call__(self, gradient: Tensor, norm: float | None = None) -> None:
-        """Clip `gradient` in place; if it is a slice, `norm` is that of the whole, after clipping by value."""
+        """Clip `gradient` in place; if it is a slice, `norm` is the whole gradient's norm, after clipping by value."""
         if self.value is not None:
             gradient.clamp_(-self.value, self.value)
         if self.norm is not None:

@@ -108,8 +108,8 @@ class ParameterSlice:
 class FlatOptimizer:
     """A torch optimizer that owns no weights: each step is given the vector that it updates in place.
 
-    `scale` sets the learning rates to a multiple of the initial ones, for a schedule; `factor` is the current multiple.
-    Steps leave the parameters alone that lie in `frozen`, ranges [start, stop) of the vector.
+    `scale` sets the learning rates to a multiple of their initial values, for a schedule; `factor` is the current
+    multiple. Steps leave the parameters alone that lie in `frozen`, ranges [start, stop) of the vector.
 
     Args:
         optimizer: torch's optimizer, whose `param_groups` each step reads.
@@ -181,7 +181,7 @@ class FlatOptimizer:
     def only_if(self, condition: Tensor) -> Iterator[None]:
         """Within this, a step changes nothing unless `condition`, a bool on the device, is true.
 
-        A kernel leaves that to the device; any other step waits for the value.
+        A kernel leaves the decision to the device; any other step waits for the value.
         """
         self._condition = condition
         try:
@@ -343,12 +343,12 @@ class FlatOptimizer:
         self._has_state = False
 
     def scale(self, factor: float) -> None:
-        """Set the learning rate of each group to `factor` times its initial one."""
+        """Set the learning rate of each group to `factor` times its initial value."""
         if factor != self.factor:
             self._set_rates(factor)
 
     def set_group_settings(self, settings: Sequence[Mapping[str, Any]]) -> None:
-        """Change settings of each parameter group; an "lr" replaces the initial one, which `scale` multiplies."""
+        """Change each group's settings; an "lr" replaces the initial learning rate, which `scale` multiplies."""
         for index, changes in enumerate(settings):
             self._update_group(index, changes)
             self._initial_rates[index] = changes.get("lr", self._initial_rates[index])
@@ -367,7 +367,7 @@ class FlatOptimizer:
 
     @property
     def lr(self) -> float:
-        """The current learning rate; that of the first group if there are several."""
+        """The current learning rate, of the first group if there are several."""
         rate = self.optimizer.param_groups[0].get("lr")
         return math.nan if rate is None else float(rate)
 

@@ -17,13 +17,13 @@ GROUPS_SOURCE = "param_groups()"
 
 @dataclass(frozen=True)
 class ParameterGroup:
-    """A parameter group: `settings` override those of the optimizer for `runs`, ranges [start, stop) of the vector."""
+    """A parameter group: `settings` override the optimizer's for `runs`, ranges [start, stop) of the vector."""
 
     settings: Mapping[str, Any]
     runs: tuple[tuple[int, int], ...]
 
     def select(self, slots: Iterable[TensorSlot]) -> list[TensorSlot]:
-        """Those of `slots` that are in this group."""
+        """The entries of `slots` that are in this group."""
         return [slot for slot in slots if any(start <= slot.offset < stop for start, stop in self.runs)]
 
 
@@ -100,7 +100,7 @@ def groups_of(
         wanted: dictionaries with "params", parameters of the module, and settings; None for no groups.
 
     Returns:
-        A group of all other parameters, followed by those of `wanted`. Frozen parameters are skipped.
+        A group of all other parameters, followed by the groups of `wanted`. Frozen parameters are skipped.
 
     Raises:
         OptionsError: for an invalid description.

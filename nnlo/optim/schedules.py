@@ -80,9 +80,9 @@ class Schedule(Options):
         return self.decay(epoch - self.warmup, epochs - self.warmup)
 
     def checked(self, epochs: float) -> Schedule:
-        """Check this schedule over so many epochs, and return it.
+        """Check this schedule over this many epochs, and return it.
 
-        Raises OptionsError if the warm-up is longer than that, or if the factor is ever negative or not finite.
+        Raises OptionsError if the warm-up is longer than `epochs`, or if the factor is ever negative or not finite.
         """
         if self.warmup > epochs:
             raise OptionsError(f"--warmup {self.warmup:g} is longer than --epochs {epochs:g}: warm up for less")

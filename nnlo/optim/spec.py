@@ -168,7 +168,7 @@ OPTIMIZERS.register("adagrad", OptimizerKind(torch.optim.Adagrad))
 
 @dataclass(frozen=True)
 class OptimizerSpec:
-    """The name and settings of an optimizer, checked; `build` creates one for a vector.
+    """The name and settings of an optimizer, checked; `build` creates the optimizer for a vector.
 
     `source` is the user's class or function, if the name does not tell it.
     """
@@ -291,7 +291,7 @@ class OptimizerSpec:
         return optimizers[0]
 
     def create_for_step(self, get_optimizer: Callable[[nn.Module], Any] | None, module: nn.Module) -> Any:
-        """The third argument of a manual step: the model's optimizers, with the class or the settings of this one.
+        """The third argument of a manual step: the model's optimizers, with the class or the settings of this spec.
 
         Raises:
             OptionsError: if the model's function returns anything but optimizers, or a setting would have no effect.

@@ -52,7 +52,7 @@ class Search:
 
     Args:
         figure: The metric to optimize.
-        clock: Returns the seconds that the search has taken, including those before it was resumed.
+        clock: Returns the seconds that the search has taken, including the time before it was resumed.
         record: The journal, to which every change of a trial's status is written.
 
     Attributes:
@@ -106,7 +106,7 @@ class Search:
 
     @property
     def wanted(self) -> int | None:
-        """The number of the next trial to choose a point for; None if one is chosen already, or no more are needed."""
+        """The number of the next trial to choose a point for; None if it has a point, or no more are needed."""
         if self._proposal is not None or self.closed or len(self.trials) >= self.searcher.trials:
             return None
         return len(self.trials)
@@ -150,7 +150,7 @@ class Search:
         return max(0.0, self.limits.trial_seconds - used)
 
     def mark_overdue(self) -> None:
-        """Record which running trials have used up their time, so that a later job does not repeat one that hangs."""
+        """Record which running trials have used up their time, so that a later job does not repeat a hung trial."""
         for number, (_, began) in self._assigned.items():
             trial = self.trials[number]
             if trial.reason is None and self.clock() - began >= self._seconds_left(number):
@@ -390,11 +390,11 @@ class Search:
 
     @property
     def best(self) -> Trial | None:
-        """The best completed trial; if there is none, the best one that is pruned, paused or running."""
+        """The best completed trial; if there is none, the best trial that is pruned, paused or running."""
         return self._best_done or self._best_of(self.trials.values())
 
     def leads(self, trial: Trial) -> bool:
-        """Whether a trial that has ended or is paused would be the best if those that are running came to nothing."""
+        """Whether a trial that has ended or is paused would be the best if the running trials came to nothing."""
         at_rest = (other for other in self.trials.values() if other.status is not Status.RUNNING)
         return trial is (self._best_done or self._best_of(at_rest))
 

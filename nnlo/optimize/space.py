@@ -33,11 +33,11 @@ UnitPoint = NDArray[np.float64]
 
 
 class Space:
-    """A search space, whose points are {name: value} in the order of `dimensions`, without those that are not used.
+    """A search space, whose points are {name: value} in the order of `dimensions`, without unused dimensions.
 
     Attributes:
-        conditions: For each dimension, all that must hold for a trial to use it, including the conditions of those
-            that it names. These precede it here.
+        conditions: For each dimension, all that must hold for a trial to use it, including the conditions of the
+            dimensions that it names. These dimensions precede it here.
 
     Raises:
         OptionsError: If there are no dimensions, two have the same name, or a condition can never hold.
@@ -102,7 +102,7 @@ class Space:
         return all(key in params and params[key] in values for key, values in self.conditions[name].items())
 
     def drop_unused(self, params: Parameters) -> dict[str, Value]:
-        """The values without those of dimensions that a trial with the others does not use."""
+        """The values, without the dimensions whose conditions they do not meet."""
         return {name: params[name] for name in self.names if name in params and self.uses(name, params)}
 
     def decode(self, params: Parameters) -> dict[str, Any]:
@@ -176,7 +176,7 @@ class Space:
         return point
 
     def differences(self, recorded: Sequence[Mapping[str, Any]]) -> list[str]:
-        """Describe how this space differs from the one that was `recorded`; an empty list if they are the same."""
+        """Describe how this space differs from the `recorded` space; an empty list if they are the same."""
         current = {dimension["name"]: dimension for dimension in self.recorded()}
         previous = {dimension["name"]: dimension for dimension in recorded}
         differences = [f"{name} is new" for name in current if name not in previous]

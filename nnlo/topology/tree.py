@@ -118,7 +118,7 @@ class Topology:
         return Topology.of(self.taken(self.workers, self.masters, 1, self.servers), self.masters, 1, self.servers)
 
     def rank_with_one_server(self, rank: int) -> int:
-        """The rank that this one would have with one server; seeds and checkpoints go by it."""
+        """The number that this rank would have with one server; seeds and checkpoints go by it."""
         return max(0, rank - self.servers + 1)
 
     @property

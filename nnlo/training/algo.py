@@ -40,16 +40,16 @@ class Algo:
     """How `MPIManager` trains a model: the mode, the optimizer, the loss and the metrics, with their settings.
 
     Args:
-        optimizer: The name or class of a torch optimizer, or a function from the model to one; by default the model's
-            `get_optimizer`, if it has one. In modes with a `worker_optimizer`, a class or function stands for that.
-            None, or the default, for modes without an optimizer.
+        optimizer: The name or class of a torch optimizer, or a function from the model to an optimizer; by default the
+            model's `get_optimizer`, if it has one. In modes with a `worker_optimizer`, a class or function stands for
+            the workers' optimizer. None, or the default, for modes without an optimizer.
         mode: The algorithm, by name.
         loss: A Keras name, a class of torch.nn, "module:callable" or a function of (output, labels). By default the
             `loss` of the model's output or, if it has none, "categorical_crossentropy".
         metrics: Names, "module:callable", functions of (output, labels), or objects with `update`, `compute` and
             `reset`; as a dict, by their names in the history. Accuracy by default if the loss is for classification.
-        class_weights: The weights of the classes in the loss and the metrics: a number for each, a dict with those
-            that are not 1, or "balanced".
+        class_weights: The weights of the classes in the loss and the metrics: a number for each, a dict with the
+            weights that are not 1, or "balanced".
         ignore_label: The value of labels that count in neither the loss nor the metrics.
         step: A function of (model, batch) in place of `loss(model(x), y)`. It returns the loss, or a dict with "loss",
             further numbers to record and, optionally, "samples", the batch's weight in means.
@@ -58,9 +58,10 @@ class Algo:
         clip_norm: Limits the norm of the gradient that the optimizer gets.
         clip_value: Limits each element of that gradient.
         amp: The workers' mixed precision, "bf16" or "fp16".
-        fused: Uses torch's fused optimizer step, which is faster and differs from the plain one in the last bits.
+        fused: Uses torch's fused optimizer step, which is faster and differs from the plain step in the last bits.
         scale: "auto" fits the learning rate, its warm-up and how updates are combined to the number of workers; "off"
-            does not. By default "auto", unless there is a rate, a scheduler, or an optimizer from the user's code.
+            does not. By default "auto", unless there is a learning rate, a scheduler, or an optimizer from the user's
+            code.
         mode_options: The mode's settings as one object, instead of keywords.
         **options: Settings of the optimizer (`lr` or `learning_rate`, `momentum`, `weight_decay`, ...) or of the mode,
             by the names of its flags (`sync_every=4`). `elastic_force` differs from its flag: it is not divided by
@@ -173,7 +174,7 @@ class Algo:
         }
 
     def with_model_metrics(self, metrics: Any) -> Algo:
-        """This algorithm with a model's own metrics, if any, in place of the default ones. Raises OptionsError."""
+        """This algorithm with a model's own metrics, if any, in place of the default metrics. Raises OptionsError."""
         if metrics is None:
             return self
         algo = copy.copy(self)

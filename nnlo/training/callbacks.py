@@ -32,8 +32,8 @@ class Callback:
     weights that were just validated. An exception in a hook ends the job; its message names callback and hook.
 
     A hook may set `self.manager.lr`, change the `param_groups` of `self.manager.optimizer`, freeze or unfreeze
-    parameters of `self.manager.model`, and set numbers and texts in the model, the loss and the step: all ranks follow.
-    Any other change to these, or to the training data, ends the job.
+    parameters of `self.manager.model`, and set numbers and strings in the model, the loss and the step: all ranks
+    follow. Any other change to these, or to the training data, ends the job.
 
     Keras' `on_train_batch_begin` and `on_test_batch_*` do not exist, since batches are computed on other ranks or
     another thread, nor does `on_predict_*`. `check`, `close`, `state_dict` and `load_state_dict` are not part of Keras.
@@ -72,7 +72,7 @@ class Callback:
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore that state when training resumes from a checkpoint; called after `on_train_begin`."""
+        """Restore the saved state when training resumes from a checkpoint; called after `on_train_begin`."""
 
     def on_train_begin(self, logs: Logs) -> None:
         """Called before the first update; `logs` is empty."""

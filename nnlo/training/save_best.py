@@ -23,9 +23,9 @@ class SaveBest(OutputCallback):
     """Writes `<model>_<trial>_best.safetensors` and `.pt` whenever a monitored metric reaches a new best value.
 
     A Keras model is also written as `.keras`.
-    The files hold the weights with which the value was measured (for a training metric, those at the end of the epoch)
-    and are replaced atomically. `best` is the best value so far, and `epoch` the epoch in which it was reached, with a
-    fraction within epochs; both are NaN before the first value.
+    The files hold the weights with which the value was measured (for a training metric, the weights at the end of the
+    epoch) and are replaced atomically. `best` is the best value so far, and `epoch` the epoch in which it was reached,
+    with a fraction within epochs; both are NaN before the first value.
 
     Args:
         monitor: A loss or metric of the history, for example val_loss, which is compared at every validation, or loss,

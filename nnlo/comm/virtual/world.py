@@ -25,7 +25,7 @@ class VirtualWorld(Scheduler, World):
 
     Args:
         size: The number of ranks.
-        hosts: The machines and the ranks on each; by default, every rank has one of its own with a single core.
+        hosts: The machines and the ranks on each; by default, every rank has a machine of its own with a single core.
         costs: How long computations and messages take.
         faults: Which ranks fail, when and how.
         seed: For the random variation of these times.

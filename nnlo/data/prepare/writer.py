@@ -42,7 +42,7 @@ class Samples(Protocol):
 
 
 class Split(NamedTuple):
-    """The samples to train on and those to test on."""
+    """The training samples and the test samples."""
 
     train: Samples
     test: Samples

@@ -50,7 +50,7 @@ class _BatchLoss(NamedTuple):
 async def warn_if_loss_is_no_mean(
     transport: Transport, job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts | None
 ) -> None:
-    """Warn if a step on several batches differs from a step on their joint batch. Every rank calls this.
+    """Warn if a step on several batches differs from a step on the global batch. Every rank calls this.
 
     Args:
         transport: All ranks of the job.

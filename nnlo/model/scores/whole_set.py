@@ -17,8 +17,9 @@ from nnlo.model.labels import Tensors, first_tensor, with_output_first
 class WholeSetMetric:
     """Calls `function(output, labels)` once for each validation, with all samples, as tensors on the CPU.
 
-    A function that is no mean over samples, such as a correlation, needs this: its mean over batches depends on their
-    size. Of several outputs, the function gets the first. The samples must have one shape, and are kept in memory.
+    A function that is not a mean over samples, such as a correlation, needs this class: its mean over batches depends
+    on their size. Of several outputs, the function gets the first. The samples must have one shape, and are kept in
+    memory.
 
     Args:
         function: Returns one number.

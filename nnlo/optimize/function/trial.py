@@ -22,9 +22,9 @@ class Trial:
 
     Attributes:
         number: The number of the trial, from 0.
-        params: The hyperparameters by name, without those whose conditions do not hold.
+        params: The hyperparameters by name, without parameters whose conditions do not hold.
         device: What this rank is to compute on. `nnlo.init` and `nnlo.fit` use it by default.
-        user_attrs: What `set_user_attr` has got.
+        user_attrs: The values given to `set_user_attr`.
 
     Example:
         >>> def objective(trial):

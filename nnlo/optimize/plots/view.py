@@ -47,7 +47,7 @@ class View:
 
     @cached_property
     def scored(self) -> dict[int, float]:
-        """The metric values by number, of the trials that did not fail and have a finite one, the best one first."""
+        """The metric values by number, of the trials that did not fail and have a finite value, the best first."""
         finite = [trial for trial in rank_trials(self.tried, self.merit) if not math.isnan(cost_of(trial, self.merit))]
         return {trial.number: trial.figure for trial in finite if trial.figure is not None}
 

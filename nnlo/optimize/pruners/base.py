@@ -94,9 +94,9 @@ class TrainingSegment:
 class Pruner(Generic[S]):
     """Decides from the costs of all trials after their epochs. This base class prunes nothing.
 
-    A trial trains in segments, each up to a *rung*: an epoch after which it is paused, unless that is its last one.
-    `next_leg` promotes a paused trial to its next segment. All decisions must depend only on the settings and on the
-    arguments of the methods.
+    A trial trains in segments, each up to a *rung*: an epoch after which it is paused, unless it is the trial's last
+    epoch. `next_leg` promotes a paused trial to its next segment. All decisions must depend only on the settings and on
+    the arguments of the methods.
 
     Args:
         epochs: The length of a complete trial.
@@ -117,11 +117,11 @@ class Pruner(Generic[S]):
         self.settings = settings
 
     def rungs_of(self, number: int) -> Sequence[int]:
-        """The epochs after which this trial is paused; the last one is the end of the training."""
+        """The epochs after which this trial is paused; the last rung is the end of the training."""
         return (self.epochs,)
 
     def first_leg(self, number: int, trained: int = 0) -> TrainingSegment:
-        """The segment of a new trial, or of one that was interrupted after `trained` epochs: until the next rung.
+        """The segment of a new trial, or of a trial that was interrupted after `trained` epochs: until the next rung.
 
         A trial that was interrupted exactly at a rung had already been promoted.
         """
@@ -136,7 +136,7 @@ class Pruner(Generic[S]):
 
         Args:
             resting: For each paused trial, the epoch after which it is paused.
-            curves: The costs of all trials that have begun, including ended ones.
+            curves: The costs of all trials that have begun, including ended trials.
             ended: The trials that will not continue, for whatever reason.
         """
         return None

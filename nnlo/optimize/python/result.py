@@ -36,7 +36,7 @@ class SearchResult:
         best_params: The hyperparameters of the best trial; empty if the search ended before any trial had a value.
         best_value: Its figure of merit; NaN if no trial had a value.
         best_model: What `build` returns for it, in eval mode, with the weights that `best_value` was measured with;
-            for a cross-validation, those of the first fold. None, with a warning, if they are lost.
+            for a cross-validation, the weights of the first fold. None, with a warning, if they are lost.
         trials: A dict for each trial, in the order of their numbers, with the keys trial, status, value, spread (over
             the folds), epochs, seconds and reason (why it has failed or was pruned), then the hyperparameters, and
             then the losses and metrics of the epoch that counts.

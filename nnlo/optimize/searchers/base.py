@@ -48,7 +48,7 @@ class Searcher(ABC):
     """Chooses the points of a search.
 
     `ask` must depend only on the settings and on its arguments, so that a resumed search chooses the same points as an
-    uninterrupted one. Any state that is kept between calls may only serve as a cache.
+    uninterrupted search. Any state that is kept between calls may only serve as a cache.
 
     Args:
         space: The search space.
@@ -88,7 +88,7 @@ class Searcher(ABC):
         return None
 
     def try_first(self, points: Sequence[Parameters]) -> None:
-        """Give these points to the first trials. Raises OptionsError if the search has fewer trials than that."""
+        """Give these points to the first trials. Raises OptionsError if the search has fewer trials than points."""
         self.first_points = [self._complete(number, point) for number, point in enumerate(points)]
         if len(points) > self.trials:
             raise OptionsError(f"--points-to-evaluate has {len(points)} points: raise --num-iterations, or drop some")
@@ -125,7 +125,7 @@ class Searcher(ABC):
 
         Args:
             number: The trial.
-            ended: The trials with a result, in the order in which they ended, followed by the paused ones.
+            ended: The trials with a result, in the order in which they ended, followed by the paused trials.
             running: The trials without a result, in the order of their numbers.
         """
 

@@ -22,10 +22,10 @@ class TensorBoard(OutputCallback):
     """Writes scalars for TensorBoard to a folder for the run, `<log_dir>/<model>_<trial>`.
 
     `tensorboard --logdir LOG_DIR` then compares runs. The scalars are loss/train, loss/val, acc/train and so on, lr,
-    samples_per_second, staleness/mean and /max, bytes/up and /down; those of validation are also written within epochs.
-    `--log-every` adds loss/steps, lr/steps and so on, and `--model-accuracy` loss/training_set. Steps are counted in
-    samples, so that runs with different batch sizes and numbers of workers can be compared. Needs the package
-    tensorboard.
+    samples_per_second, staleness/mean and /max, bytes/up and /down; the validation scalars are also written within
+    epochs. `--log-every` adds loss/steps, lr/steps and so on, and `--model-accuracy` loss/training_set. Steps are
+    counted in samples, so that runs with different batch sizes and numbers of workers can be compared. Needs the
+    package tensorboard.
     """
 
     retells = True
