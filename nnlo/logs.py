@@ -83,7 +83,7 @@ def _check_log_file(path: Path) -> None:
     with path.open("rb") as file:
         first_line = file.readline(200)
     if first_line and not LINE.match(first_line):
-        raise OptionsError(f"--log-file {path} is there and is no log of nnlo: name another file")
+        raise OptionsError(f"--log-file {path} exists and is not a log of nnlo: name another file")
 
 
 @cache

@@ -104,7 +104,7 @@ class DownpourOptions(ServerOptions, CompressOptions):
     )
     pipeline: bool = option(
         False,
-        help="compute the next update while the previous one is in transit; its weights are older by one update of "
+        help="compute the next update while the previous update is in transit; its weights are older by one update of "
         "every worker",
     )
     hogwild: bool = option(

@@ -89,7 +89,9 @@ class EasgdOptions(ServerOptions, WorkerOptimizerOptions, CompressOptions):
             flags |= dict.fromkeys(("momentum", "nesterov", "dampening"), "--elastic-momentum")
         for name in self.worker_optimizer_params:
             if name in flags:
-                raise OptionsError(f"--worker-optimizer-params: {name} and {flags[name]} set the same: drop one")
+                raise OptionsError(
+                    f"--worker-optimizer-params: {name} and {flags[name]} are the same setting: drop one"
+                )
         super().check()
         if self.elastic_momentum and not self.worker_spec.is_flat:
             raise OptionsError("--elastic-momentum takes its own steps, and would not use your optimizer: drop one")
@@ -121,7 +123,7 @@ class EasgdOptions(ServerOptions, WorkerOptimizerOptions, CompressOptions):
             most = f"{limit * workers:g}"
         return (
             f"{given} with {workers} {how}worker{'s' * (workers != 1)}: the weights do not settle at {most} or more: "
-            "give less"
+            "give a lower value"
         )
 
     def recorded(self) -> dict[str, Any]:

@@ -71,9 +71,13 @@ class GossipAlgorithm(Algorithm):
     def _checked(self, mixings: tuple[Mixing, ...]) -> tuple[Mixing, ...]:
         name = self.graph.graph_name
         if self.one_graph and (len(mixings) > 1 or self.graph.graph_function):
-            raise OptionsError(f"--graph {name} changes from round to round, and this --mode needs one: choose another")
+            raise OptionsError(
+                f"--graph {name} changes from round to round, and this --mode needs a fixed graph: choose another graph"
+            )
         if self.both_ways and not all(mixing.is_symmetric for mixing in mixings):
-            raise OptionsError(f"--graph {name} leads one way, and this --mode needs both: choose another")
+            raise OptionsError(
+                f"--graph {name} is directed, and this --mode needs an undirected graph: choose another graph"
+            )
         return mixings
 
     @abstractmethod

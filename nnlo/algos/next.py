@@ -44,8 +44,8 @@ class NextOptions(GraphOptions):
     )
     next_steps: int = option(
         1,
-        help="steps on the surrogate between two exchanges, a batch each: 1 is the linear surrogate, and more "
-        "approach the full one",
+        help="steps on the surrogate between two exchanges, a batch each: 1 is the linear surrogate, and more steps "
+        "approach the full surrogate",
         metavar="N",
         at_least=1,
     )

@@ -37,7 +37,7 @@ class ProxPdaOptions(GraphOptions):
     )
     prox_steps: int = option(
         1,
-        help="steps on the local problem between two exchanges, a batch each: 1 is the gradient form, and more "
+        help="steps on the local problem between two exchanges, a batch each: 1 is the gradient form, and more steps "
         "approach the exact form",
         metavar="N",
         at_least=1,

@@ -78,7 +78,9 @@ class BinnedVoteOptions(VoteOptions):
     def check(self) -> None:
         super().check()
         if self.count_usages and self.num_bits > MOST_COUNTED_BITS:
-            raise OptionsError(f"--count-usages is for --num-bits {MOST_COUNTED_BITS} or less: drop it, or lower those")
+            raise OptionsError(
+                f"--count-usages is for --num-bits {MOST_COUNTED_BITS} or less: drop it, or lower --num-bits"
+            )
 
 
 class BinnedVote(Voting):

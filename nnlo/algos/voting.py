@@ -137,7 +137,11 @@ class Voting(MeanGradient, ServerAlgorithm, SlicewiseMerge):
         return total(updates)
 
     def slicing_conflict(self, clips_norm: bool) -> str | None:
-        return "--rand-zero or --zero random, whose coins depend on all votes" if self.zero == "random" else None
+        return (
+            ("--rand-zero or --zero random, whose random choices depend on all votes")
+            if self.zero == "random"
+            else None
+        )
 
     def init_master(self, w: Tensor, place: InitContext) -> State:
         return self.replica(w, place, counts=True)

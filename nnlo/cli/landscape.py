@@ -57,7 +57,7 @@ class LandscapeFiles(Options):
     )
     seed: int = option(
         TrainingArguments.seed,
-        help="seed for the random vectors; with --train-split, that of the training, for the same split",
+        help="seed for the random vectors; with --train-split, give the training's seed to get the same split",
         metavar="N",
         at_least=0,
     )

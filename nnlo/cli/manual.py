@@ -101,7 +101,13 @@ def format_combinations() -> str:
             flags.insert(0, "`--optimizer` and its settings")
         lines.append(f"| `{name}` | {', '.join(flags)} |")
     for title, rules in RULES.items():
-        lines += ["", f"## {title}", "", "| this | with | without | result |", "| --- | --- | --- | --- |"]
+        lines += [
+            "",
+            f"## {title}",
+            "",
+            "| option or situation | with | without | result |",
+            "| --- | --- | --- | --- |",
+        ]
         lines += map(_format_rule, rules)
     return "\n".join([*lines, ""])
 

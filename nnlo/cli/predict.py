@@ -45,7 +45,9 @@ def write_predictions(command_line: Command, user_options: Values, comm: Any) ->
         predictor, paths, attributes = await run_on_all(transport, prepare)
         names = await all_gather_object(transport, Path(attributes[0]["weights"]).name)
         if len(set(names)) > 1:  # a training may be writing them
-            await raise_on_all(transport, DataError("--restore: ranks have found different checkpoints: name one"))
+            await raise_on_all(
+                transport, DataError("--restore: ranks have found different checkpoints: name a single checkpoint")
+            )
         await predictor.write(transport, paths, attributes)
         return paths
 

@@ -46,6 +46,6 @@ def check_not_summed(spec: CodecSpec | None) -> None:
     """Raises OptionsError for a codec that needs its vectors to be summed in transit."""
     if spec is not None and spec.reduces:
         raise OptionsError(
-            f"{spec.flag} {spec.name}: its updates are summed on their way, as with --mode allreduce: "
+            f"{spec.flag} {spec.name}: its updates are summed in transit, as with --mode allreduce: "
             "choose another codec"
         )

@@ -44,7 +44,7 @@ class Topk(SliceableCodec[TopkOptions]):
     def __init__(self, settings: TopkOptions, layout: Layout) -> None:
         super().__init__(settings, layout)
         if layout.numel > torch.iinfo(_INDEX_TYPE).max:
-            raise OptionsError(f"{layout.numel} parameters are more than its indices of 32 bits can tell")
+            raise OptionsError(f"{layout.numel} parameters are more than its 32-bit indices can address")
         self.k = max(1, round(settings.ratio * layout.numel))
         self.nbytes = self.k * (layout.dtype.itemsize + _INDEX_TYPE.itemsize)
 

@@ -116,7 +116,7 @@ class CheckReport:
             self.form = describe_form(arrays)
             self.values = [ArrayStats(text) for text in forms]
         if self.form != describe_form(arrays):
-            raise DataError(f"{self.name}: samples of form {describe_form(arrays)} after such of form {self.form}")
+            raise DataError(f"{self.name}: samples of form {describe_form(arrays)} after samples of form {self.form}")
         for i, (values, array) in enumerate(zip(self.values, arrays, strict=True)):
             values.add(array, self.samples, dtype if i < len(as_list(x)) else labels_dtype(dtype))
         self.samples += count_rows(x)

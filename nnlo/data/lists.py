@@ -24,7 +24,7 @@ _COMPARED_BYTES = 1 << 16
 _HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 _HDF5_SUFFIXES = (".h5", ".hdf5")
 _WILDCARD = re.compile(r"[*?\[]")
-_FIX = "give an HDF5 file, a folder, a glob or a file with one path a line"
+_FIX = "give an HDF5 file, a folder, a glob or a file with one path per line"
 
 
 def read_list_lines(path: str | Path) -> list[str]:
@@ -108,7 +108,7 @@ def _find_files(name: str) -> list[str]:
         raise OptionsError(f"no file matches {name!r}: {_FIX}")
     files = [file for match in matches for file in (find_hdf5_files(match) if os.path.isdir(match) else [match])]
     if not files:
-        raise OptionsError(f"no HDF5 file in {name!r}: for those in subfolders, give '{Path(name)}/**/*.h5'")
+        raise OptionsError(f"no HDF5 file in {name!r}: for files in subfolders, give '{Path(name)}/**/*.h5'")
     return files
 
 
@@ -124,7 +124,7 @@ def _match(pattern: str, folder: Path) -> list[str]:
 def _read_list_file(path: str) -> list[str]:
     files = [file for line in read_list_lines(path) for file in _resolve_line(line, Path(path))]
     if not files:
-        raise OptionsError("the list is empty: write one path a line")
+        raise OptionsError("the list is empty: write one path per line")
     return files
 
 

@@ -106,7 +106,7 @@ def select_classes(data: Data, index: SampleIndex, text: str) -> SampleIndex:
     """The samples of the classes that `text` names, such as "0-4,7". Raises DataError if there are none."""
     subset = SampleSubset.where(index, np.isin(read_classes(data, index, f"--classes {text}"), parse_classes(text)))
     if not subset.samples:
-        raise DataError(f"--classes {text}: none of {index.samples} samples is of these: name others")
+        raise DataError(f"--classes {text}: none of {index.samples} samples is in these classes: name other classes")
     return subset
 
 

@@ -47,8 +47,8 @@ class SampleWeights:
         if not labels or not all(map(is_array, labels)):
             form = "(x, y, weights)" if self.values is None else "(x, y)"
             raise DataError(
-                f"sample_weights needs batches {form} of arrays: give those, name the labels of dicts by labels_name, "
-                "or weight the loss in a step"
+                f"sample_weights needs batches {form} of arrays: give such batches, name the labels of dicts by "
+                "labels_name, or weight the loss in a step"
             )
         if has_own:
             try:

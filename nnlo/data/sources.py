@@ -227,12 +227,12 @@ def add_sample_weights(data: Data, weights: SampleWeights) -> Data:
     if weights.values is not None:
         if not isinstance(data, DatasetData):
             raise OptionsError(
-                "sample_weights: the samples of these data have no numbers: yield (x, y, weight), and give True"
+                "sample_weights: the samples of these data have no indices: yield (x, y, weight), and give True"
             )
         dataset = data.dataset.dataset if data.is_loaders_subset else data.dataset
         if len(weights.values) != len(dataset):
             counts = f"{len(weights.values)} numbers, and there are {len(dataset)} samples"
-            raise OptionsError(f"sample_weights has {counts}: give one for each")
+            raise OptionsError(f"sample_weights has {counts}: give one weight for each sample")
         if data.is_loaders_subset:
             weights = SampleWeights(weights.values[data.dataset.indices])
     data = copy.copy(data)

@@ -37,7 +37,9 @@ class FileStamps:
             if now is None or now[0] < before[0]:
                 change = "truncated"
             subject = "it" if path == file else f"its source {path}"
-            raise DataError(f"{file}: cannot be read: {subject} was {change} during the run: start again with it whole")
+            raise DataError(
+                f"{file}: cannot be read: {subject} was {change} during the run: start again with the complete file"
+            )
 
 
 def _read_stamp(path: str) -> tuple[int, int] | None:

@@ -128,7 +128,7 @@ def translate_dinno_file(document: YamlDocument) -> tuple[YamlDocument, list[str
         for number, name in enumerate(translator.mapping((PROBLEMS,))):
             translator.translate_problem(number, (PROBLEMS, name))
     if not translator.runs:
-        document.fail((PROBLEMS,), f"{PROBLEMS}: no problem in it: give one with an optimizer_config")
+        document.fail((PROBLEMS,), f"{PROBLEMS}: it is empty: add a problem with an optimizer_config")
     content = {"experiment": translator.common, "runs": translator.runs}
     return document.with_content(content, translator.lines), sorted(translator.ignored)
 
@@ -351,7 +351,9 @@ class _Translator:
         """Set the number of rounds between validations, which must be the same for all problems."""
         every = f"{value} rounds"
         if self.common.get("evaluate_every", every) != every:
-            self.document.fail(place, "evaluate_frequency: one for all problems: it is another one above")
+            self.document.fail(
+                place, "evaluate_frequency differs from an earlier problem's: give all problems the same value"
+            )
         self._set_common("evaluate_every", every, place)
 
     def _translate_optimizer(self, number: int, place: KeyPath) -> dict[str, Any]:

@@ -31,7 +31,9 @@ COSTS = ("compute", "jitter", "latency", "bandwidth")
 class ExperimentOptions(Options):
     """The options of an experiment itself, as opposed to those of its trainings."""
 
-    name: str | None = option(None, help="the name in the output folder's name (default that of the file)")
+    name: str | None = option(
+        None, help="name of the experiment, used in the output folder's name (default the file's name)"
+    )
     folder: Path = option(Path("experiments"), help="where to create the output folder")
     time_in_name: bool = option(False, help="put the time of day into the output folder's name, after the date")
     virtual: bool = option(False, help="run in one process, on the virtual clock")
@@ -45,7 +47,7 @@ class ExperimentOptions(Options):
     writeout: bool = option(True, help="write files besides printing the table")
     verbose: bool = option(False, help="show the progress of each run")
     figures: str = option(
-        "together", help="one plot per metric, or one for each axis too", choices=lambda: PLOT_LAYOUTS
+        "together", help="one plot per metric, or also a separate plot for each axis", choices=lambda: PLOT_LAYOUTS
     )
 
     def check(self) -> None:

@@ -104,7 +104,9 @@ class ExperimentPlanner:
         run.delay.check_workers(run.workers)
         masters = run.rank_counts[0] - 1
         if masters > 0 and run.workers % masters:
-            raise OptionsError(f"{run.workers} workers cannot be divided equally among {masters} masters: change one")
+            raise OptionsError(
+                f"{run.workers} workers cannot be divided equally among {masters} masters: change either number"
+            )
         manager = self.build_manager(run, VirtualWorld(run.ranks))
         manager.close()
         job = manager.job

@@ -126,7 +126,7 @@ def read_result(path: Path) -> RunResult:
     try:
         return RunResult(**json.loads(path.read_text(encoding="utf-8")))
     except (OSError, ValueError, TypeError) as error:
-        raise DataError(f"{path}: is no result of a run: {str(error).splitlines()[0]}") from None
+        raise DataError(f"{path}: is not the result of a run: {str(error).splitlines()[0]}") from None
 
 
 def failure_result(run: RunSpec, error: Exception, virtual: bool) -> RunResult:

@@ -192,7 +192,7 @@ class RunSettings(Options):
     """The settings among a run's options that the experiment applies, not TrainingDriver."""
 
     val_batch: int | None = option(None, help="samples in a batch of validation", at_least=1)
-    radio_range: float | None = option(None, help="link robots up to so many pixels apart", at_least=0)
+    radio_range: float | None = option(None, help="link robots up to this many pixels apart", at_least=0)
     fiedler: float | None = option(None, help="link the nodes by a random graph of this Fiedler value", above=0)
     results: dict[str, Any] | None = option(None, help="what to record of each node; see ResultsOptions")
 
@@ -328,7 +328,7 @@ def check_names(document: YamlDocument, runs: Sequence[RunSpec], baselines: Sequ
     baseline_names = {run.name for run in baselines}
     for run in runs:
         if run.name in baseline_names:
-            document.fail(run.place, f"the run '{run.name}' has the name of one that 'solo' adds: name it otherwise")
+            document.fail(run.place, f"the run '{run.name}' has the name of a run that 'solo' adds: rename it")
         if run.name in seen:
-            document.fail(run.place, f"the run '{run.name}' has the name of another one: name it otherwise")
+            document.fail(run.place, f"the run '{run.name}' has the name of another run: rename it")
         seen.add(run.name)

@@ -125,7 +125,7 @@ def _check_supported(job: Job, model: Any) -> None:
         raise OptionsError(f"{type(model).__name__}.test_step would not be called: write it as a validation_step")
     for metric in job.metrics:
         if is_keras(metric.function, "Metric"):
-            raise OptionsError(f"metric '{metric.name}' is one of Keras: give it to the model's compile()")
+            raise OptionsError(f"metric '{metric.name}' is a Keras metric: give it to the model's compile()")
 
 
 def _overrides(model: Any, method: str) -> bool:
@@ -153,7 +153,7 @@ def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     keras = import_keras()
     is_summed = any(getattr(loss, "reduction", "") in ("sum", "none", None) for loss in keras.tree.flatten(model.loss))
     if is_summed and (job.round_batches > 1 or job.batch_parts > 1):
-        raise OptionsError("the compiled loss is no mean, and gradients are averaged: drop its reduction")
+        raise OptionsError("the compiled loss is not a mean, and gradients are averaged: drop its reduction")
     first = model.loss.get(name_outputs(model)[0]) if isinstance(model.loss, Mapping) else model.loss
     first = keras.tree.flatten(first)[0]
     name = str(first if isinstance(first, str) else getattr(first, "name", None) or getattr(first, "__name__", ""))

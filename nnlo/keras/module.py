@@ -210,7 +210,9 @@ class KerasModule(WrappedModel):
             return x[keys[0]] if len(keys) == 1 and _takes_tensor(self._shared.model) else x
         if len(inputs) + len(named) != len(names) or not named.keys() <= set(names[len(inputs) :]):
             given = ", ".join(named) or len(inputs)
-            raise OptionsError(f"the Keras model takes the inputs {', '.join(names)}, not {given}: give it those")
+            raise OptionsError(
+                f"the Keras model takes the inputs {', '.join(names)}, not {given}: give it inputs with these names"
+            )
         flat = [*inputs, *(named[name] for name in names[len(inputs) :])]
         structure = getattr(self._shared.model, "_inputs_struct", None)
         return flat[0] if structure is None else self._shared.keras.tree.pack_sequence_as(structure, flat)

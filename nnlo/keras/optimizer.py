@@ -61,9 +61,9 @@ class CompiledOptimizer(WrappedOptimizer):
 
     def __call__(self, module: nn.Module) -> KerasOptimizer:
         if not isinstance(module, KerasModule):
-            raise OptionsError("an optimizer of Keras needs a Keras model: give one of torch.optim")
+            raise OptionsError("a Keras optimizer needs a Keras model: give an optimizer from torch.optim")
         if self.optimizer.use_ema:
-            raise OptionsError("the Keras optimizer has use_ema: drop that, and give ema= instead")
+            raise OptionsError("the Keras optimizer has use_ema: drop it, and give ema= instead")
         with module.bound() as model:
             if not self.optimizer.built:
                 self.optimizer.build(model.trainable_variables)

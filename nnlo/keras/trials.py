@@ -116,7 +116,7 @@ def _translate_optimizer(spec: OptimizerSpec) -> Any:
     kind = spec.kind
     counterpart: Any = kind and getattr(import_keras().optimizers, kind.torch_class.__name__, None)
     if kind is None or counterpart is None:
-        LOG.warning("Keras has no optimizer '%s', so best_model keeps that of its compile()", spec.name)
+        LOG.warning("Keras has no optimizer '%s', so best_model keeps the optimizer of its compile()", spec.name)
         return None
     given = {**kind.arguments, **kind.fixed, **spec.settings}
     settings = {_SETTING_NAMES.get(name, name): value for name, value in given.items()}

@@ -191,7 +191,7 @@ async def _require_agreement(transport: Transport, minima: Sequence[Point], samp
     for name, arrays in parts.items():
         checksum = hash(tuple(compute_checksum(torch.as_tensor(array)) for array in arrays))
         differ = len(set(await all_gather_object(transport, checksum))) > 1
-        fault = OptionsError(f"the ranks have different {name}: give all of them the same, or start only one")
+        fault = OptionsError(f"the ranks have different {name}: give all ranks the same values, or start only one rank")
         await raise_on_all(transport, fault if differ else None)
 
 

@@ -38,7 +38,7 @@ class _CopyBuilder(ModelBuilder):
         self._model = model
 
     def build_model(self) -> nn.Module:
-        with user_code("the landscape is that of a copy of the model, and copy.deepcopy(model) fails"):
+        with user_code("the landscape is measured on a copy of the model, and copy.deepcopy(model) fails"):
             module = copy_to(self._model, HOST)
         module.zero_grad()
         return module

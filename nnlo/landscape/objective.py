@@ -56,7 +56,7 @@ class Objective:
         self._seed = seed
         self._parameters = {name: tensor for name, tensor in module.named_parameters() if tensor.requires_grad}
         if not self._parameters:
-            raise OptionsError("the model has no trainable parameter: set requires_grad for those to look at")
+            raise OptionsError("the model has no trainable parameter: set requires_grad on the parameters to analyze")
         self.names = list(self._parameters)
         self._sizes = [as_real(tensor).numel() for tensor in self._parameters.values()]
         self.size = sum(self._sizes)

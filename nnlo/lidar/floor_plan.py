@@ -63,7 +63,9 @@ class FloorPlan:
         try:
             picture = imread(path)
         except (OSError, SyntaxError, ValueError) as error:
-            raise DataError(f"{path}: is no picture ({describe_error(error)}): give a PNG with white walls") from None
+            raise DataError(
+                f"{path}: is not a picture ({describe_error(error)}): give a PNG with white walls"
+            ) from None
         grey = picture / (np.iinfo(picture.dtype).max if picture.dtype.kind in "iu" else 1)
         return cls(grey[..., :3].mean(-1) if grey.ndim == 3 else grey, border)
 

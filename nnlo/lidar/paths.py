@@ -26,7 +26,7 @@ def read_waypoints(path: Path, plan: FloorPlan) -> Points:
     try:
         array = np.asarray(np.load(path), dtype=np.float64)
     except (OSError, ValueError, EOFError, TypeError):
-        raise DataError(f"{path}: is no array of numbers: {fix}") from None
+        raise DataError(f"{path}: is not an array of numbers: {fix}") from None
     if array.ndim != 2 or array.shape[1] != 2 or len(array) < 2 or not (np.abs(array) <= 1).all():
         raise DataError(f"{path}: holds no waypoints: {fix}")
     return np.asarray(array * plan.size / 2)

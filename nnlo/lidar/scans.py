@@ -39,7 +39,9 @@ class Lidar(Options):
     beam_samples: int = option(10, help="samples on each beam", at_least=2)
     beam_length: float = option(0.2, help="reach of a beam, as a share of the plan's longer side", above=0)
     probes: int = option(50, help="points on a beam at which a wall is looked for", at_least=2)
-    fine_probes: int = option(3, help="the same between the last free probe and the first solid one", at_least=2)
+    fine_probes: int = option(
+        3, help="points at which a wall is looked for between the last free probe and the first solid probe", at_least=2
+    )
     spacing_power: float = option(1.0, help="below 1, the samples of a beam crowd towards the wall it hits", above=0)
     clipped: bool = option(False, help="sample the whole beam evenly, and drop what follows the first solid sample")
     round_density: bool = option(True, help="round densities to 0 or 1")

@@ -33,14 +33,14 @@ DEFAULT_ROBOTS = 4
 class LidarOptions(Lidar):
     """The plan, the robots and their lidar."""
 
-    plan: Path | None = option(None, help="a picture of the floor plan, with white walls (default a generated one)")
+    plan: Path | None = option(None, help="a picture of the floor plan, with white walls (default a generated plan)")
     width: int = option(160, help="pixels of a generated plan from left to right", at_least=16)
-    height: int = option(120, help="the same from top to bottom", at_least=16)
+    height: int = option(120, help="pixels of a generated plan from top to bottom", at_least=16)
     rooms: int = option(6, help="rooms of a generated plan", at_least=1)
     border: int = option(0, help="width of a wall to paint around the plan, in pixels", at_least=0)
     seed: int = option(0, help="seed for the plan, the waypoints and the places of validation", at_least=0)
     robots: int | None = option(None, help="number of robots (default one per file of waypoints, or 4)", at_least=1)
-    waypoints: Path | None = option(None, help="a folder with a .npy file for each robot (default chosen ones)")
+    waypoints: Path | None = option(None, help="a folder with a .npy file for each robot (default generated waypoints)")
     stops: int = option(8, help="waypoints to choose for each robot", at_least=2)
     route: str | None = option(
         None, help="how to get from waypoint to waypoint (default spline for files, else astar)", choices=lambda: ROUTES
@@ -48,19 +48,19 @@ class LidarOptions(Lidar):
     clearance: float = option(3.0, help="pixels that astar keeps from walls", at_least=0)
     scans: int = option(200, help="scans of each robot, on the routes astar and random", at_least=1)
     scans_per_waypoint: int = option(30, help="scans from one waypoint to the next, on a spline", at_least=1)
-    window: int | None = option(None, help="learn online, from so many recent scans (default all)", at_least=1)
+    window: int | None = option(None, help="learn online, from this many recent scans (default all)", at_least=1)
     validation_scans: int = option(100, help="scans at random places to validate on", at_least=1)
 
     def check(self) -> None:
         if self.plan is not None and not self.plan.is_file():
-            raise OptionsError(f"plan: {self.plan} is not there: name a picture, or drop plan for a generated one")
+            raise OptionsError(f"plan: {self.plan} is not there: name a picture, or drop plan for a generated plan")
         if self.route == "spline" and self.waypoints is None:
-            raise OptionsError("route: spline needs files of waypoints: name their folder, or take astar")
+            raise OptionsError("route: spline needs files of waypoints: name their folder, or use astar")
         if self.route == "random" and self.waypoints is not None:
             raise OptionsError("route: random reads no waypoints: drop one of them")
         if self.waypoints is not None and len(self.waypoint_files) < (self.robots or 1):
             found = f"{self.waypoints} has {len(self.waypoint_files)} .npy files"
-            raise OptionsError(f"waypoints: {found}: name a folder with one for each robot")
+            raise OptionsError(f"waypoints: {found}: name a folder with one file for each robot")
 
     @property
     def waypoint_files(self) -> list[Path]:
@@ -138,7 +138,9 @@ class Survey:
             fix = f"give {len(self.robots)} workers, or 1 for a central learner"
             raise OptionsError(f"{workers} workers are not the {len(self.robots)} robots: {fix}")
         if self.options.window and job.data.is_full_batch:
-            raise OptionsError("batch: all takes all scans in each step, and window only recent ones: drop one of them")
+            raise OptionsError(
+                "batch: all takes all scans in each step, and window only recent scans: drop one of them"
+            )
         assert isinstance(job.data, DatasetData)
         bounds = np.cumsum([0, *map(len, self.robots)]).tolist()
         job.data.block_starts = np.concatenate([bounds[robot] + self.window_starts(robot) for robot in range(workers)])

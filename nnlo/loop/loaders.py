@@ -278,7 +278,9 @@ class Fetcher:
         old_size = saved.get("batch_size")
         if old_size and source.batch_size not in (0, old_size):
             if shard.is_split:
-                raise OptionsError(f"restore: its run had a global batch of {old_size}: give the loader that size")
+                raise OptionsError(
+                    f"restore: the saved run had a global batch of {old_size}: give the loader that size"
+                )
             shard.load_state_dict(shard.convert_states(saved["all"], old_size, source.batch_size), None)
         else:
             shard.load_state_dict(saved["all"], saved["own"])
@@ -305,7 +307,10 @@ class Fetcher:
             iterator.seeds.seed = seed
             if saved:
                 self._resume(iterator, saved)
-                self._warnings.warn("restore: a batch that was fetched before the loop is one from the very start")
+                self._warnings.warn(
+                    "restore: a batch that was fetched before the loop comes from the start of the data, not from the "
+                    "checkpoint's position"
+                )
             else:
                 self._open_shard(iterator)
             for _ in range(taken):

@@ -40,10 +40,10 @@ _TAKEN = {
 _OF_OPTIMIZER = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "elastic_momentum", "gem_lr")
 #: What a loop does in the place of an option.
 _INSTEAD = {
-    **dict.fromkeys((*option_names(OptimizerArguments), *_OF_OPTIMIZER), "give that to your optimizer"),
-    **dict.fromkeys(option_names(ScheduleArguments), "use a scheduler of torch's, and prepare it"),
+    **dict.fromkeys((*option_names(OptimizerArguments), *_OF_OPTIMIZER), "set it on your optimizer"),
+    **dict.fromkeys(option_names(ScheduleArguments), "use a torch scheduler, and prepare it"),
     **dict.fromkeys(("clip_norm", "clip_value"), "clip after run.backward()"),
-    **dict.fromkeys(("loss", "metrics"), "compute that in your loop, and call run.log()"),
+    **dict.fromkeys(("loss", "metrics"), "compute it in your loop, and call run.log()"),
     "batch": "give your DataLoader a batch_size",
     "amp": "use torch.autocast in your loop",
     "compile": "call torch.compile on your model",

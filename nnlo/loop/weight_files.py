@@ -91,7 +91,9 @@ def read_weights(model: nn.Module, path: Path) -> None:
 
 def _read_shards(model: nn.Module, path: Path) -> None:
     if path.suffix != _SAFETENSORS:
-        raise OptionsError(f"{path}: a sharded model reads its parts from a {_SAFETENSORS} file: save it as one")
+        raise OptionsError(
+            f"{path}: a sharded model reads its parts from a {_SAFETENSORS} file: save the weights in that format"
+        )
     stored, _ = read_header(path)
     state = {saved_name(name): value for name, value in model.state_dict(keep_vars=True).items()}
     found = {id(value) for name, value in state.items() if name in stored}  # tied weights are stored once

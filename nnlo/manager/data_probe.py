@@ -200,8 +200,9 @@ async def count_dataset(transport: Transport, data: DatasetData, flag: str, may_
     fault = None
     if data.sampler and (rank := _find_other(digests)):
         fault = (
-            f"the {data.sampler.name} of rank {ranks[rank]} draws other batches than that of rank {ranks[0]}, and "
-            "nnlo deals them out itself: give every rank the whole dataset and the same sampler, with the same seed"
+            f"the {data.sampler.name} of rank {ranks[rank]} draws other batches than the sampler of rank {ranks[0]}, "
+            "and nnlo shards the batches itself: give every rank the whole dataset and the same sampler, with the "
+            "same seed"
         )
     elif not counts[0]:
         fault = f"the {name} has no sample"

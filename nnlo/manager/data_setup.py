@@ -274,7 +274,7 @@ def _warn_of_uneven_split(job: Job, data: Data, *parts: SampleIndex) -> None:
             return
     if label_skew(labels, classifies=True) > _SPLIT_SKEW:
         LOG.warning(
-            "%s holds out runs of consecutive samples, whose classes are far from those left to train on: "
+            "%s holds out runs of consecutive samples, whose classes are far from the classes left to train on: "
             "shuffle the samples once beforehand, or store each class in a file of its own",
             "--n-fold" if isinstance(job.config.train_split, Fold) else "--train-split",
         )
@@ -384,7 +384,9 @@ async def plan_validation_data(
         return await plan_generator_validation(transport, job, data)
     if isinstance(data, DatasetData):
         if job.val_files:
-            raise OptionsError("--val-data names files, and the data are a dataset: give one to validate on instead")
+            raise OptionsError(
+                "--val-data names files, and the data are a dataset: give a dataset to validate on instead"
+            )
         if held_out is None and job.val_data is job.data:
             return None
         data.drop_last = data.drop_last and held_out is None

@@ -116,7 +116,9 @@ class JobGuard:
         if files is not None:
             self._reserve_names(files)
         if self._supervised and not (folder and folder.resolve().is_relative_to(self._supervised.folder.resolve())):
-            warn_once(f"nnlo supervise watches {self._supervised.folder}: give this training that as --checkpoint")
+            warn_once(
+                f"nnlo supervise watches {self._supervised.folder}: give this training the same folder as --checkpoint"
+            )
         if folder is None:
             return
         subject = f"--checkpoint {folder}"
@@ -159,7 +161,7 @@ class JobGuard:
         if source is None or source.resolve() != self._supervised.folder.resolve():
             raise OptionsError("nnlo supervise starts the same command again after a failure: give it --restore auto")
         if read_status(self._supervised.folder).get("job", self._job) != self._job:
-            raise Superseded(f"{subject}: another job has taken over while this one was starting")
+            raise Superseded(f"{subject}: another job has taken over while this job was starting")
 
     # On rank 0.
 

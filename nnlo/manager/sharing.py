@@ -183,7 +183,7 @@ def get_model_state(model: nn.Module) -> dict[str, Any]:
 
 def set_model_state(model: nn.Module, state: dict[str, Any]) -> None:
     """Load what `get_model_state` returns; parameters stay the same objects, on their devices. Raises OptionsError."""
-    with user_code("the model differs from that of rank 0"), torch.no_grad():
+    with user_code("the model differs from the model of rank 0"), torch.no_grad():
         for path, owner in model.named_modules():
             for name, buffer in own_buffers(owner).items():
                 value = state.get(f"{path}.{name}".lstrip("."))

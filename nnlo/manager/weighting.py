@@ -57,7 +57,7 @@ def weighted_loss(job: Job) -> Loss:
         raise OptionsError("only one of data and val_data has sample weights: give both a sample_weights_name")
     for name in ("class_weights", "ignore_label"):
         if getattr(validation, name) not in (None, getattr(weighting, name)):
-            raise OptionsError(f"the {name} of data holds for validation too: give it there, and none to val_data")
+            raise OptionsError(f"the {name} of data applies to validation too: give it only to data, not to val_data")
     return apply_weighting(job.loss, job.metrics, weighting)
 
 

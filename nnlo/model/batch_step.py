@@ -216,7 +216,9 @@ def _read_result(returned: Any, is_validation_step: bool) -> StepResult:
     numbers = {name: _as_number(value, name, subject) for name, value in entries.items() if name not in _RESERVED}
     weight = float(_as_number(entries["samples"], "samples", subject)) if "samples" in entries else None
     if weight is not None and not 0 <= weight < float("inf"):
-        raise OptionsError(f"{subject} returns samples={weight:g}: the weight of a batch is finite and not negative")
+        raise OptionsError(
+            f"{subject} returns samples={weight:g}: the weight of a batch must be finite and not negative"
+        )
     loss = entries["loss"]
     loss = _as_loss(torch.tensor(loss) if is_validation_step and isinstance(loss, float) else loss, subject)
     return StepResult(entries.get("output"), entries.get("labels"), loss, weight, numbers)

@@ -173,7 +173,7 @@ class LabelForm:
         if isinstance(weights, tuple) and len(weights) != self.classes:
             raise OptionsError(
                 f"--class-weights has {len(weights)} numbers, and the model has {self.classes} classes for --loss "
-                f"{loss}: give one for each class, or {BALANCED}"
+                f"{loss}: give one weight for each class, or {BALANCED}"
             )
         if isinstance(weights, dict) and max(weights) >= self.classes:
             raise OptionsError(

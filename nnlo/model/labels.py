@@ -187,7 +187,7 @@ class DefaultLossLabels(ClassLabels):
         rows = target.detach().float()
         fault = "are neither classes nor probabilities that add up to 1, as the default loss needs"
         fix = (
-            "give --loss mse for a regression, binary_crossentropy for several labels a sample, or "
+            "give --loss mse for a regression, binary_crossentropy for several labels per sample, or "
             "categorical_crossentropy if that is meant"
         )
         is_negative = bool((rows < -0.01).any())
@@ -250,7 +250,7 @@ class ProbabilityLabels(ElementLabels):
     def check_values(self, output: Tensor, target: Tensor) -> None:
         invalid = (target < 0) | (target > 1)
         if bool(invalid.any()):
-            raise LabelValueError(f"labels hold {target[invalid][0].item():g}, {self.name} wants 0 to 1")
+            raise LabelValueError(f"labels hold {target[invalid][0].item():g}, {self.name} needs values from 0 to 1")
 
 
 class TopKLabels(ClassLabels):
@@ -263,7 +263,7 @@ class TopKLabels(ClassLabels):
     def check_values(self, output: Tensor, target: Tensor) -> None:
         super().check_values(output, target)
         if output.shape[1] <= self.k:
-            raise LabelsError(f"of {output.shape[1]} classes, the right one is always among the best {self.k}")
+            raise LabelsError(f"of {output.shape[1]} classes, the right class is always among the best {self.k}")
 
 
 class AccuracyLabels:

@@ -88,6 +88,8 @@ def check_amp(step: GradientStep, x: Any, y: Any) -> None:
             step.backward(x, y)
     except RuntimeError as error:
         reason = str(error).partition("\n")[0]
-        raise OptionsError(f"--amp: torch cannot compute this model so ({reason}): choose another, or none") from error
+        raise OptionsError(
+            f"--amp: torch cannot compute this model in this precision ({reason}): choose another type, or none"
+        ) from error
     finally:
         step.module.zero_grad(set_to_none=True)

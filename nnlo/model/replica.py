@@ -38,7 +38,7 @@ def place_model(module: nn.Module, device: torch.device) -> None:
         move_module(module, device)
     except Exception as error:
         reason = f"the model cannot be on {device} ({describe_error(error)})"
-        raise OptionsError(f"--device: {reason}: use fewer ranks a GPU, or give --device cpu") from error
+        raise OptionsError(f"--device: {reason}: use fewer ranks per GPU, or give --device cpu") from error
 
 
 def try_on_device(module: nn.Module, trial: Callable[[], T]) -> T:

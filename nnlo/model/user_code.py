@@ -55,7 +55,7 @@ def load_file(path: Path, what: str) -> ModuleType:
     _add_to_import_path(path.parent)
     name = f"_nnlo_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"
     if path.suffix != ".py":
-        raise OptionsError(f"{what} is no Python source: give the path of a .py file")
+        raise OptionsError(f"{what} is not Python source: give the path of a .py file")
     loader = _UncachedLoader(name, str(path))
     module = importlib.util.module_from_spec(importlib.machinery.ModuleSpec(name, loader, origin=str(path)))
     module.__file__ = str(path)

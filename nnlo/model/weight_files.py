@@ -115,7 +115,7 @@ def _restore_extra_state(
         if not (isinstance(value, Tensor) or name in state or name in restored):
             restored[name] = value
             if launched_rank() == 0:
-                LOG.warning("weights file '%s' lacks %s, which is no tensor: the model keeps its own", path, name)
+                LOG.warning("weights file '%s' lacks %s, which is not a tensor: the model keeps its own", path, name)
     return restored
 
 
@@ -173,7 +173,7 @@ def _warn_of_unsafe_torch(path: Path) -> None:
 def _unreadable_error(path: Path, error: Exception) -> DataError:
     """The error for a file that cannot be read, without torch's advice to unpickle it, which would run its code."""
     if path.suffix not in _SUFFIXES:
-        return DataError(f"'{path}' is no .safetensors or .pt file of weights: give one ({_FLAGS})")
+        return DataError(f"'{path}' is not a .safetensors or .pt file of weights: give such a file ({_FLAGS})")
     if "TorchScript" in str(error):
         return DataError(f"'{path}' is a whole model in TorchScript: give the file of its weights ({_FLAGS})")
     detail = "" if isinstance(error, pickle.UnpicklingError) else f" ({describe_error(error)})"

@@ -224,7 +224,7 @@ def apply_weighting(loss: Loss, metrics: Sequence[Metric], weighting: Weighting)
     if not weighting.flags:
         return ModuleWeightedLoss(loss) if ModuleWeightedLoss.can_wrap(loss) else loss
     if loss.step.function(validates=True):
-        raise OptionsError(f"{weighting.flags}: a step computes its own loss: weight it there, and drop this")
+        raise OptionsError(f"{weighting.flags}: a step computes its own loss: weight it there, and drop the option")
     loss = name_torch_loss(loss)
     if loss.unreduced is None or loss.labels is None:
         raise OptionsError(

@@ -138,11 +138,12 @@ def _claim_parameters(params: Any, known: set[int], taken: set[int]) -> list[int
     for member in members:
         if id(member) not in known:
             raise OptionsError(
-                f"{GROUPS_SOURCE}: 'params' holds something that is no parameter of the model it was given"
+                f"{GROUPS_SOURCE}: 'params' holds something that is not a parameter of the model it was given"
             )
         if id(member) in taken:
             raise OptionsError(
-                f"{GROUPS_SOURCE}: a parameter of shape {tuple(member.shape)} is in two groups: put it in one"
+                f"{GROUPS_SOURCE}: a parameter of shape {tuple(member.shape)} is in two groups: put it in only one "
+                "group"
             )
         taken.add(id(member))
     return [id(member) for member in members]

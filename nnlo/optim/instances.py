@@ -47,8 +47,8 @@ class OptimizerInstances:
             raise OptionsError("the scheduler belongs to another optimizer: give optimizer=scheduler.optimizer")
         if {parameter for group in self._list_groups() for parameter in group["params"]} - set(model.parameters()):
             raise OptionsError(
-                "the optimizer holds a tensor that is no parameter of the model: create the optimizer for this model, "
-                "and make all that is trained a part of the model"
+                "the optimizer holds a tensor that is not a parameter of the model: create the optimizer for this "
+                "model, and make all that is trained a part of the model"
             )
 
     def _list_groups(self) -> list[dict[str, Any]]:

@@ -99,7 +99,7 @@ class ModuleOptimizer(FlatOptimizer):
         known = set(self._module.parameters())
         if any(parameter not in known for group in optimizer.param_groups for parameter in group["params"]):
             raise OptionsError(
-                f"optimizer '{self._name}' holds a tensor that is no parameter of the model it was given: create "
+                f"optimizer '{self._name}' holds a tensor that is not a parameter of the model it was given: create "
                 "the optimizer from the function's argument, and make all that is trained a part of the model"
             )
         is_torchs = type(optimizer).__module__.startswith("torch.optim.") and not _has_hooks(optimizer)
@@ -282,7 +282,7 @@ class ModuleOptimizer(FlatOptimizer):
         groups = self.optimizer.param_groups
         if [len(group["params"]) for group in saved["param_groups"]] != [len(group["params"]) for group in groups]:
             raise OptionsError(
-                f"--restore: optimizer '{self._name}' has other parameter groups than that of the checkpoint: create "
+                f"--restore: optimizer '{self._name}' has other parameter groups than in the checkpoint: create "
                 "it as before, or start from --weights"
             )
         self._finder.log.void()  # the next step may use a restored sum

@@ -200,7 +200,7 @@ class OptimizerSet(FlatOptimizer):
     def adopt_state(self, state: dict[str, Any]) -> None:
         if len(state.get("optimizers", ())) != len(self._optimizers):
             raise OptionsError(
-                "--restore: the step has other optimizers than that of the checkpoint: create them as before, or "
+                "--restore: the step has other optimizers than in the checkpoint: create them as before, or "
                 "start from --weights"
             )
         for member, saved in zip(self._optimizers, state["optimizers"], strict=True):

@@ -85,7 +85,7 @@ class Schedule(Options):
         Raises OptionsError if the warm-up is longer than `epochs`, or if the factor is ever negative or not finite.
         """
         if self.warmup > epochs:
-            raise OptionsError(f"--warmup {self.warmup:g} is longer than --epochs {epochs:g}: warm up for less")
+            raise OptionsError(f"--warmup {self.warmup:g} is longer than --epochs {epochs:g}: shorten the warm-up")
         for point in range(_CHECKED_POINTS):  # the last step is taken before the end
             epoch = epochs * point / _CHECKED_POINTS
             try:
@@ -117,7 +117,7 @@ class Step(Schedule):
     """The learning rate is multiplied by `by` after every `every` epochs."""
 
     every: float = option(10.0, help="epochs between two steps", above=0)
-    by: float = option(0.1, help="what each step multiplies the rate by", above=0)
+    by: float = option(0.1, help="factor by which each step multiplies the learning rate", above=0)
 
     def decay(self, epoch: float, epochs: float) -> float:
         return float(self.by ** math.floor(epoch / self.every))
@@ -127,7 +127,7 @@ class Step(Schedule):
 class Exponential(Schedule):
     """The learning rate decays continuously, by a factor of `by` per epoch."""
 
-    by: float = option(0.9, help="what an epoch multiplies the rate by", above=0)
+    by: float = option(0.9, help="factor by which each epoch multiplies the learning rate", above=0)
 
     def decay(self, epoch: float, epochs: float) -> float:
         return float(self.by**epoch)
@@ -137,7 +137,7 @@ class Exponential(Schedule):
 class Linear(Schedule):
     """The learning rate changes linearly to `end` times its initial value."""
 
-    end: float = option(0.0, help="the share of the rate that is left at the end", at_least=0)
+    end: float = option(0.0, help="fraction of the learning rate that is left at the end", at_least=0)
 
     def decay(self, epoch: float, epochs: float) -> float:
         return 1.0 + (self.end - 1.0) * _progress(epoch, epochs)
@@ -147,7 +147,7 @@ class Linear(Schedule):
 class Log(Schedule):
     """The learning rate falls to `end` times its initial value, linearly on a logarithmic scale."""
 
-    end: float = option(0.1, help="the share of the rate that is left at the end", above=0)
+    end: float = option(0.1, help="fraction of the learning rate that is left at the end", above=0)
 
     def decay(self, epoch: float, epochs: float) -> float:
         return float(self.end ** _progress(epoch, epochs))
@@ -160,7 +160,7 @@ class Cosine(Schedule):
     Loshchilov and Hutter 2017, arXiv 1608.03983, eq. 5.
     """
 
-    end: float = option(0.0, help="the share of the rate that is left at the end", at_least=0)
+    end: float = option(0.0, help="fraction of the learning rate that is left at the end", at_least=0)
 
     def decay(self, epoch: float, epochs: float) -> float:
         return self.end + (1.0 - self.end) * 0.5 * (1.0 + math.cos(math.pi * _progress(epoch, epochs)))
@@ -170,7 +170,7 @@ class Cosine(Schedule):
 class Plateau(Schedule):
     """The learning rate is multiplied by `by` when the validation loss, or else the training loss, stops falling."""
 
-    by: float = option(0.1, help="what each reduction multiplies the rate by", above=0, below=1)
+    by: float = option(0.1, help="factor by which each reduction multiplies the learning rate", above=0, below=1)
     patience: int = option(10, help="epochs without improvement that are tolerated", at_least=0)
 
     def decay(self, epoch: float, epochs: float) -> float:

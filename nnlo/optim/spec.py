@@ -277,7 +277,9 @@ class OptimizerSpec:
             ]
             return kind.create(module, param_groups if model.groups else param_groups[0]["params"], self.settings)
         if model.groups:
-            raise OptionsError(f"optimizer '{self.name}' has groups of its own: move those of {GROUPS_SOURCE} into it")
+            raise OptionsError(
+                f"optimizer '{self.name}' has groups of its own: move the groups of {GROUPS_SOURCE} into it"
+            )
         function = self.source or model.get_optimizer
         if function is None:
             raise OptionsError("the model has no get_optimizer(model): define it, or name another optimizer")
@@ -300,8 +302,8 @@ class OptimizerSpec:
         function = get_optimizer if kind else self.source or get_optimizer
         if function is None:
             raise OptionsError(
-                "a step(model, batch, optimizers) needs a function that returns these: define get_optimizer(model), "
-                "or give it to fit() as optimizer="
+                "a step(model, batch, optimizers) needs a function that returns the optimizers: define "
+                "get_optimizer(model), or give it to fit() as optimizer="
             )
         returned = drop_schedulers(self.name, function(module))
         optimizers = as_list(returned)

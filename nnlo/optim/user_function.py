@@ -56,7 +56,9 @@ def call_with_model(name: str, create: Callable[[nn.Module], Any], module: nn.Mo
         changed = {key for key, parameter in parameters.items() if parameter.requires_grad != was_trainable[key]}
         new_hooks = _list_hook_ids(module) - old_hooks
     if is_reused:
-        raise OptionsError(f"optimizer '{name}' returns the same object each time: create a new one in that function")
+        raise OptionsError(
+            f"optimizer '{name}' returns the same object each time: create a new optimizer in that function"
+        )
     if unfrozen := [key for key in changed if not was_trainable[key]]:
         raise OptionsError(f"optimizer '{name}' unfreezes '{min(unfrozen)}': do that when the model is built")
     if new_hooks:

@@ -56,7 +56,7 @@ class SearchArguments(Options):
     )
     rank_by: str | None = option(
         None,
-        help="the epoch whose metric and weights a trial counts with (default best with early stopping, otherwise "
+        help="the epoch whose metric and weights are a trial's result (default best with early stopping, otherwise "
         "last)",
         choices=lambda: (BEST, LAST),
         metavar="EPOCH",
@@ -81,7 +81,7 @@ class SearchArguments(Options):
         metavar="NAME[:K=V,...]",
     )
     timeout: str | None = option(
-        None, help="start no trial after this time, such as 90s, 10m or 2h; running ones finish", metavar="TIME"
+        None, help="start no trial after this time, such as 90s, 10m or 2h; running trials finish", metavar="TIME"
     )
     trial_timeout: str | None = option(
         None, help="end a trial that has trained for this time, or hangs, and go on with the search", metavar="TIME"
@@ -99,7 +99,8 @@ class SearchArguments(Options):
     optuna_sampler: str = option("tpe", help="sampler for --hyper-opt optuna", choices=lambda: SAMPLERS)
     opt_restore: bool = option(
         False,
-        help="continue the search found in --checkpoint, or otherwise in --output; if there is none, start a new one",
+        help="continue the search found in --checkpoint, or otherwise in --output; if there is none, start a new "
+        "search",
     )
 
     def check(self) -> None:

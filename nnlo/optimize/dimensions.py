@@ -246,7 +246,7 @@ class Categorical(Dimension):
     def __post_init__(self) -> None:
         super().__post_init__()
         if not isinstance(self.choices, (list, tuple)) or not self.choices:
-            raise OptionsError(f"{self.name}: choices must be a list of at least one, not {self.choices!r}")
+            raise OptionsError(f"{self.name}: choices must be a list of at least one value, not {self.choices!r}")
         object.__setattr__(self, "choices", tuple(map(to_python_number, self.choices)))
         values: list[Value] = []
         for index, choice in enumerate(self.choices):
@@ -326,7 +326,7 @@ class Categorical(Dimension):
 def _normalize_name(name: Any) -> str:
     identifier = name.replace("-", "_") if isinstance(name, str) else ""
     if not all(part.isidentifier() for part in identifier.split(".", 1)):
-        raise OptionsError(f"{name!r} is no name of a parameter: use letters, digits and _")
+        raise OptionsError(f"{name!r} is not a valid parameter name: use letters, digits and _")
     return identifier
 
 

@@ -74,7 +74,9 @@ class Space:
         """The values that the condition of `name` allows for `parent`: one is given, or a list of them."""
         dimension = self.by_name.get(parent)
         if dimension is None:
-            raise OptionsError(f"{name}: its condition names {parent}, which is not searched: add it, or drop that")
+            raise OptionsError(
+                f"{name}: its condition names {parent}, which is not searched: add it, or drop the condition"
+            )
         if isinstance(dimension, Real) or (dimension.size or 0) > MAX_BRANCHES:
             raise OptionsError(f"{name}: {parent} has too many values for a condition: make it a list of choices")
         if isinstance(given, (list, tuple, range)):

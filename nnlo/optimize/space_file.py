@@ -81,7 +81,7 @@ def parse_dimension(name: str, description: Any) -> Dimension:
     own_fields = [field for field in fields(kind) if field.init and field.name not in ("name", "when")]
     is_required = {field.name: field.default is MISSING for field in own_fields} | {"when": False}
     if unknown := [key for key in settings if key not in is_required]:
-        hint = "; as a constant, put a dict into a list of one" if len(unknown) == len(description) else ""
+        hint = "; as a constant, put a dict into a list of one item" if len(unknown) == len(description) else ""
         raise OptionsError(f"{name}: unknown key '{unknown[0]}': type {kind.kind} has {', '.join(is_required)}{hint}")
     if missing := [key for key, needed in is_required.items() if needed and key not in settings]:
         raise OptionsError(f"{name}: '{missing[0]}' is missing: type {kind.kind} needs it")
@@ -104,8 +104,8 @@ def _as_settings(name: str, description: Any) -> dict[Any, Any]:
         return dict(vars(description))
     if _may_mean_several(description):
         raise OptionsError(
-            f"{name}: a {type(description).__name__} is no range: write (low, high) or a list of choices; "
-            "as a constant, put it into a list of one"
+            f"{name}: a {type(description).__name__} is not a range: write (low, high) or a list of choices; "
+            "as a constant, put it into a list of one item"
         )
     return {"choices": [description]}
 

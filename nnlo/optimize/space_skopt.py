@@ -22,7 +22,9 @@ def _convert_dimension(dimension: Any) -> Dimension:
     from skopt import space as skopt  # takes seconds, unless skopt dimensions were given: then it is imported already
 
     if not isinstance(dimension, (skopt.Real, skopt.Integer, skopt.Categorical)):
-        raise OptionsError(f"{dimension!r} is no dimension: write skopt.space.Real(low, high, name='...') or the like")
+        raise OptionsError(
+            f"{dimension!r} is not a dimension: write skopt.space.Real(low, high, name='...') or the like"
+        )
     if dimension.name is None:
         raise OptionsError(f"{dimension} has no name: add name='...'")
     if isinstance(dimension, skopt.Categorical):

@@ -54,7 +54,7 @@ def announce_server_wait(job: Job, waits: Sequence[float], seconds: float) -> No
     """
     if waits and min(waits) > _LONG_WAIT * seconds > 0:
         announce(
-            f"workers spent {min(1, min(waits) / seconds):.0%} of the run waiting for the server: train without one "
-            f"by {_OPTION}, or relieve it by --n-servers, --compress or --sync-every",
+            f"workers spent {min(1, min(waits) / seconds):.0%} of the run waiting for the server: train without a "
+            f"server by {_OPTION}, or relieve it by --n-servers, --compress or --sync-every",
             job.config.verbose,
         )

@@ -50,7 +50,7 @@ class PlotHistoryArguments(Options):
         if len(set(self.labels)) < len(self.labels):
             raise OptionsError("--labels has a name twice: give each run a name of its own")
         if self.report and len(self.files) > 1:
-            raise OptionsError(f"--report is of one run, not of {len(self.files)}: name one file")
+            raise OptionsError(f"--report takes one run, not {len(self.files)}: name one file")
 
 
 def write_plot_and_report(options: PlotHistoryArguments) -> Iterator[Path]:

@@ -56,7 +56,7 @@ def wrap_instances(keywords: Values, model: nn.Module) -> Values:
     if not (schedulers or _are_all(options.get(name), Optimizer)):
         return keywords
     if schedulers and options.get("lr") is not None:
-        raise OptionsError("the scheduler has taken its rates from the optimizer: drop --lr")
+        raise OptionsError("the scheduler has taken its learning rates from the optimizer: drop --lr")
     return options | {name: OptimizerInstances(options.get(name) or schedulers[0].optimizer, schedulers, model)}
 
 

@@ -19,7 +19,10 @@ class ForeignArguments(Options):
     exp_name: str | None = option(None, help="the same as --trial-name", metavar="NAME")
     unique_datasets: bool = option(False, help="the same as --data-split even")
     digits: int | None = option(
-        None, help="the first N classes, dealt out whole: --classes 0-(N-1) --data-split label", metavar="N", at_least=1
+        None,
+        help="the first N classes, sharded by class: --classes 0-(N-1) --data-split label",
+        metavar="N",
+        at_least=1,
     )
     world_size: int | None = option(None, help="refused: give mpirun -np N", metavar="N")
     num_workers: int | None = option(None, help="refused: give mpirun one rank more than workers", metavar="N")
@@ -62,11 +65,14 @@ OTHER_WORDS = {
         "for a time series, give the last rows as validation data instead",
     ),
     "steps_per_epoch": ("rounds", f"{_UPDATES}. It is for the whole run: an epoch is always one pass over the data"),
-    "validation_freq": ("validate_every", ", in batches and not epochs; each epoch is validated too, unless that is 0"),
+    "validation_freq": (
+        "validate_every",
+        ", in batches and not epochs; each epoch is validated too, unless the value is 0",
+    ),
     "initial_epoch": ("restore", f"{_CHECKPOINT}; it also loads the weights and the optimizer's state"),
     "shuffle": ("train_data", " as a DataLoader with shuffle=False to keep the order; arrays and files are shuffled"),
     "class_weight": ("class_weights", "; unlike in Keras, they weight validation too, and are divided by their mean"),
-    "warmup_steps": ("warmup", ", in epochs and not steps; the rate decays afterwards only with a schedule"),
+    "warmup_steps": ("warmup", ", in epochs and not steps; the learning rate decays afterwards only with a schedule"),
     "resume_from_checkpoint": ("restore", _CHECKPOINT),
     "output_dir": ("output", ", for the results; checkpoints have a folder of their own"),
 }

@@ -178,7 +178,7 @@ def _find_checkpoint(weights: WeightsArguments, checkpoints: CheckpointArguments
             if initial and Path(initial).name == weights.weights.name:
                 return saved
     if launched_rank() == 0:
-        LOG.warning("--restore is not used, since the weights are those of %s: drop one", weights.initial)
+        LOG.warning("--restore is not used, since the weights come from %s: drop one", weights.initial)
     return None
 
 

@@ -193,14 +193,18 @@ class AttributeWatcher:
     def _find_obstacle(self, root: str, can_send: bool) -> str | None:
         """Why workers cannot follow a change below `root`, and the fix; None if they can."""
         if root == "collate_fn":
-            return "batches are read ahead: let it go by nnlo.get_worker_info().epoch"
+            return "batches are read ahead: make it depend on nnlo.get_worker_info().epoch"
         if root in _DATA_ROOTS:
             return "batches are read ahead: give it a method set_epoch(epoch), which nnlo calls"
         if root in self._shared:
             return None
         if self._has_teams:
-            return "that does not reach all ranks of a worker: drop --n-processes"
-        return None if can_send else "only numbers, texts and short lists of them reach the workers: set one of those"
+            return "the change does not reach all ranks of a worker: drop --n-processes"
+        return (
+            None
+            if can_send
+            else ("only numbers, strings and short lists of them reach the workers: set a value of these types")
+        )
 
     def _refuse(self, path: str, obstacle: str, log: str) -> None:
         """Raise TrainingError, or warn once if `log` names a logger or a cache that the change belongs to."""

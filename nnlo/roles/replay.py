@@ -139,7 +139,7 @@ def open_message_order(job: Job, settings: Mapping[str, Any]) -> MessageOrder:
     for name, value in {**settings, "scale": settings.get("scale")}.items():
         before = recorded.job_info.get(name)
         if name != "provenance" and not equal_but_for_secrets(before, value):
-            raise OptionsError(f"{source}: {name} was {before} then and is {value} now: give the same")
+            raise OptionsError(f"{source}: {name} was {before} then and is {value} now: give the same value")
     check_provenance(source, recorded.job_info.get("provenance", {}), settings.get("provenance", {}))
     return ReplayOrder(recorded, source)
 

@@ -146,9 +146,9 @@ def check_provenance(subject: str, saved: Provenance, current: Provenance) -> No
         OptionsError: If the model has other parameters, or another of torch's layers.
     """
     for old, new, is_allowed in _list_changes(saved, current):
-        difference = f"{subject}: its run had {old}, and this one has {new}"
+        difference = f"{subject}: the saved run had {old}, and this run has {new}"
         if not is_allowed:
-            raise OptionsError(f"{difference}: give the same, or begin a new run from its weights (--weights)")
+            raise OptionsError(f"{difference}: give the same model, or begin a new run from its weights (--weights)")
         LOG.warning("%s", difference)
 
 

@@ -187,7 +187,7 @@ class _TreeBuilder:
             sources = value if isinstance(value, list) else [value]
             for defaults in reversed(sources):
                 if not isinstance(defaults, dict):
-                    _fail(event.start_mark, "<< merges only mappings", "give it the alias of one")
+                    _fail(event.start_mark, "<< merges only mappings", "give it the alias of a mapping")
                 merged |= defaults
         return merged | content
 

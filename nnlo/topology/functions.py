@@ -38,7 +38,7 @@ def _mixing_of(nodes: int, edges: Edges) -> Mixing:
 
 def _graph_edges(graph: nx.Graph, nodes: int, where: str) -> Edges:
     if graph.is_directed():
-        raise OptionsError(f"{where} a directed graph: return an undirected one")
+        raise OptionsError(f"{where} a directed graph: return an undirected graph")
     if unknown := [node for node in graph if node not in range(nodes)]:
         raise OptionsError(f"{where} a graph with node {unknown[0]!r}: {nodes} workers are nodes 0 to {nodes - 1}")
     return frozenset((int(i), int(j)) for i, j in graph.edges())
@@ -54,5 +54,7 @@ def _matrix_edges(given: Any, nodes: int, where: str) -> Edges:
         raise OptionsError(f"{where} {found}: return a networkx graph, or an adjacency matrix of {nodes} by {nodes}")
     linked = matrix != 0
     if np.isnan(matrix).any() or (linked != linked.T).any():
-        raise OptionsError(f"{where} a matrix with nan or with an edge in one direction only: return a symmetric one")
+        raise OptionsError(
+            f"{where} a matrix with nan or with an edge in one direction only: return a symmetric matrix"
+        )
     return frozenset((i, j) for i, j in np.argwhere(np.triu(linked)).tolist())

@@ -72,8 +72,8 @@ def _lattice(name: str, nodes: int, min_side: int) -> nx.Graph:
         below = [size for size in range(nodes - 1, 0, -1) if _rectangle_sides(size, min_side)][:1]
         above = next(size for size in itertools.count(nodes + 1) if _rectangle_sides(size, min_side))
         raise OptionsError(
-            f"--graph {name} needs a rectangle of {min_side} by {min_side} nodes or more, and {nodes} nodes make none: "
-            f"take {' or '.join(map(str, [*below, above]))} workers"
+            f"--graph {name} needs a rectangle of {min_side} by {min_side} nodes or more, and {nodes} nodes do not "
+            f"form one: start {' or '.join(map(str, [*below, above]))} workers"
         )
     graph = nx.grid_2d_graph(*sides, periodic=name == "torus")
     return nx.convert_node_labels_to_integers(graph, ordering="sorted")

@@ -237,8 +237,10 @@ def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[st
     for name, template in _FINGERPRINT_LABELS.items():
         if name in saved and current.get(name, False) not in (saved[name], ANY):
             old, new = (template.format(value) for value in (saved[name], current.get(name, False)))
-            difference = f"its run had {old}, and this one has {new}" if old != new else f"its run trained {old}"
-            raise OptionsError(f"--restore {base}: {difference}: give the same, or train without --restore")
+            difference = (
+                f"the saved run had {old}, and this run has {new}" if old != new else (f"the saved run trained {old}")
+            )
+            raise OptionsError(f"--restore {base}: {difference}: give the same settings, or train without --restore")
     check_provenance(f"--restore {base}", saved.get("provenance", {}), current.get("provenance", {}))
     if current["files"] not in (saved.get("files", current["files"]), ANY):
         LOG.warning("--restore %s: other training files or another order: samples of this epoch may count twice", base)

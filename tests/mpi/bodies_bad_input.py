@@ -151,7 +151,7 @@ def body_a_worker_without_a_file(comm: MPI.Comm) -> None:
                 yield self.x, self.y
 
     said = refused(comm, DataError, lambda: manager(comm, OwnFiles(*labelled(10), 10), ["only one"]))
-    assert "at least one file a worker" in said, said
+    assert "at least one file per worker" in said, said
 
 
 def body_output_that_does_not_fit_the_labels(comm: MPI.Comm) -> None:

@@ -131,7 +131,7 @@ BAD_SEARCHES = {
     "--figure-of-merit loss --block-size 3": "3 ranks are not a dispatcher and blocks of 3: start 4 or 7",
     "--figure-of-merit loss --block-size 1": "--block-size must be at least 2, not 1",
     "--figure-of-merit loss --restore x": "--restore is for one training: give --opt-restore",
-    "--figure-of-merit loss --pruner asha --n-fold 2": "--pruner asha looks at one training a trial",
+    "--figure-of-merit loss --pruner asha --n-fold 2": "--pruner asha follows one training per trial",
     "--figure-of-merit loss --pruner best": "unknown pruner 'best': choose one of",
     "--figure-of-merit loss --search-space strange.yaml": f"has depth, which is {UNKNOWN}",
     "--figure-of-merit loss --search-space empty.yaml": "--search-space empty.yaml: ",

@@ -394,7 +394,7 @@ def body_the_batch_size_may_follow_the_number_of_workers(comm, name):
                             if run.step == 1:
                                 signal.raise_signal(signal.SIGUSR1)
             loops.rest_until_all_come(comm)
-    assert comm.rank or any("Variables has another state on each worker" in text for text in texts)
+    assert comm.rank or any("Variables has a different state on each worker" in text for text in texts)
     seen = comm.allreduce(seen)
     assert len(seen) == len(set(seen)) == (45 if name == "shuffled" else 47)
 

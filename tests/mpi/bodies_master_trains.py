@@ -149,7 +149,7 @@ def body_a_stall_would_name_the_launchers_rank(comm: MPI.Intracomm) -> None:
 def body_errors_of_the_set_up_name_the_launchers_ranks(comm: MPI.Intracomm, master_trains) -> None:
     backwards = comm.Split(0, -comm.rank)
     options = {"comm": backwards, "mode": "allreduce", "master_trains": master_trains, "verbose": False}
-    with pytest.raises(OptionsError, match="rank 0 built another model than rank 2"):
+    with pytest.raises(OptionsError, match="rank 0 built a different model than rank 2"):
         nnlo.fit(nn.Linear(8, 4, bias=comm.rank > 0), DATA, **options)
     with pytest.raises(DataError, match="rank 0 has other samples than rank 2"):
         nnlo.fit(nn.Linear(8, 4), DATA if comm.rank else VAL, **options)

@@ -32,7 +32,7 @@ def read_result(folder):
     [
         ("raise", "a fault of the script"),
         ("mean", "on all workers"),
-        ("shape", "the model differs from that of rank 0"),
+        ("shape", "the model differs from the model of rank 0"),
         ("break", "where worker 1 has left its loop"),
         ("diverge", "workers 0 and 1 have different weights, first in '0.bias'"),
     ],

@@ -148,7 +148,7 @@ def test_each_line_is_one_write_behind_what_is_there(tmp_path: Path, monkeypatch
 def test_a_file_of_something_else_is_refused_and_stays(tmp_path: Path) -> None:
     path = tmp_path / "train.list"
     path.write_text("part0.h5\n")
-    with pytest.raises(OptionsError, match=r"--log-file .*train\.list is there and is no log of nnlo: name another"):
+    with pytest.raises(OptionsError, match=r"--log-file .*train\.list exists and is not a log of nnlo: name another"):
         configure_logging("info", path, 0)
     assert path.read_text() == "part0.h5\n"
     path.write_text("")

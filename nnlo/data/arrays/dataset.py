@@ -39,7 +39,7 @@ class ArrayDataset:
         source = _choose(source, keys, name)
         counts = _list_common_counts(source) if isinstance(source, (tuple, list)) or _is_mapping(source) else []
         self.arrays = _convert_parts(source, counts[0] if counts else None, name)
-        other_fix = ", or name those to use (--features-name, --labels-name)" if _is_mapping(source) else ""
+        other_fix = ", or name the arrays to use (--features-name, --labels-name)" if _is_mapping(source) else ""
         self._length = common_length(list_leaves(self.arrays), name, other_fix)
 
     def __len__(self) -> int:
@@ -186,5 +186,7 @@ def _convert_parts(source: Any, samples: int | None, name: str) -> Any:
     if is_table(source):
         return stack_features(source, SampleKeys(), name)
     if not _has_rows(source):
-        raise OptionsError(f"{name} is no array with a row for each sample: drop it, or name others (--features-name)")
+        raise OptionsError(
+            f"{name} is not an array with a row for each sample: drop it, or name others (--features-name)"
+        )
     return as_array(source, name)

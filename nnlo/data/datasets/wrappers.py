@@ -234,7 +234,7 @@ class DatasetData(Data):
             if not is_pair(batch):
                 options = "--classes and a --data-split by classes"
                 raise DataError(
-                    f"{options} need labels, and the dataset's batches are no pairs (x, y): drop them, "
+                    f"{options} need labels, and the dataset's batches are not pairs (x, y): drop them, "
                     "or give --features-name and --labels-name"
                 )
             yield map_arrays(split_batch(batch)[side], np.asarray)

@@ -59,7 +59,7 @@ def parse_idx(content: bytes, path: Path) -> NDArray[np.uint8]:
     shape = tuple(int(size) for size in np.frombuffer(content[4:start], dtype=">u4")) if len(content) >= start else ()
     expected = start + math.prod(shape)
     if not shape or len(content) != expected:
-        raise DataError(f"{path}: {len(content)} bytes where its header tells of {expected}: download it again")
+        raise DataError(f"{path}: {len(content)} bytes where its header states {expected}: download it again")
     return np.frombuffer(content, dtype=np.uint8, offset=start).reshape(shape)
 
 

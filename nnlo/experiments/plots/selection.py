@@ -49,7 +49,7 @@ class PlotResultsOptions(Options):
         if not self.folders:
             raise OptionsError(f"name the folder of an experiment: {PROG} experiments/2026-01-31_gossip")
         if unknown := [name for name in self.x if name not in ALL_AXES.values()]:
-            raise OptionsError(f"--x: unknown value {unknown[0]!r}: choose of {', '.join(ALL_AXES.values())}")
+            raise OptionsError(f"--x: unknown value {unknown[0]!r}: choose from {', '.join(ALL_AXES.values())}")
 
 
 def _read_selected(options: PlotResultsOptions) -> list[RunResult]:
@@ -72,9 +72,7 @@ def _read_selected(options: PlotResultsOptions) -> list[RunResult]:
         raise OptionsError(f"--metric {options.metric}: the runs have {', '.join(known)}: choose one of them")
     if "seconds" in options.x and len({run.virtual for run in selected}) > 1:
         others = ",".join(name for name in AXES.values() if name != "seconds")
-        raise OptionsError(
-            f"--x seconds: some runs have those of the virtual clock, others real ones: give --x {others}"
-        )
+        raise OptionsError(f"--x seconds: some runs have virtual times, others real times: give --x {others}")
     return selected
 
 

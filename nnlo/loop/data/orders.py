@@ -180,8 +180,8 @@ class LoaderOrders:
             ]
         if not all(part.batches for part in parts):
             raise DataError(
-                f"the loader has no batch for one of {workers} workers: lower batch_size, or start fewer; if it is "
-                "only for validation, write run.prepare(loader, train=False)"
+                f"the loader has no batch for one of {workers} workers: lower batch_size, or start fewer workers; if "
+                "it is only for validation, write run.prepare(loader, train=False)"
             )
         return parts
 

@@ -178,7 +178,7 @@ class StreamShard(Shard):
 
     def take_padding(self) -> tuple[Any, BatchMetadata]:
         if not self._step:
-            raise DataError("the stream yields nothing for a worker: start fewer workers, or give each a share")
+            raise DataError("the stream yields nothing for a worker: start fewer workers, or give each a shard")
         self.position += 1
         return self._step[0], BatchMetadata(0, 0, 0.0)
 

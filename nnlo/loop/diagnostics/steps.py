@@ -40,7 +40,7 @@ class StepWarnings:
         rank, workers = driver.worker
         if roles.restored:
             for name in find_differences(roles.restored.get("contents", {}), self._state.contents)[:1]:
-                self._warn(f"restore: its run had other training data, or another order of them ({name} differs)")
+                self._warn(f"restore: the saved run had other training data, or another order of them ({name} differs)")
         elif rank == 0:
             sharers = 1 if self._options.get("split_batches") else workers
             check = check_schedulers(self._state, length, roles.epoch_steps, sharers, roles.claims is None)
@@ -72,7 +72,7 @@ class StepWarnings:
         if keeps_best and self._progress.policy.counts_steps and self._state.has_validated:
             self._warn(
                 "the loop trains between a validation and the end of its step, so the weights that are kept as the "
-                "best are one step past the validated ones: validate after optimizer.step()"
+                "best are one step past the validated weights: validate after optimizer.step()"
             )
         if "checkpoint" in self._options and not self._progress.micro_steps:
             scheduled = [getattr(part, "optimizer", None) for part in objects.parts]

@@ -92,8 +92,8 @@ class ScriptStates:
         for (name, first), (_, other) in zip(*states, strict=False):
             if serialize(first) != serialize(other):
                 LOG.warning(
-                    "restore: the prepared %s has another state on each worker, and their number has changed: new "
-                    "workers get the first one's, and that of missing workers is dropped",
+                    "restore: the prepared %s has a different state on each worker, and the number of workers has "
+                    "changed: new workers get the first worker's state, and the state of missing workers is dropped",
                     name,
                 )
 

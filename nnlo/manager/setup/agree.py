@@ -62,7 +62,7 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
     if transport.rank == 0 and validation:
         for name in validation[0].batch_dependent:
             LOG.warning(
-                "metric '%s' is averaged over batches, but is no mean over samples: for its value on the whole "
+                "metric '%s' is averaged over batches, but is not a mean over samples: for its value on the whole "
                 "validation set, give nnlo.model.WholeSetMetric(function)",
                 name,
             )
@@ -117,7 +117,7 @@ async def _agree_on_layout(
         facts = {MUTATION: True, LOSES_MUTATION: loses, "parameter": min(mutated)}
         await run_on_all(transport, partial(check_facts, job, facts))
     if differing:
-        fault = f"rank {differing[0]} built another model than rank {transport.job_ranks[0]}"
+        fault = f"rank {differing[0]} built a different model than rank {transport.job_ranks[0]}"
         await raise_on_all(transport, OptionsError(f"{fault}: build_model() must do the same everywhere"))
     return layout
 

@@ -85,8 +85,9 @@ async def warn_of_different_constants(
     trials = [_Trial(*trial) for trial in await all_gather_object(transport, own) if trial]
     if transport.rank == 0 and any(one.contradicts(other) for one, other in combinations(trials, 2)):
         LOG.warning(
-            "the ranks compute different results from the same weights and samples, and differ in %s: if that is drawn "
-            "at random, write random.seed(0); np.random.seed(0); torch.manual_seed(0) before, or seed its generator",
+            "the ranks compute different results from the same weights and samples, and differ in %s: if these values "
+            "are drawn at random, write random.seed(0); np.random.seed(0); torch.manual_seed(0) first, or seed their "
+            "generator",
             ", ".join(suspects[:5]),
         )
 

@@ -26,7 +26,7 @@ async def check_same_files(transport: Transport, files: Sequence[str], flag: str
         ranks = transport.job_ranks
         fault = (
             f"rank {ranks[odd_rank]} has a list of {counts[odd_rank]} files, "
-            f"and not that of rank {ranks[0]}, which has {counts[0]}"
+            f"which differs from the list of rank {ranks[0]}, which has {counts[0]}"
         )
         await raise_on_all(transport, DataError(f"{flag}: {fault}: give all hosts the same files in the same order"))
     if len(set(hosts)) > 1:

@@ -194,7 +194,7 @@ async def follow_torch_group(
         return bool(found) and all(first == again for first, again in found) and not np.allclose(found, found[0])
 
     if job.config.ranks.master_trains and job.val_data is not job.data and await differs(job.val_data):
-        fault = "the validation stream takes a share by torch.distributed, but rank 0 reads it alone"
+        fault = "the validation stream shards itself with torch.distributed, but rank 0 reads it alone"
         await raise_on_all(
             transport, OptionsError(f"{fault}: let it yield all samples, or give --collective-backend mpi")
         )
@@ -253,7 +253,7 @@ async def _warn_of_rank_shards(transport: Transport, job: Job, data: Data) -> No
     if transport.rank == 0 and other is not None and not np.allclose(first, other, rtol=1e-4):
         LOG.warning(
             "the training data yield other samples on rank 0 than on the first worker: if they are shuffled or split "
-            "at random, %s; if they are sharded by MPI rank, the share of rank 0 is lost: shard by id and num_workers "
+            "at random, %s; if they are sharded by MPI rank, the shard of rank 0 is lost: shard by id and num_workers "
             "of nnlo.get_worker_info(), and set shards_itself = True",
             _SEED_ADVICE,
         )
@@ -308,12 +308,14 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
     compares_order = job.splits_batches or (is_shared and not data.reads_worker)
     if is_shared and data.reads_worker and data.worker == 0:
         LOG.warning(
-            "generate_data() of %s looks at self.worker, but each worker trains only on its share of what it yields: "
-            "if that is its share already, set shards_itself = True",
+            "generate_data() of %s looks at self.worker, but each worker trains only on a shard of what it yields: if "
+            "it yields only that worker's shard already, set shards_itself = True",
             type(data).__name__,
         )
     if probe.sample is None and data.reads_files and job.train_files and not data.file_names:
-        raise DataError(f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file a worker")
+        raise DataError(
+            f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file per worker"
+        )
     require_pairs_for_teams(job, probe.sample)
     digest = OrderDigest()
 

@@ -67,9 +67,9 @@ async def warn_if_loss_is_no_mean(
             differs = _is_no_mean(job, module, data)
     if any(await all_gather_object(transport, differs)) and transport.rank == 0:
         LOG.warning(
-            "the loss is no mean over samples, so nnlo trains the mean of the batches' losses, not the loss of their "
-            "joint batch: for a masked mean, give a step that returns {'loss': loss, 'samples': mask.sum()}; divide a "
-            "sum by the number of samples; if the loss compares samples, give the joint batch to one worker"
+            "the loss is not a mean over samples, so nnlo trains the mean of the batches' losses, not the loss of the "
+            "global batch: for a masked mean, give a step that returns {'loss': loss, 'samples': mask.sum()}; divide "
+            "a sum by the number of samples; if the loss compares samples, give the whole global batch to one worker"
         )
 
 

@@ -40,7 +40,9 @@ def adopt_schedulers(job: Job, module: nn.Module) -> Job:
     if job.scheduler is not None:
         raise OptionsError(f"optimizer '{spec.name}' returns a scheduler, and the run has another: drop one of them")
     if "lr" in spec.settings:
-        raise OptionsError(f"optimizer '{spec.name}' returns a scheduler: drop --lr, and set the rate in that function")
+        raise OptionsError(
+            f"optimizer '{spec.name}' returns a scheduler: drop --lr, and set the learning rate in that function"
+        )
     interval = "step" if any(config.interval == "step" for config in configs) else "epoch"
     if job.config.scheduler_interval == "step" and interval != "step":
         raise OptionsError(f"optimizer '{spec.name}' returns the interval 'epoch': drop --scheduler-interval step")

@@ -198,8 +198,8 @@ class FlatGradients:
         version = self._hooked_versions.get(index)
         if version is not None and (gradient is None or tensor_version(parameter) != version):
             raise TrainingError(
-                f"a post-accumulate hook steps '{self._hooked[index][0]}' or clears its gradient, before that is "
-                "averaged: remove the hook, and give its optimizer as optimizer="
+                f"a post-accumulate hook steps '{self._hooked[index][0]}' or clears its gradient, before the gradient "
+                "is averaged: remove the hook, and give its optimizer as optimizer="
             )
         if gradient is None:
             if index not in self._written:

@@ -43,7 +43,7 @@ def select_numbers(given: Mapping[Any, Any], subject: str) -> dict[str, float]:
     for key, item in given.items():
         number = _as_number(item)
         if number is None:
-            warn_once(f"{subject} {key!r}, which is no number, and is not kept: save it in trial.folder")
+            warn_once(f"{subject} {key!r}, which is not a number, and is not kept: save it in trial.folder")
         else:
             numbers[str(key)] = number
     return numbers

@@ -95,7 +95,7 @@ def _compare_ranks(endings: Sequence[RankEnding]) -> None:
             warn_once("only the reports of a block's first rank count, and another rank has made more: report on all")
         elif any(_differ(*pair) for pair in pairs):
             warn_once(
-                "the ranks of a block have different results, and only the first rank's count: join them with "
+                "the ranks of a block have different results, and only the first rank's count: combine them with "
                 "run.mean() or trial.comm, or report and return on the first rank alone"
             )
     if len(endings) > 1 and not any(ending.has_met for ending in endings):

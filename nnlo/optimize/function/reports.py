@@ -68,7 +68,7 @@ class Reports:
     def add(self, value: Any, step: int | None) -> None:
         """See `Trial.report`."""
         if step is not None and int(step) in self._steps:
-            warn_once("trial.report() is skipped for a step that has been reported before: count the steps on")
+            warn_once("trial.report() is skipped for a step that has been reported before: give each report a new step")
         elif not self.is_stopped:
             self.figures.append(read_figures(value, self._name, "trial.report() has got"))
             if step is not None:

@@ -83,7 +83,10 @@ class FunctionTrainer(TrialTrainer):
         if link is None:
             return None, None
         if len(endings[0].reported) > self.plan.pruner.epochs:
-            warn_once("a trial has made more reports than epochs= says, which ends no function: make the two agree")
+            warn_once(
+                "a trial has made more reports than epochs= says, and epochs= does not stop a function: make the two "
+                "agree"
+            )
         outcome = conclude(endings, link.verdict, replace(self.plan.objective, rank_by=assignment.rank_by))
         if outcome.status is not Status.RUNNING:
             report_status(has_saved=True)  # for a supervisor, this is progress

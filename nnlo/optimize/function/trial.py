@@ -46,7 +46,7 @@ class Trial:
         return f"Trial(number={self.number}, params={self.params})"
 
     def __getitem__(self, name: object) -> NoReturn:
-        raise OptionsError(f"the function gets a trial, and no dict: read trial.params[{name!r}]")
+        raise OptionsError(f"the function gets a trial, not a dict: read trial.params[{name!r}]")
 
     @property
     def comm(self) -> Any:

@@ -170,4 +170,4 @@ def pruner_of(text: str, epochs: int | None, trials: int, can_pause: bool = True
 def check_folds(pruner: str, folds: int) -> None:
     """Raises OptionsError for a pruner with cross-validation: it follows a single training per trial."""
     if folds > 1 and PRUNERS.canonical(pruner.partition(":")[0]) != "none":
-        raise OptionsError(f"--pruner {pruner} looks at one training a trial: drop it, or --n-fold")
+        raise OptionsError(f"--pruner {pruner} follows one training per trial: drop it, or --n-fold")

@@ -152,7 +152,9 @@ class PythonSearchConfig(SearchConfig):
         for name in self._given_space.names:
             if name in _OPTIMIZER_OPTIONS and name in self.source.parameters:
                 LOG.warning(
-                    "%s goes to build alone, and not to the optimizer: to search that, drop it from build", name
+                    "%s goes to build alone, and not to the optimizer: to search the optimizer's setting, drop it "
+                    "from build",
+                    name,
                 )
 
     def _make_source(self, keywords: Mapping[str, Any]) -> ModelSpec:

@@ -51,7 +51,7 @@ def run_python_search(
     if config.blocks is not None:
         config.device_options = assign_device(comm, config.blocks, config.devices, config.servers)
     if config.rank == 0 and config.search.n_fold > 1 and config.resolved.val_set is not None:
-        LOG.warning("n_fold divides train_data, and does not use val_data: drop that, or join the two")
+        LOG.warning("n_fold divides train_data, and does not use val_data: drop val_data, or add it to train_data")
     launch = partial(_launch, world, comm, config, plan, options)
     result = run_to_result(world, plan, launch, partial(_build_best_model, config), config.spell_as_given)
     if config.rank == 0:

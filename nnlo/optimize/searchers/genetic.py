@@ -42,7 +42,7 @@ class GeneticSearcher(Searcher):
     def __init__(self, space: Space, seed: int, iterations: int, *, population: int = 10) -> None:
         super().__init__(space, seed, iterations)
         if population < 2:
-            raise OptionsError(f"--ga-populations must be at least 2, for a child has two parents, not {population}")
+            raise OptionsError(f"--ga-populations must be at least 2, since a child has two parents, not {population}")
         self.population = population
         self._is_categorical = np.array([isinstance(dimension, Categorical) for dimension in space.dimensions])
         self._sizes = np.array(

@@ -69,7 +69,7 @@ def file_folds(files: Sequence[str], folds: int, seed: int) -> list[FileFold]:
     """Split the files at random into parts that differ by at most one file. Raises OptionsError for too few files."""
     if folds > len(files):
         raise OptionsError(
-            f"--n-fold {folds}: there are {len(files)} files in all, and each fold needs one: list more "
+            f"--n-fold {folds}: there are {len(files)} files in all, and each fold needs a file: list more "
             "files, or give --fold-by samples"
         )
     order = np.random.default_rng(seed).permutation(len(files))

@@ -65,5 +65,5 @@ def _log_dropped_spans(ranks: list[RankSpans]) -> list[RankSpans]:
     dropped = sum(rank.dropped for rank in ranks)
     if dropped:
         kept = max(len(rank.spans) for rank in ranks)
-        LOG.info("the timeline holds the newest %s spans of each rank: %s older ones were dropped", kept, dropped)
+        LOG.info("the timeline holds the newest %s spans of each rank: %s older spans were dropped", kept, dropped)
     return ranks

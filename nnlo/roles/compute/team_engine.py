@@ -36,8 +36,8 @@ from nnlo.tensors.staging import Staging
 from nnlo.training.job import Job
 
 _DIFFERENT_BATCHES = (
-    "generate_data() gave the ranks of one worker unlike batches: let its random choices come from torch's, numpy's or "
-    "Python's global generators, or drop --n-processes"
+    "generate_data() gave the ranks of one worker different batches: let its random choices come from torch's, "
+    "numpy's or Python's global generators, or drop --n-processes"
 )
 
 

@@ -47,8 +47,8 @@ class _AbsentState(defaultdict[Tensor, Any]):
 
     def refuse(self, *_: Any) -> NoReturn:
         raise TrainingError(
-            "manager.optimizer has only the settings in param_groups, not the state or the steps: change those in a "
-            "step hook, which the function in optimizer= registers"
+            "manager.optimizer has only the settings in param_groups, not the state or the steps: to change either, "
+            "register a step hook in the function that you give as optimizer="
         )
 
     clear = pop = popitem = __delitem__ = refuse
@@ -205,7 +205,9 @@ class TrainingController:
         names = self._job.validation_names if self._context.val_data else self._job.metric_names
         scores = [name for name in names if known_mode(name, measured) != "min"]
         if maximizes and not scores:
-            raise OptionsError("scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give one, as acc")
+            raise OptionsError(
+                "scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give a metric such as acc"
+            )
         name = scores[0] if maximizes else "loss"
         if self._context.val_data:
             name = f"val_{name}"
@@ -362,7 +364,7 @@ class TrainingController:
         if not all(isinstance(number, float) and 0 <= number < math.inf for number in numbers):
             fault = "only numbers can be changed, to values that are finite and not negative"
         elif self._job.torch_optimizer is None and name != "lr":
-            fault = "this --mode has no optimizer of torch's, so only lr can be changed"
+            fault = "this --mode has no torch optimizer, so only lr can be changed"
         elif self._job.torch_optimizer is None and math.isnan(self._job.algorithm.rate):
             fault = "this --mode has no learning rate"
         elif name == "momentum" and is_new and (is_shared or self._lr_samples()):
@@ -426,13 +428,13 @@ class TrainingController:
     def check_restored(self, state: Tree) -> None:
         """Raises OptionsError if a saved state would override what this job asks for."""
         if self.schedulers and state["scheduler"] is None:
-            LOG.warning("--restore: its run had no scheduler, so this one starts from its beginning")
+            LOG.warning("--restore: the saved run had no scheduler, so this run's scheduler starts from its beginning")
         is_manual = isinstance(self._context.optimized.optimizers, OptimizerSet)
         if is_manual and state["initial_lrs"] == self._first_rates:  # as 0.2.0 stored them
             return
         if state["groups"] and state["initial_lrs"] != [group["lr"] for group in self._initial]:
             raise OptionsError(
-                f"--restore: a scheduler or a callback of its run has changed the learning rate, which began at "
+                f"--restore: a scheduler or a callback of the saved run has changed the learning rate, which began at "
                 f"{state['initial_lrs'][0]:g}: give the same --lr, or start from its weights with --weights"
             )
 

@@ -153,8 +153,8 @@ class Buckets(Generic[T]):
         if self._queue.is_outdated:
             name = self.source.gradients.layout.parameters[index].name
             raise TrainingError(
-                f"the backward pass adds to the gradient of '{name}' in several steps, when it is on its way already: "
-                "give --bucket-mib 0"
+                f"the backward pass adds to the gradient of '{name}' in several steps, while that gradient is already "
+                "being sent: give --bucket-mib 0"
             )
 
     def _may_start(self) -> bool:

@@ -340,7 +340,10 @@ class ValidationScheduler:
         self._latest = (ended.samples, results)
         if not (self._warned or math.isfinite(validation["val_loss"])):
             self._warned = True
-            LOG.warning("val_loss is %g: if loss is not, look at the data with --check-data", validation["val_loss"])
+            LOG.warning(
+                "val_loss is %g: if the training loss is finite, check the data with --check-data",
+                validation["val_loss"],
+            )
         self._callbacks.on_test_end(validation)
 
     def _publish(self, entry: Entry | None) -> None:

@@ -26,7 +26,7 @@ class CheckpointArguments(Options):
     """Checkpoints"""
 
     checkpoint: Path | None = option(
-        None, help="folder for checkpoints; one is also saved at the end of the run", metavar="BASE"
+        None, help="folder for checkpoints; a checkpoint is also saved at the end of the run", metavar="BASE"
     )
     checkpoint_interval: int = option(5, help="epochs between two checkpoints", metavar="N", at_least=1)
     checkpoint_every: str | None = option(
@@ -42,8 +42,8 @@ class CheckpointArguments(Options):
     )
     restore: Path | None = option(
         None,
-        help="continue from the last checkpoint in this folder; auto: from the last one in --checkpoint, or start "
-        "a new run if there is none",
+        help="continue from the last checkpoint in this folder; auto: from the last checkpoint in --checkpoint, or "
+        "start a new run if there is none",
         metavar="BASE",
     )
 

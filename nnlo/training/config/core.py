@@ -71,15 +71,19 @@ class DataArguments(Options):
     )
     class_weights: tuple[str, ...] = option(
         (),
-        help="weights of the classes in the loss and the metrics: a number for each class, CLASS=WEIGHT for those "
-        "that are not 1, or balanced to give all classes of the training data the same total weight",
+        help="weights of the classes in the loss and the metrics: a number for each class, CLASS=WEIGHT for the "
+        "classes whose weight is not 1, or balanced to give all classes of the training data the same total weight",
         metavar="balanced|W0,W1,...",
     )
     ignore_label: int | None = option(
         None, help="leave labels of this value out of the loss and the metrics", metavar="N"
     )
     batch: int | Literal["all"] = option(
-        100, help="samples per batch and worker, or all: each step takes all training samples", metavar="N", at_least=1
+        100,
+        help="samples per batch and worker, or with --split-batches per global batch; all: each step takes all "
+        "training samples",
+        metavar="N",
+        at_least=1,
     )
     shuffle_buffer: int | None = option(
         None,
@@ -115,7 +119,7 @@ class TrainingArguments(Options):
     early_stopping: str | None = option(
         None,
         help="stop when a metric no longer improves, as metric,comparison,patience: 'val_loss,<,4' stops after 4 "
-        "validations without a new best, 'val_loss,~<,4' compares the mean of the last 4 with that of the 4 "
+        "validations without a new best, 'val_loss,~<,4' compares the mean of the last 4 with the mean of the 4 "
         "before",
         metavar="RULE",
     )
@@ -160,7 +164,7 @@ class OptimizerArguments(Options):
 
     optimizer: GivenOptimizer = option(
         "adam",
-        help="optimizer that updates the weights, on the master or, without one, on every worker; also muon, any "
+        help="optimizer that updates the weights, on the master or, without a master, on every worker; also muon, any "
         "other of torch.optim, or get_optimizer, which is the default if the model file has that function",
         choices=lambda: OPTIMIZERS,
         or_function=True,
@@ -187,7 +191,7 @@ class OptimizerArguments(Options):
         {}, help="other settings of the optimizer, as key=value,key=value or a JSON object", metavar="K=V,..."
     )
     fused: bool = option(
-        True, help="use torch's fused optimizer step; it is faster, and differs from the plain one in the last bits"
+        True, help="use torch's fused optimizer step; it is faster, and differs from the plain step in the last bits"
     )
 
 
@@ -203,8 +207,8 @@ class ScheduleArguments(Options):
     schedule_params: dict[str, Any] = option(
         {},
         help="parameters of the schedule, as key=value,key=value: every (epochs) and by (factor) for step; by for "
-        "exponential; end (final rate as a fraction of the initial one) for cosine, linear and log; by and patience "
-        "(epochs) for plateau",
+        "exponential; end (final learning rate as a fraction of its initial value) for cosine, linear and log; by and "
+        "patience (epochs) for plateau",
         metavar="K=V,...",
     )
     warmup: float = option(
@@ -215,9 +219,9 @@ class ScheduleArguments(Options):
     )
     scale: str | None = option(
         None,
-        help="auto: fit the learning rate, its warm-up and how updates are combined to the number of workers, from 3 "
-        "on; off: change nothing (default auto; a rate, a scheduler or get_optimizer is kept, and without --mode gets "
-        "synchronous steps)",
+        help="auto: fit the learning rate, its warm-up and how updates are combined to the number of workers, for 3 "
+        "workers or more; off: change nothing (default auto; your own learning rate, scheduler or get_optimizer is "
+        "kept, and without --mode gets synchronous steps)",
         choices=lambda: ("auto", "off"),
     )
     scheduler_interval: str = option(

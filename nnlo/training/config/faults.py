@@ -23,8 +23,8 @@ class FaultToleranceArguments(Options):
     )
     stall_timeout: float = option(
         1800.0,
-        help="seconds that a rank may take for one batch, and, but at least 10, for a batch of a validation or a step "
-        "of the set-up; after that it counts as dead; 0: no limit",
+        help="seconds that a rank may take for one batch before it counts as dead; a validation batch or a step of "
+        "the set-up gets the same time, but at least 10 seconds; 0: no limit",
         metavar="SECONDS",
         at_least=0,
     )

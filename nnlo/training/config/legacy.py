@@ -16,7 +16,7 @@ class LegacyArguments(Options):
     """Compatibility with NNLO"""
 
     backend: str = option(
-        "torch", help="has no effect: the model tells its framework", choices=lambda: ("torch", "keras")
+        "torch", help="has no effect: the framework follows from the model", choices=lambda: ("torch", "keras")
     )
     tf: bool = option(False, help="has no effect: every model runs on torch")
     thread_validation: bool = option(

@@ -60,7 +60,7 @@ class RanksArguments(Options):
     collective_backend: str = option(
         "auto",
         help="library that combines the workers' updates in allreduce, local and --exchange collective: torch is "
-        "torch.distributed on the workers' devices (NCCL, XCCL; gloo on CPUs), and auto takes it for GPUs where it can",
+        "torch.distributed on the workers' devices (NCCL, XCCL; gloo on CPUs), and auto uses it for GPUs where it can",
         choices=lambda: _COLLECTIVE_BACKENDS,
         metavar="BACKEND",
     )

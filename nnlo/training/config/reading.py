@@ -22,7 +22,8 @@ class DataLoadingArguments(Options):
     )
     label_columns: tuple[str, ...] | None = option(
         None,
-        help="column or columns that hold the labels, from the table of the features or that of --labels-name",
+        help="column or columns that hold the labels, from the table of the features or the table named by "
+        "--labels-name",
         metavar="NAMES",
     )
     sample_axis: str = option(

@@ -18,7 +18,8 @@ class TrackingArguments(Options):
 
     track: tuple[str, ...] = option(
         (),
-        help="record options, curves and final files in mlflow or wandb, which their own variables configure",
+        help="record options, curves and final files in mlflow or wandb, which are configured by their own "
+        "environment variables",
         metavar="TRACKER,...",
     )
 

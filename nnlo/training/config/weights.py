@@ -25,8 +25,8 @@ class WeightsArguments(Options):
     )
     evaluate: Path | None = option(
         None,
-        help="load these weights, or without FILE those of --restore, print their metrics on the validation data, "
-        "and exit",
+        help="load these weights, or without FILE the weights of --restore, print their metrics on the validation "
+        "data, and exit",
         metavar="FILE",
         as_switch=FROM_CHECKPOINT,
     )

@@ -59,10 +59,10 @@ def predict(flags):
 
 def test_other_model_params_are_refused_and_defaults_may_be_spelled_out(caplog):
     manager("--epochs 1").train()
-    with pytest.raises(OptionsError, match="had --model-params activation='ReLU', and this one has activation='Tanh'"):
+    with pytest.raises(OptionsError, match="had --model-params activation='ReLU', and this run has activation='Tanh'"):
         manager("--epochs 2 --model-params activation=Tanh").train()
     manager("--epochs 2 --model-params activation=ReLU", VirtualWorld(3)).train()
-    assert "its run had" not in caplog.text
+    assert "the saved run had" not in caplog.text
 
 
 @pytest.mark.parametrize("flags", ["--ema 0.5", "--mode allreduce --weights first.pt", "--mode dsgd"])
@@ -126,7 +126,7 @@ def fit(data, epochs, activation=nn.ReLU, **options):
 def test_other_samples_are_warned_of(kind, caplog):
     fit(KINDS[kind](X), 1)
     fit(KINDS[kind](X.clone()), 2)
-    assert "its run had" not in caplog.text
+    assert "the saved run had" not in caplog.text
     fit(KINDS[kind](X.flip(0)), 3)
     assert "other training data" in caplog.text
 
@@ -143,7 +143,7 @@ def test_a_script_says_that_it_resumes_unless_it_is_quiet(capsys, caplog):
 
 def test_fit_notices_the_layers_and_the_loss_but_no_augmentation(caplog):
     fit(Noisy(X, Y), 1, loss=nn.CrossEntropyLoss())
-    with pytest.raises(OptionsError, match=r"the layer ReLU\(\), and this one has Tanh\(\)"):
+    with pytest.raises(OptionsError, match=r"the layer ReLU\(\), and this run has Tanh\(\)"):
         fit(Noisy(X, Y), 2, nn.Tanh)
     fit(Noisy(X, Y), 2, loss=nn.CrossEntropyLoss(label_smoothing=0.1))
     assert "label_smoothing=0.1" in caplog.text
@@ -164,7 +164,7 @@ def test_a_loop_of_the_user_has_a_provenance_too(caplog):
 
     train(X, 1)
     train(X, 2)
-    assert "its run had" not in caplog.text
+    assert "the saved run had" not in caplog.text
     train(-X, 3)
     assert "other training data" in caplog.text
 

@@ -148,7 +148,7 @@ CHANGED: dict[str, tuple[dict[str, Any], dict[str, Any], str]] = {
 def test_what_the_state_would_not_fit_is_refused(what: str, tmp_path: Path) -> None:
     before, after, said = CHANGED[what]
     learn(5, algo_of(before), epochs=1, checkpoint=tmp_path)
-    with pytest.raises(OptionsError, match=f"its run had {said}"):
+    with pytest.raises(OptionsError, match=f"the saved run had {said}"):
         learn(5, algo_of(after), restore=tmp_path)
 
 

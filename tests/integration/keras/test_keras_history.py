@@ -109,4 +109,4 @@ def test_a_compiled_loss_that_is_no_mean_gets_a_warning(is_mean, caplog):
     model = keras.Sequential([keras.Input((3,)), *layers])
     model.compile("sgd", "mse" if is_mean else lambda labels, output: keras.ops.sum((labels - output) ** 2))
     nnlo.fit(model, (X, X), batch=8, epochs=1, synchronous=True, comm=VirtualWorld(3), verbose=False)
-    assert ("no mean over samples" in caplog.text) != is_mean
+    assert ("not a mean over samples" in caplog.text) != is_mean

@@ -285,7 +285,7 @@ def test_what_would_train_otherwise_is_refused():
         (make(), {"comm": VirtualWorld(3), **manual}, "one Keras model for several workers"),
         (OwnTest([keras.Input((5,)), layers.Dense(3)]), {"val_data": (X, ONE_HOT)}, "OwnTest.test_step would not"),
         (keras.Sequential([keras.Input((37,)), layers.Dense(3)]), {}, "expected .*37"),
-        (make(), {"metrics": [keras.metrics.Precision()]}, "is one of Keras"),
+        (make(), {"metrics": [keras.metrics.Precision()]}, "is a Keras metric"),
         (make(), {"callbacks": [keras.callbacks.EarlyStopping()]}, "val_loss is not measured"),
         (make(), {"callbacks": [keras.callbacks.ModelCheckpoint("a.keras", save_freq=2)]}, "save_freq"),
     ]:

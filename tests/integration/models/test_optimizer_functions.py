@@ -129,7 +129,7 @@ def test_one_optimizer_of_a_manual_step_has_a_scheduler():
         ({"monitor": "val/loss"}, {}, "'val/loss': choose one of loss, val_loss"),
         ({"intervall": "step"}, {}, "the key 'intervall'"),
         ({"interval": "batch"}, {}, "write 'epoch' or 'step'"),
-        ({}, {"lr": 0.3}, "set the rate in that function"),
+        ({}, {"lr": 0.3}, "set the learning rate in that function"),
         ({}, {"schedule": "plateau"}, "the run has another"),
     ],
 )

@@ -69,7 +69,7 @@ def test_a_manual_step_takes_a_list():
         ({"batch": 8}, "IterableDataset"),
         ({"lr": 0.1}, "drop `lr`"),
         ({"optimizer": "adam"}, "another optimizer"),
-        ({"optimizer": torch.optim.SGD([torch.zeros(1)]), "scheduler": None}, "no parameter of the model"),
+        ({"optimizer": torch.optim.SGD([torch.zeros(1)]), "scheduler": None}, "not a parameter of the model"),
     ],
 )
 def test_what_does_not_fit_is_refused(options, said):

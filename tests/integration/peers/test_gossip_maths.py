@@ -236,9 +236,9 @@ def test_choco_is_its_equation(codec: str) -> None:
 @pytest.mark.parametrize(
     ("mode", "options", "message"),
     [
-        ("dinno", {"graph": "one-peer-exponential"}, "leads one way"),
-        ("choco", {"graph": "one-peer-exponential"}, "leads one way"),
-        ("choco", {"compress": "powersgd"}, "summed on their way"),
+        ("dinno", {"graph": "one-peer-exponential"}, "is directed"),
+        ("choco", {"graph": "one-peer-exponential"}, "is directed"),
+        ("choco", {"compress": "powersgd"}, "summed in transit"),
         ("choco", {"compress": "sign", "error_feedback": True}, "--error-feedback does not apply to --mode choco"),
         ("dsgd", {"graph": "ring"}, "--graph: unknown value 'ring': choose one of"),
     ],

@@ -11,7 +11,7 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 
-WARNING = "the loss is no mean over samples"
+WARNING = "the loss is not a mean over samples"
 GENERATOR = torch.Generator().manual_seed(0)
 X = torch.randn(32, 4, generator=GENERATOR)
 Y = torch.randn(32, 4, generator=GENERATOR)

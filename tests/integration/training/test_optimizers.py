@@ -202,7 +202,7 @@ def test_a_model_files_optimizer_is_the_default(flags, rate, tmp_path, monkeypat
     [
         ("sparseadam", "takes dense gradients"),
         (lambda model: [Own(model.gate.parameters()), Own(model.experts.parameters())], "several optimizers"),
-        (lambda model: Own(Experts().parameters()), "no parameter of the model"),
+        (lambda model: Own(Experts().parameters()), "not a parameter of the model"),
         (lambda model: Own(model), "cannot be created"),
         (Own(Experts().parameters()), "must be a name, a class or a function"),
         ("get_optimizer", "the model has no get_optimizer"),

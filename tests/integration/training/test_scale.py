@@ -284,7 +284,7 @@ def test_a_resumed_run_keeps_the_workers_optimizer(mode: str, tmp_path: Path) ->
     assert learn(2, {"mode": mode}, epochs=2, restore=tmp_path / "new").history["scale"] == first
     anew = learn(2, {"mode": mode, "scale": "auto"}, epochs=2, restore=tmp_path / "new").history["scale"]
     assert anew["options"] and anew["options"].items() <= first["options"].items()
-    with pytest.raises(OptionsError, match=r"its run had --(worker-optimizer adam|gem-adaptive)"):
+    with pytest.raises(OptionsError, match=r"the saved run had --(worker-optimizer adam|gem-adaptive)"):
         learn(3, {"mode": mode, "scale": "off"}, epochs=2, restore=tmp_path / "new")
     learn(2, {"mode": mode}, checkpoint=tmp_path / "sgd")
     assert (

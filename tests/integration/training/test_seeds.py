@@ -39,7 +39,7 @@ def test_a_resumed_run_keeps_its_seed(train, tmp_path):
 def test_a_resumed_run_refuses_another_given_seed(tmp_path):
     torch.manual_seed(7)
     fit(checkpoint=tmp_path)
-    with pytest.raises(OptionsError, match="its run had seed=7"):
+    with pytest.raises(OptionsError, match="the saved run had seed=7"):
         fit(epochs=2, checkpoint=tmp_path, restore="auto", seed=8)
 
 

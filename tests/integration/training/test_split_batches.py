@@ -214,7 +214,7 @@ def test_data_that_cannot_be_cut_are_refused(data, batch, text):
 @pytest.mark.parametrize("splits", [False, True])
 def test_a_resumed_run_keeps_the_option(splits, tmp_path):
     fit(2, mode="allreduce", split_batches=splits, checkpoint=tmp_path)
-    with pytest.raises(OptionsError, match=f"its run had `split_batches`: {splits}"):
+    with pytest.raises(OptionsError, match=f"the saved run had `split_batches`: {splits}"):
         fit(2, mode="allreduce", split_batches=not splits, restore=tmp_path, epochs=3)
 
 

@@ -125,7 +125,7 @@ class Unlike(Shuffled):
 
 
 def test_generators_that_differ_within_a_team_end_the_job() -> None:
-    with pytest.raises(DataError, match=r"unlike batches.*numpy's or Python's"):
+    with pytest.raises(DataError, match=r"different batches.*numpy's or Python's"):
         trained(3, Unlike(None), workers=1, epochs=30)
 
 
@@ -141,7 +141,7 @@ class Half(Shuffled):
 
 
 def test_batches_of_unlike_sizes_within_a_team_end_the_job() -> None:
-    with pytest.raises(DataError, match="unlike batches"):
+    with pytest.raises(DataError, match="different batches"):
         trained(2, Half(None), workers=1, epochs=30)
 
 

@@ -154,7 +154,7 @@ def test_a_coin_saves_the_bit_of_zero(bits: int) -> None:
         ({"binning": "log"}, "--binning: unknown value 'log': choose one of lin, exp"),
         (
             {"num_bits": 9, "count_usages": True},
-            "--count-usages is for --num-bits 8 or less: drop it, or lower those",
+            "--count-usages is for --num-bits 8 or less: drop it, or lower --num-bits",
         ),
     ],
 )

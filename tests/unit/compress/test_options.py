@@ -57,7 +57,7 @@ def test_bad_settings_are_refused(options: type[DownpourOptions | AllreduceOptio
     ("text", "message"),
     [
         ("topk:ratio=0", "--compress-down topk:ratio=0: ratio must be above 0, not 0.0"),
-        ("powersgd", "--compress-down powersgd: its updates are summed on their way, as with --mode allreduce: choose"),
+        ("powersgd", "--compress-down powersgd: its updates are summed in transit, as with --mode allreduce: choose"),
         ("top", "--compress-down: unknown codec 'top': choose one of bf16, "),
     ],
 )
@@ -75,7 +75,7 @@ def test_an_unknown_codec_lists_the_known_ones(text: str) -> None:
 
 def test_sums_go_with_collectives_alone() -> None:
     assert AllreduceOptions(compress="powersgd:rank=2").codec == CodecSpec.of("powersgd:rank=2")
-    with pytest.raises(OptionsError, match=r"^--compress powersgd: its updates are summed on their way, as with"):
+    with pytest.raises(OptionsError, match=r"^--compress powersgd: its updates are summed in transit, as with"):
         DownpourOptions(compress="powersgd:rank=2")
 
 

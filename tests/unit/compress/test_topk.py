@@ -89,5 +89,5 @@ def test_values_come_before_indices_which_rise() -> None:
 
 def test_more_elements_than_int32_can_index_are_refused() -> None:
     layout = Layout(torch.float32, (TensorSlot("w", (2**31,), 0),), (), (), "")
-    with pytest.raises(OptionsError, match="2147483648 parameters are more than its indices of 32 bits can tell"):
+    with pytest.raises(OptionsError, match="2147483648 parameters are more than its 32-bit indices can address"):
         Topk(TopkOptions(), layout)

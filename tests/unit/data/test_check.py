@@ -181,7 +181,12 @@ def test_labels_outside_the_classes_are_reported_by_file_and_row(three_classes, 
 @pytest.mark.parametrize(
     ("loss", "outputs", "labels", "told"),
     [
-        ("binary_crossentropy", 1, [0, 1, 1, -1], "row 3: labels hold -1, binary_crossentropy wants 0 to 1"),
+        (
+            "binary_crossentropy",
+            1,
+            [0, 1, 1, -1],
+            "row 3: labels hold -1, binary_crossentropy needs values from 0 to 1",
+        ),
         ("categorical_crossentropy", 3, [0.0, 1.0, 1.5], "row 2: labels hold 1.5, the model has the classes 0 to 2"),
     ],
 )
@@ -269,7 +274,7 @@ def test_a_generator_that_all_take_in_turn_is_run_once():
 
 def test_a_generator_of_what_is_no_batch():
     report = check_generator(Batches([(np.zeros((2, 1)), np.zeros(2)), (np.zeros((2, 3)), np.zeros(2))]))
-    assert report.has_errors and "form float (3), float () after such of form float (1), float ()" in str(report)
+    assert report.has_errors and "form float (3), float () after samples of form float (1), float ()" in str(report)
 
 
 def test_ranks_with_other_lists_are_refused():
@@ -283,7 +288,9 @@ def test_ranks_with_other_lists_are_refused():
 
     ranks(["/a/x.h5", "/a/y.h5"], ["/b/x.h5", "/b/y.h5"])
     for other in (["/a/y.h5", "/a/x.h5"], ["/a/x.h5"]):
-        with pytest.raises(DataError, match=r"--train-data: rank 2 has a list of \d files, and not that of rank 0"):
+        with pytest.raises(
+            DataError, match=r"--train-data: rank 2 has a list of \d files, which differs from the list of rank 0"
+        ):
             ranks(["/a/x.h5", "/a/y.h5"], ["/a/x.h5", "/a/y.h5"], other)
 
 

@@ -57,13 +57,13 @@ def test_names_in_any_script_and_with_odd_breaks(folder, monkeypatch):
 
 @pytest.mark.parametrize("content", [b"", b"\n \r\n", b"# nothing\n"])
 def test_an_empty_list(folder, content):
-    with pytest.raises(DataError, match=r"^--train-data .*x\.list: the list is empty: write one path a line$"):
+    with pytest.raises(DataError, match=r"^--train-data .*x\.list: the list is empty: write one path per line$"):
         listed(folder, content)
 
 
 @pytest.mark.parametrize("content", [b"\x89PNG\r\n\x1a\n\0\0", b"a\0b.h5\n", b"\xff\xfe\n"])
 def test_a_list_that_is_no_text(folder, content):
-    with pytest.raises(DataError, match=r"^--train-data .*: not a text file: give an HDF5 file, .* one path a line$"):
+    with pytest.raises(DataError, match=r"^--train-data .*: not a text file: give an HDF5 file, .* one path per line$"):
         listed(folder, content)
 
 
@@ -137,7 +137,7 @@ def test_a_list_from_a_pipe(folder):
         ("nowhere", "--train-data nowhere: No such file or directory: give an HDF5 file"),
         ("*.hdf", r"no file matches '\*\.hdf'"),
         ("c.h5,gone.h5", "no file matches 'gone.h5'"),
-        ("..", r"no HDF5 file in '\.\.': for those in subfolders"),
+        ("..", r"no HDF5 file in '\.\.': for files in subfolders"),
     ],
 )
 def test_nothing_to_read(folder, source, message):

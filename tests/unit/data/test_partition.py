@@ -146,7 +146,9 @@ def test_some_classes_only() -> None:
     inner = select_classes(data, data.index, "3,4")
     parts = DataSplit.of("label").parts(data, inner, 2, seed=0)
     assert [set(labels_in(data, part)) for part in parts] == [{3}, {4}]
-    with pytest.raises(DataError, match=r"--classes 11-12: none of 600 samples is of these: name others"):
+    with pytest.raises(
+        DataError, match=r"--classes 11-12: none of 600 samples is in these classes: name other classes"
+    ):
         select_classes(data, data.index, "11-12")
 
 

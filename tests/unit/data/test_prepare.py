@@ -304,8 +304,8 @@ GOOD = idx(np.zeros((2, 3), np.uint8))
         (b"\x89PNG1234", "not an IDX file"),
         (b"\0\0\x0d" + GOOD[3:], "not an IDX file of bytes"),
         (GOOD[:7], "7 bytes where"),
-        (GOOD[:-1], "17 bytes where its header tells of 18"),
-        (GOOD + b"x", "19 bytes where its header tells of 18"),
+        (GOOD[:-1], "17 bytes where its header states 18"),
+        (GOOD + b"x", "19 bytes where its header states 18"),
         (b"\0\0\x08\0", "bytes where"),
     ],
 )

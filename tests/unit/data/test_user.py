@@ -264,7 +264,12 @@ class Neither(nnlo.Data):
         (Loads(4), {"files": ["0:1", "1:2"]}, DataError, "there are 2 samples, fewer than the 3 workers"),
         (Loads(4), {"files": FILES, "val": ["3:3"]}, DataError, "--val-data: the files hold no sample"),
         (Loads(4), {"files": FILES, "val_data": Empty(1)}, DataError, "Empty yields no sample to validate on"),
-        (ReadsFiles(4), {"files": FILES[:2]}, DataError, "worker 3 of 3 has no file: list at least one file a worker"),
+        (
+            ReadsFiles(4),
+            {"files": FILES[:2]},
+            DataError,
+            "worker 3 of 3 has no file: list at least one file per worker",
+        ),
         (Empty(1), {}, DataError, r"generate_data\(\) of Empty yields no sample: it must yield"),
         (Nothing(1), {}, DataError, "of Nothing yields no sample"),
         (Neither(1), {"files": FILES}, OptionsError, "Neither overrides neither load_data nor generate_data"),

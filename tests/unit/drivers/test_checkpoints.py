@@ -94,15 +94,15 @@ def test_a_training_that_is_done_ends_well_and_says_so(capsys: pytest.CaptureFix
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        ("--batch 20", "--restore cp: its run had --batch 10, and this one has --batch 20: give the same"),
-        ("--seed 4", "its run had --seed 3, and this one has --seed 4"),
-        ("--mode easgd", "its run had --mode downpour, and this one has --mode easgd"),
-        ("--compress fp16", "its run had --compress none, and this one has --compress fp16"),
-        ("--amp bf16", "its run had --amp None, and this one has --amp bfloat16"),
-        ("--synchronous", "its run had synchronous: False, and this one has synchronous: True"),
-        ("--optimizer adagrad", "its run had --optimizer adam, and this one has --optimizer adagrad"),
-        ("--model-params inputs=8,hidden=5,classes=4", "its run trained another model: give the same"),
-        ("--train-data val.list", "its run had 60 training samples, and this one has 20 training samples"),
+        ("--batch 20", "--restore cp: the saved run had --batch 10, and this run has --batch 20: give the same"),
+        ("--seed 4", "the saved run had --seed 3, and this run has --seed 4"),
+        ("--mode easgd", "the saved run had --mode downpour, and this run has --mode easgd"),
+        ("--compress fp16", "the saved run had --compress none, and this run has --compress fp16"),
+        ("--amp bf16", "the saved run had --amp None, and this run has --amp bfloat16"),
+        ("--synchronous", "the saved run had synchronous: False, and this run has synchronous: True"),
+        ("--optimizer adagrad", "the saved run had --optimizer adam, and this run has --optimizer adagrad"),
+        ("--model-params inputs=8,hidden=5,classes=4", "the saved run trained another model: give the same"),
+        ("--train-data val.list", "the saved run had 60 training samples, and this run has 20 training samples"),
     ],
 )
 def test_a_job_does_not_resume_from_another_one(

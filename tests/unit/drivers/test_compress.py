@@ -38,7 +38,7 @@ def test_codec_and_feedback_change_what_comes_out() -> None:
         ),
         (
             "--compress powersgd:rank=1",
-            "--compress powersgd: its updates are summed on their way, as with --mode allreduce: choose another codec",
+            "--compress powersgd: its updates are summed in transit, as with --mode allreduce: choose another codec",
         ),
         ("--error-feedback", "--error-feedback has no effect without --compress: name a codec, or drop it"),
     ],

@@ -102,7 +102,7 @@ TEXT = yaml.safe_dump(published(), sort_keys=False)
         ),
         ("num_filters: 3", "num_filters: 3\n    depth: 2", "unknown setting 'depth': there are num_filters"),
         ("train_solo: false", "train_solo: false\n    rate: 2", "unknown setting 'rate': there are train_solo"),
-        ("problem_name: dsgt", "problem_name: dinno", "the run 'dinno' has the name of another one"),
+        ("problem_name: dsgt", "problem_name: dinno", "the run 'dinno' has the name of another run"),
         ("  loss: NLL", "  loss: NLL\n  seed: x", "line 8: --seed must be a whole number, not 'x'"),
     ],
 )
@@ -116,7 +116,7 @@ def test_an_error_names_the_line_of_their_file(tmp_path: Path, old: str, new: st
 @pytest.mark.parametrize(
     ("content", "complaint"),
     [
-        ({"experiment": {}, "problem_configs": {}}, "problem_configs: no problem in it"),
+        ({"experiment": {}, "problem_configs": {}}, "problem_configs: it is empty"),
         ({"experiment": {}, "problem_configs": []}, "problem_configs: expected settings by name"),
         ({"problem_configs": {"a": {}}}, "experiment: expected settings by name"),
         ({"experiment": {}, "problem_configs": {"a": {"train_batch_size": 2}}}, "a: no optimizer_config"),

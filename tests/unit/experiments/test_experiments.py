@@ -207,8 +207,8 @@ def test_numbers_as_people_write_them(tmp_path: Path) -> None:
         ("runs:\n  - name: a\n    epochs: 0\n", 3, "--epochs must be at least 1"),
         ("runs:\n  - name: a\n    lr: []\n", 3, "lr: an empty list stands for no run"),
         ("runs:\n  - name: a\n    mode: dsgdd\n", 3, "--mode: unknown value 'dsgdd': choose one of"),
-        ("runs:\n  - name: a b\n  - name: a b\n", 3, "the run 'a b' has the name of another one"),
-        ("experiment: {solo: true}\nruns: [{name: each alone}]", 2, "the name of one that 'solo' adds"),
+        ("runs:\n  - name: a b\n  - name: a b\n", 3, "the run 'a b' has the name of another run"),
+        ("experiment: {solo: true}\nruns: [{name: each alone}]", 2, "the name of a run that 'solo' adds"),
         ("experiment: {solo: true}\nruns:\n- {name: a}\n- {name: b, model: big}", 4, "run 'b': unknown model 'big'"),
         ("experiment:\n  rho: 1\nruns: [{name: a, mode: dsgt}]", 2, "rho is read by no run here, but by mode dinno"),
         ("runs:\n- name: a\n  mode: [dsgt, dsgd]\n  rho: 1", 4, "rho is read by no run here, but by mode dinno: drop"),
@@ -328,7 +328,7 @@ def test_a_result_goes_through_its_file(tmp_path: Path) -> None:
     assert "NaN" not in (tmp_path / "one.json").read_text()
     assert read_result(tmp_path / "one.json") == result(points=[{"samples": 1, "val_loss": None}])
     (tmp_path / "torn.json").write_text("{")
-    with pytest.raises(DataError, match=r"torn\.json: is no result of a run"):
+    with pytest.raises(DataError, match=r"torn\.json: is not the result of a run"):
         read_result(tmp_path / "torn.json")
 
 
@@ -572,7 +572,7 @@ def test_an_experiment_on_the_virtual_clock(tmp_path: Path, capsys: pytest.Captu
         ([tmp_path], "holds no results of runs"),
         ([folder, "--metric", "f1"], "--metric f1: the runs have val_loss, val_acc"),
         ([folder, "--only", "z"], "--only z: no run has such a name"),
-        ([folder, "--x", "hours"], "--x: unknown value 'hours': choose of epochs, rounds, seconds, bytes"),
+        ([folder, "--x", "hours"], "--x: unknown value 'hours': choose from epochs, rounds, seconds, bytes"),
         ([folder, "--output", picture], "already there"),
         ([], "name the folder of an experiment"),
     ):
@@ -670,7 +670,7 @@ WHEEL, RHO, SPLIT, HIDDEN = (
         (
             SMALL.replace("mode: downpour", "n_masters: 3"),
             ["--virtual"],
-            "line 12: run 'server': 3 workers cannot be divided equally among 2 masters: change one",
+            "line 12: run 'server': 3 workers cannot be divided equally among 2 masters: change either number",
         ),
         (SMALL.replace("seed: 4", "show: [f1]"), ["--virtual"], "line 7: show: no run has 'f1': there are consensus, "),
     ],

@@ -81,7 +81,7 @@ def test_real_and_virtual_seconds_do_not_share_an_axis(tmp_path: Path, capsys: p
     words_given = [*map(str, folders), "--output", str(tmp_path / "a.svg")]
     with pytest.raises(SystemExit):
         PlotResults.main([*words_given, "--x", "seconds"])
-    assert "--x seconds: some runs have those of the virtual clock, others real ones: give --x epochs,rounds,bytes" in (
+    assert "--x seconds: some runs have virtual times, others real times: give --x epochs,rounds,bytes" in (
         capsys.readouterr().err
     )
     with pytest.raises(SystemExit):

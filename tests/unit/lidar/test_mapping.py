@@ -76,7 +76,7 @@ def test_refusals(tmp_path: Path, runs: str, complaint: str) -> None:
 
 
 def test_what_is_missing(tmp_path: Path) -> None:
-    with pytest.raises(OptionsError, match="drop plan for a generated one"):
+    with pytest.raises(OptionsError, match="drop plan for a generated plan"):
         planner_of(tmp_path, "- {name: a}", SMALL.replace("robots: 3", "plan: absent.png"))
     with pytest.raises(OptionsError, match="radio_range applies only to lidar's robots"):
         planner_of(tmp_path, "- {name: a, mode: dsgd, workers: 2, radio_range: 3}", "runs:\n")

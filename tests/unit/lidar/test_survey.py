@@ -61,8 +61,8 @@ def test_the_density_is_a_bicubic_spline_of_the_picture(tmp_path: Path) -> None:
     points = rng.uniform(-8, 8, (50, 2))
     assert FloorPlan.read(tmp_path / "plan.png").density(points) == pytest.approx(spline.ev(*points.T), abs=1e-5)
     assert FloorPlan(np.zeros((10, 12)), border=2).pixels.sum() == 10 * 12 - 6 * 8
-    (tmp_path / "text.png").write_text("no picture")
-    with pytest.raises(DataError, match="is no picture"):
+    (tmp_path / "text.png").write_text("not a picture")
+    with pytest.raises(DataError, match="is not a picture"):
         FloorPlan.read(tmp_path / "text.png")
 
 

@@ -76,7 +76,7 @@ def test_mistakes_are_named_before_any_step(text):
 def test_a_sharded_checkpoint_needs_a_sharded_model(tmp_path):
     with running(checkpoint=tmp_path) as run:
         sharded.train(run, "fsdp")
-    with pytest.raises(OptionsError, match="its run had fully_shard"), running(restore=tmp_path) as run:
+    with pytest.raises(OptionsError, match="the saved run had fully_shard"), running(restore=tmp_path) as run:
         sharded.train(run, "plain")
 
 

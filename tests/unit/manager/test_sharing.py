@@ -55,5 +55,5 @@ def test_a_model_arrives_in_place_and_in_pieces(monkeypatch):
 
 
 def test_a_model_of_another_shape_is_refused():
-    with pytest.raises(OptionsError, match="differs from that of rank 0"):
+    with pytest.raises(OptionsError, match="differs from the model of rank 0"):
         broadcast([nn.Linear(2, 3), nn.Linear(2, 4)])

@@ -217,7 +217,7 @@ def test_weights_without_a_mean_are_refused(weights, message):
 def test_validation_data_cannot_have_other_weights(files):
     with pytest.raises(OptionsError, match="only one of data and val_data has sample weights"):
         manager_of(files, val_data=H5Data(5))
-    with pytest.raises(OptionsError, match="the ignore_label of data holds for validation too"):
+    with pytest.raises(OptionsError, match="the ignore_label of data applies to validation too"):
         manager_of(files, val_data=H5Data(5, sample_weights_name="w", ignore_label=3))
 
 

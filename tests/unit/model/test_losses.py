@@ -141,7 +141,9 @@ def test_hinge_takes_labels_of_minus_one_too():
 @pytest.mark.parametrize("name", ["binary_crossentropy", "BCEWithLogits", "MultiLabelSoftMargin"])
 @pytest.mark.parametrize(("labels", "value"), [([0, 1, -1], "-1"), ([0.5, 1.5, 0.0], "1.5"), ([1, 2, 2], "2")])
 def test_binary_labels_are_from_0_to_1_in_every_batch(name, labels, value):
-    with pytest.raises(OptionsError, match=rf"^labels hold {value}, {name}\w* wants 0 to 1; .*--check-data names"):
+    with pytest.raises(
+        OptionsError, match=rf"^labels hold {value}, {name}\w* needs values from 0 to 1; .*--check-data names"
+    ):
         get_loss(name)(torch.zeros(3, 1), torch.tensor(labels))
 
 

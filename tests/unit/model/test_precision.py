@@ -150,7 +150,9 @@ def test_a_model_that_cannot_use_amp_is_refused_before_training() -> None:
                 raise RuntimeError("not implemented for 'Half'")
             return self.inner(x)
 
-    with pytest.raises(OptionsError, match=r"--amp: torch cannot compute this model so \(not implemented for 'Half'\)"):
+    with pytest.raises(
+        OptionsError, match=r"--amp: torch cannot compute this model in this precision \(not implemented for 'Half'\)"
+    ):
         check_amp(GradientStep(NoHalf(), CE, amp=torch.float16), *batch())
 
 

@@ -193,7 +193,7 @@ def test_missing_file_is_named(folder):
 def test_a_file_that_is_no_python_source(folder, monkeypatch):
     monkeypatch.setattr(sys.modules["__main__"], "__file__", "TrainingDriver", raising=False)  # xdist's has none
     (folder / "own.txt").write_text("hello")
-    assert "own.txt' is no Python source" in refusal(load_model, folder / "own.txt")
+    assert "own.txt' is not Python source" in refusal(load_model, folder / "own.txt")
 
 
 @pytest.mark.parametrize(

@@ -219,7 +219,12 @@ X = torch.zeros(2, 6)
         (3, torch.tensor([0, 3]), "categorical_crossentropy", "labels hold 3, the model has the classes 0 to 2; "),
         (3, torch.tensor([0, -100]), "CrossEntropy", "labels hold -100, the model has the classes 0 to 2; "),
         (3, torch.tensor([0.0, 1.5]), "CrossEntropy", "labels hold 1.5, the model has the classes 0 to 2; "),
-        (1, torch.tensor([1, 2]), "binary_crossentropy", "labels hold 2, binary_crossentropy wants 0 to 1; "),
+        (
+            1,
+            torch.tensor([1, 2]),
+            "binary_crossentropy",
+            "labels hold 2, binary_crossentropy needs values from 0 to 1; ",
+        ),
         (3, torch.ones(2, 3), "sparse_categorical_crossentropy", "labels (2, 3) are not one-hot: "),
     ],
 )
@@ -234,7 +239,7 @@ def test_top5_of_five_classes_is_refused():
     labels, metrics = torch.tensor([0, 1]), [get_metric("top5")]
     check_fit(nn.Linear(6, 6), X, labels, CE, metrics)
     message = refusal(nn.Linear(6, 5), X, labels, CE, metrics)
-    said = "of 5 classes, the right one is always among the best 5"
+    said = "of 5 classes, the right class is always among the best 5"
     others = "acc, auc, binary_acc, f1, mae, mse or module:function"
     assert message == f"{said}; choose other --metrics: {others} (metric 'top5')"
 

@@ -221,7 +221,10 @@ def test_the_exported_model_is_among_the_files(folder: Path, capsys: pytest.Capt
         ([*DATA, "--weights", "gone.pt"], "weights file 'gone.pt' is not there: give a .safetensors or .pt file"),
         ([*DATA, "--weights", "w.pt", "--model-params", "inputs=8,hidden=5,classes=4"], "1.weight is (4, 8) there, (5"),
         ([*DATA, "--weights", "w.pt", "--model-params", "inputs=8,hidden=5,classes=4"], "or the --model-params that"),
-        ([*DATA, "--weights", "a.h5"], "'a.h5' is no .safetensors or .pt file of weights: give one (--weights, --ev"),
+        (
+            [*DATA, "--weights", "a.h5"],
+            "'a.h5' is not a .safetensors or .pt file of weights: give such a file (--weights, --ev",
+        ),
         (["--evaluate", "gone.pt", "--val-data", "val.list"], "weights file 'gone.pt' is not there"),
         (["--evaluate", "w.pt", "--val-data", "gone.list"], "--val-data gone.list"),
         (["--evaluate", "w.pt", *DATA], "there is nothing to evaluate on: name a list of files (--val-data)"),

@@ -263,7 +263,7 @@ def test_groups_skip_frozen_parameters_and_merge_adjacent_ranges() -> None:
         (lambda m: {"params": m.parameters()}, "must return a list of dictionaries"),
         (lambda m: 3, "must return a list of dictionaries"),
         (lambda m: [{"lr": 1.0}], "must return a list of dictionaries"),
-        (lambda m: [{"params": [nn.Parameter(torch.ones(2))]}], "no parameter of the model"),
+        (lambda m: [{"params": [nn.Parameter(torch.ones(2))]}], "not a parameter of the model"),
         (lambda m: [{"params": m[0].weight}, {"params": m.parameters()}], "is in two groups"),
     ],
 )

@@ -163,7 +163,7 @@ def test_two_are_a_population_and_one_is_none() -> None:
     assert all(
         MIXED.check(point) is None for point in points(search(GeneticSearcher(MIXED, 1, 10, population=2), cost, 20))
     )
-    with pytest.raises(OptionsError, match="--ga-populations must be at least 2, for a child has two parents, not 1"):
+    with pytest.raises(OptionsError, match="--ga-populations must be at least 2, since a child has two parents, not 1"):
         GeneticSearcher(SQUARE, 0, 10, population=1)
 
 

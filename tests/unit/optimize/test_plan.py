@@ -203,7 +203,7 @@ def test_paused_trials_need_a_folder(tmp_path: Path) -> None:
 
 def test_a_program_cannot_prune_folds_either() -> None:
     comm = SimpleNamespace(size=5)
-    with pytest.raises(OptionsError, match="--pruner asha looks at one training a trial: drop it, or --n-fold"):
+    with pytest.raises(OptionsError, match="--pruner asha follows one training per trial: drop it, or --n-fold"):
         optimize(comm, pytest.fail, {"x": [1, 2]}, pruner="asha", folds=2)
 
 

@@ -77,7 +77,7 @@ def test_a_json_file(tmp_path: Path) -> None:
         ("k: [1, 2, 1]", "k: the choices 1 and 1 are the same: drop one"),
         ("k: [[1, .inf]]", "k: a choice must be a finite number"),
         ("k: {min: 3}", "as a constant, put a dict into a list of one"),
-        ("1st: [1, 2]", "'1st' is no name of a parameter"),
+        ("1st: [1, 2]", "'1st' is not a valid parameter name"),
         ("k: [1]\nk: [2]", "'k' comes twice"),
         ("k: {low: 1, low: 2, high: 3}", "'low' comes twice"),
         ("a-b: [1]\na_b: [2]", "a_b is there twice"),
@@ -142,8 +142,8 @@ def test_ready_made_models_have_a_space(name: str) -> None:
     ("given", "said"),
     [
         ([], "nothing to search"),
-        (["dimension"], "'dimension' is no dimension: write skopt.space.Real(low, high, name='...')"),
-        ([(1, 5)], "(1, 5) is no dimension"),
+        (["dimension"], "'dimension' is not a dimension: write skopt.space.Real(low, high, name='...')"),
+        ([(1, 5)], "(1, 5) is not a dimension"),
         ([skopt.Real(0, 1)], "Real(low=0, high=1, prior='uniform', transform='identity') has no name: add name="),
         ([skopt.Integer(0, 3, name="k"), skopt.Real(0, 1, name="k")], "k is there twice"),
         ([skopt.Categorical([1, 2], prior=[0.1, 0.9], name="k")], "k: all choices are equally likely here: drop prior"),
@@ -163,5 +163,5 @@ def test_a_constant_is_the_only_choice(value: Any) -> None:
 
 @pytest.mark.parametrize("value", [{1, 2}, iter([1, 2]), skopt.Real(0, 1)], ids=["set", "iterator", "distribution"])
 def test_what_may_mean_several_values_is_no_constant(value: Any) -> None:
-    with pytest.raises(OptionsError, match="is no range: write"):
+    with pytest.raises(OptionsError, match="is not a range: write"):
         as_space({"k": value})

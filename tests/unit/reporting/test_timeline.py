@@ -165,7 +165,7 @@ def test_the_newest_spans_are_kept_and_the_loss_is_reported(
         of_rank = [span for span in everything if span["pid"] == rank]
         assert [span for span in kept if span["pid"] == rank] == of_rank[-20:]
         assert document["otherData"]["dropped_spans"][str(rank)] == len(of_rank) - 20 > 0
-    assert len([line for line in lines if "older ones were dropped" in line]) == 1
+    assert len([line for line in lines if "older spans were dropped" in line]) == 1
 
 
 def test_many_ranks_share_what_a_file_may_hold() -> None:

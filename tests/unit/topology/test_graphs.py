@@ -153,9 +153,13 @@ def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
     ("graph", "nodes", "complaint"),
     [
         ("wheel", 3, "--graph wheel needs at least 4 nodes, not 3: start more ranks, or choose cycle"),
-        ("grid", 7, "7 nodes make none: take 6 or 8 workers"),
-        ("torus", 10, "--graph torus needs a rectangle of 3 by 3 nodes or more, and 10 nodes make none: take 9 or 12"),
-        ("torus", 2, "take 9 workers"),
+        ("grid", 7, "7 nodes do not form one: start 6 or 8 workers"),
+        (
+            "torus",
+            10,
+            "--graph torus needs a rectangle of 3 by 3 nodes or more, and 10 nodes do not form one: start 9 or 12",
+        ),
+        ("torus", 2, "start 9 workers"),
     ],
 )
 def test_numbers_of_nodes_that_a_graph_cannot_have(graph: str, nodes: int, complaint: str) -> None:
