@@ -42,8 +42,8 @@ class CheckpointArguments(Options):
     )
     restore: Path | None = option(
         None,
-        help="continue from the last checkpoint in this folder; auto: from the last checkpoint in --checkpoint, or "
-        "start a new run if there is none",
+        help="continue from the last checkpoint in this folder; auto: use the folder of --checkpoint, and start a new "
+        "run if it has none",
         metavar="BASE",
     )
 

@@ -102,7 +102,7 @@ class DataArguments(Options):
 class TrainingArguments(Options):
     """Training"""
 
-    epochs: int = option(10, help="number of passes over the training data", metavar="N", at_least=1)
+    epochs: int = option(10, help="passes over the training data", metavar="N", at_least=1)
     rounds: int | None = option(
         None,
         help="train for this number of weight updates instead of --epochs; in modes without a master, for this "
