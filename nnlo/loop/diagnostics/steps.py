@@ -11,7 +11,7 @@ from nnlo.loop.handover import Stage
 from nnlo.loop.logs import VALIDATION_PREFIX
 from nnlo.loop.progress import Progress
 from nnlo.loop.roles.setup import Length
-from nnlo.reporting.tracking.client import find_open_run
+from nnlo.reporting.tracking.client import has_open_run
 from nnlo.torch_compat import has_scheduler
 
 #: So many steps in a row show that the script does something in every step.
@@ -46,7 +46,7 @@ class StepWarnings:
             check = check_schedulers(self._state, length, roles.epoch_steps, sharers, roles.claims is None)
             driver.at_end.enter_context(check)
         for tracker in self._options.get("track", ()):
-            if driver.has_remote_server and find_open_run(tracker):
+            if driver.has_remote_server and has_open_run(tracker):
                 self._warn(
                     f"track='{tracker}' records on the parameter server, and so not in the run that this worker has "
                     "opened: for one run, drop track, or choose a mode without a server"

@@ -9,11 +9,11 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from nnlo.errors import OptionsError
 from nnlo.reporting.loggers.base import LogFile
-from nnlo.storage.io.atomic import catch_write_errors
+from nnlo.reporting.tracking.guard import TrackerGuard
 from nnlo.storage.io.files import file_stem
 from nnlo.training.callbacks import Logs
+from nnlo.training.config.tracking import require_tracker
 from nnlo.training.output_callback import OutputCallback
 from nnlo.training.recorder import split_metrics
 
@@ -36,13 +36,14 @@ class TensorBoard(OutputCallback):
         self._log: LogFile | None = None
 
     def check(self, measured: Collection[str]) -> None:
-        _import_event_classes()
+        require_tracker("tensorboard", "--tensorboard")
         files = self.manager.files
         self.path = self.log_dir / (files.stem if files else file_stem(self.manager.job.builder.name, None))
         self.reserve_path(self.path, f"--tensorboard {self.log_dir}", "give another --trial-name")
 
     def on_train_begin(self, logs: Logs) -> None:
-        with catch_write_errors(self.path):
+        self._guard = TrackerGuard("--tensorboard")
+        with self._guard:
             for old in self.path.glob("events.out.tfevents.*"):
                 old.unlink()
         self._log = LogFile(self.path / f"events.out.tfevents.{time.time():.0f}.{socket.gethostname()}.{os.getpid()}")
@@ -79,20 +80,14 @@ class TensorBoard(OutputCallback):
         self._add_event(step=step, summary={"value": values})
 
     def _add_event(self, **content: Any) -> None:
-        event, writer = _import_event_classes()
-        writer(self._log).write(event(wall_time=time.time(), **content).SerializeToString())
+        with self._guard:
+            from tensorboard.compat.proto.event_pb2 import Event
+            from tensorboard.summary.writer.record_writer import RecordWriter
+
+            RecordWriter(self._log).write(Event(wall_time=time.time(), **content).SerializeToString())
 
     def close(self) -> None:
         if self._log is not None:
-            self._log.close()
+            with self._guard:
+                self._log.close()
             self._log = None
-
-
-def _import_event_classes() -> tuple[Any, Any]:
-    """TensorBoard's classes `Event` and `RecordWriter`. Raises OptionsError if the package is not installed."""
-    try:
-        from tensorboard.compat.proto.event_pb2 import Event
-        from tensorboard.summary.writer.record_writer import RecordWriter
-    except ImportError:
-        raise OptionsError("--tensorboard needs tensorboard: pip install tensorboard, or drop the flag") from None
-    return Event, RecordWriter

@@ -18,6 +18,7 @@ from typing import Any
 
 from nnlo.logs import LOG
 from nnlo.reporting.tracking import sender
+from nnlo.reporting.tracking.guard import TrackerGuard
 from nnlo.reporting.tracking.held_curves import HeldCurves
 from nnlo.reporting.tracking.outbox import Outbox
 from nnlo.reporting.tracking.trackers import RunDescription
@@ -56,31 +57,34 @@ def start_sender(outbox: Outbox, job: int | None = None, borrowed: str | None = 
 
 
 class SenderProcess:
-    """The sender of one tracker, and the file that it reads. Raises OSError if it cannot be started."""
+    """The sender of one tracker, and the file that it reads. Without `start`, the file stays for `nnlo send`."""
 
-    def __init__(self, tracker: str, ledger: Path | None) -> None:
+    def __init__(self, tracker: str, ledger: Path | None, guard: TrackerGuard) -> None:
         self.tracker = tracker
-        self.borrowed = find_open_run(tracker)
+        self.guard = guard
         self._is_in_trouble = False
-        self._has_warned = False
         self._is_warning_current = False
         self._unwritten = b""
         self._outbox = Outbox.create(tracker, ledger)
         self._file = self._outbox.messages.open("ab", buffering=0)
-        self._process = start_sender(self._outbox, os.getpid(), self.borrowed)
-        if "SLURM_JOB_ID" in os.environ:  # a step that is killed takes the sender along, and can say nothing
-            LOG.info("--track %s: if this step is killed, send the rest with: %s", tracker, self._outbox.command)
         self._listener = threading.Thread(target=self._listen, name=f"nnlo {tracker}", daemon=True)
+
+    def start(self, borrowed: str | None) -> None:
+        """Start the process; see `RunDescription` for `borrowed`."""
+        self._process = start_sender(self._outbox, os.getpid(), borrowed)
+        if "SLURM_JOB_ID" in os.environ:  # a step that is killed takes the sender along, and can say nothing
+            LOG.info("--track %s: if this step is killed, send the rest with: %s", self.tracker, self._outbox.command)
         self._listener.start()
 
     def send(self, *message: Any) -> None:
         """Append a message; if the disk is full, it goes with a later one."""
-        self._unwritten += json.dumps(message).encode() + b"\n"
+        with self.guard:
+            self._unwritten += json.dumps(message).encode() + b"\n"
         try:
             while self._unwritten:
                 self._unwritten = self._unwritten[self._file.write(self._unwritten) :]
         except OSError as error:
-            self._warn(f"cannot write to {self._outbox.folder} ({error.strerror}): make room there")
+            self.guard.warn(f"cannot write to {self._outbox.folder} ({error.strerror}): make room there")
 
     def _listen(self) -> None:
         assert self._process.stdout is not None
@@ -90,22 +94,20 @@ class SenderProcess:
                 if kind == "location":
                     LOG.info("--track %s: %s", self.tracker, text)
                 elif kind == "trouble":
-                    self._is_warning_current |= not self._has_warned
-                    self._warn(f"{text}; the job does not wait: send what stays unsent with: {self._outbox.command}")
+                    self._is_warning_current |= not self.guard.has_warned
+                    self.guard.warn(
+                        f"{text}; the job does not wait: send what stays unsent with: {self._outbox.command}"
+                    )
                 else:
                     self._is_warning_current = False
         if code := self._process.wait():
-            self._warn(f"its process has ended with code {code}; the job goes on without it")
-
-    def _warn(self, text: str) -> None:
-        if not self._has_warned:
-            LOG.warning("--track %s: %s", self.tracker, text)
-        self._has_warned = True
+            self.guard.warn(f"its process has ended with code {code}; the job goes on without it")
 
     def wait(self, since: float) -> None:
         """Wait for the sender, which was told to close at that time. Warns if anything remains unsent."""
         self._file.close()
-        self._listener.join(since + _WAIT_SECONDS_IN_TROUBLE - time.monotonic())
+        if self._listener.is_alive():
+            self._listener.join(since + _WAIT_SECONDS_IN_TROUBLE - time.monotonic())
         while self._listener.is_alive() and not self._is_in_trouble and time.monotonic() < since + _WAIT_SECONDS:
             self._listener.join(0.1)
         if not self._outbox.messages.exists():
@@ -135,19 +137,23 @@ class TrackerClient:
             ledger = folder and folder.absolute() / f"{tracker}.json"
             if ledger and not resumes:
                 remove_if_possible(ledger)
-            try:
-                self._senders.append(SenderProcess(tracker, ledger))
-            except OSError as error:
-                LOG.warning("--track %s: its process cannot start (%s); the job goes on without it", tracker, error)
+            guard = TrackerGuard(f"--track {tracker}")
+            with guard:
+                if not _is_disabled(tracker):
+                    self._senders.append(SenderProcess(tracker, ledger, guard))
 
     def open(self, key: str, name: str, role: str, axis: str, params: Mapping[str, Any]) -> None:
-        """Begin or continue a run; see `RunDescription`."""
+        """Begin or continue a run; see `RunDescription`. The job's own run comes first, and starts the senders."""
         flat = flatten(to_json_value(params))
         for process in self._senders:
-            borrowed = process.borrowed if key == sender.MAIN else None
+            borrowed = None
+            if key == sender.MAIN:
+                with process.guard:
+                    borrowed = _find_open_run(process.tracker)
+                    if borrowed and process.tracker == "wandb":
+                        self._held = HeldCurves(sys.modules["wandb"].run, axis, self._source, self._resumes)
+                    process.start(borrowed)
             process.send("open", key, RunDescription(name, flat, axis, time.time(), role, borrowed))
-            if borrowed and process.tracker == "wandb":
-                self._held = HeldCurves(sys.modules["wandb"].run, axis, self._source, self._resumes)
 
     def log(self, key: str, step: int, metrics: Mapping[str, float]) -> None:
         """Add to the curves of a run; a value is left out if its metric has one at this step or a later one."""
@@ -169,7 +175,8 @@ class TrackerClient:
             process.send("close")
         since = time.monotonic()
         for process in self._senders:
-            process.wait(since)
+            with process.guard:
+                process.wait(since)
         self._senders = []
 
 
@@ -184,7 +191,20 @@ def flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     return flat
 
 
-def find_open_run(tracker: str) -> str | None:
+def has_open_run(tracker: str) -> bool:
+    """Whether the user's script has opened a run that records anything."""
+    with TrackerGuard(f"--track {tracker}"):
+        return not _is_disabled(tracker) and _find_open_run(tracker) is not None
+    return False
+
+
+def _is_disabled(tracker: str) -> bool:
+    """Whether the user's script has opened a W&B run in the mode "disabled"."""
+    library = sys.modules.get(tracker)
+    return bool(tracker == "wandb" and library and library.run and library.run.disabled)
+
+
+def _find_open_run(tracker: str) -> str | None:
     """What gives the sender the run that the user's script has opened, if it has."""
     library = sys.modules.get(tracker)
     if library is None:

@@ -12,8 +12,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from nnlo.errors import describe_error
-from nnlo.logs import LOG
+from nnlo.reporting.tracking.guard import TrackerGuard
 from nnlo.reporting.tracking.points import AcceptedNames, Point, choose_name, drop_repeats, shift_steps
 
 #: The entry of a run's summary that says which curves are nnlo's, and where they end.
@@ -54,10 +53,8 @@ class HeldCurves:
         if self not in _HELD or os.getpid() != self._pid:
             return
         _HELD.remove(self)
-        try:
+        with TrackerGuard("--track wandb"):
             self._log_points()
-        except Exception as error:
-            LOG.warning("--track wandb: the script's run did not take the curves: %s", describe_error(error))
 
     def _log_points(self) -> None:
         run = self._run

@@ -27,9 +27,14 @@ class TrackingArguments(Options):
         for name in self.track:
             if name not in TRACKER_NAMES:
                 raise OptionsError(f"--track: unknown value {name!r}: choose one of {', '.join(TRACKER_NAMES)}")
-            spec = find_spec(name)
-            if spec is None or spec.origin is None:  # without the package, a folder of runs with its name is found
-                raise OptionsError(f"--track {name} needs {name}: pip install {name}, or drop the flag")
+            require_tracker(name, f"--track {name}")
 
     def recorded(self) -> dict[str, Any]:
         return super().recorded() if self.track else {}
+
+
+def require_tracker(package: str, flag: str) -> None:
+    """Raises OptionsError if the package that `flag` needs is not installed. Does not import the package."""
+    spec = find_spec(package)
+    if spec is None or spec.origin is None:  # without the package, a folder of runs with its name is found
+        raise OptionsError(f"{flag} needs {package}: pip install {package}, or drop the flag")

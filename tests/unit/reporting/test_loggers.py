@@ -337,6 +337,6 @@ def test_tensorboard_folders_are_the_runs_own() -> None:
 
 
 def test_tensorboard_is_asked_for_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "tensorboard.summary.writer.record_writer", None)
+    monkeypatch.setitem(sys.modules, "tensorboard", None)
     with pytest.raises(OptionsError, match=r"^--tensorboard needs tensorboard: pip install tensorboard"):
         trained(TensorBoard())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from importlib.util import find_spec
 from unittest.mock import Mock
 
 import pytest
@@ -90,3 +91,64 @@ def test_a_missing_tracker_is_refused_before_training(tmp_path, monkeypatch):
     with pytest.raises(OptionsError, match=r"^`track` wandb needs wandb: pip install wandb, or drop the flag$"):
         fit(track="wandb", output="out")
     assert not (tmp_path / "out").exists()
+
+
+def loop(**options):
+    with loops.running(**options) as run:
+        loops.train(run, loops.network(), loops.batches(9))
+    return run.finish()
+
+
+def search(**options):
+    return nnlo.search(lambda trial: 1.0, {"x": [1, 2]}, trials=2, verbose=False, **options)
+
+
+@pytest.mark.parametrize("call", [fit, loop, search])
+def test_a_disabled_run_of_the_script_records_nothing(call, tmp_path):
+    import wandb
+
+    with loops.warnings_of_nnlo() as warnings, wandb.init(mode="disabled"):
+        call(track="wandb")
+    wandb.teardown()
+    assert not [text for text in warnings if "track" in text]
+    assert not read_wandb(tmp_path) and not list(tmp_path.glob(".nnlo-*"))
+
+
+@pytest.mark.slow
+def test_wandb_may_be_disabled_by_its_variable(tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_MODE", "disabled")
+    with loops.warnings_of_nnlo() as warnings:
+        fit(track="wandb", output="out")
+    assert not warnings and not read_wandb(tmp_path) and not list(tmp_path.glob(".nnlo-*"))
+
+
+@pytest.mark.parametrize("call", [fit, loop, search])
+def test_a_library_that_raises_leaves_the_metrics_in_the_outbox(call, tmp_path, monkeypatch):
+    library = Mock(__spec__=find_spec("mlflow"), active_run=Mock(side_effect=RuntimeError("broken")))
+    monkeypatch.setitem(sys.modules, "mlflow", library)
+    with loops.warnings_of_nnlo() as warnings:
+        call(track="mlflow")
+    (outbox,) = map(Outbox, tmp_path.glob(".nnlo-*"))
+    cause, advice = [text for text in warnings if "track" in text]
+    assert "RuntimeError: broken" in cause and advice.endswith(outbox.command)
+    assert '["log", "main"' in outbox.messages.read_text()
+
+
+@pytest.mark.slow
+def test_without_a_private_name_of_wandb_the_curves_can_be_sent_later(tmp_path, monkeypatch):
+    import wandb
+
+    with wandb.init(name="mine"), monkeypatch.context() as patch:
+        patch.delattr("wandb.sdk.wandb_run.TeardownHook")
+        history = fit(track="wandb")
+    wandb.teardown()
+    send_rest([str(path) for path in tmp_path.glob(".nnlo-*")])
+    (sent,) = [run for run in read_wandb(tmp_path) if run.name != "mine"]
+    assert sent.curves["loss"] == [(entry["samples"], entry["loss"]) for entry in history["epochs"]]
+
+
+def test_without_a_private_name_of_tensorboard_there_is_one_warning(monkeypatch):
+    monkeypatch.setitem(sys.modules, "tensorboard.summary.writer.record_writer", None)
+    with loops.warnings_of_nnlo() as warnings:
+        assert fit(tensorboard="runs")["outcome"] == "done"
+    assert len(warnings) == 1 and "record_writer" in warnings[0]
