@@ -19,12 +19,13 @@ set -eu
 VENV=${VENV:-.venv}            # where nnlo is installed
 OUTPUT=${OUTPUT:-results}      # what the run leaves, on a disk that all nodes see
 CHECKPOINT=${CHECKPOINT:-checkpoints/$LSB_JOBID}  # the job keeps its number
-SETS=${SETS:-12}               # resource sets of one rank each: a master and eleven workers
-CORES=${CORES:-7}              # cores of each
-GPUS=${GPUS:-1}                # and GPUs
+NODES=${NODES:-2}              # as many as -nnodes
+RANKS=${RANKS:-6}              # of each node, as many as it has GPUs: in all, a master and eleven workers
 TRAIN=${TRAIN:---model mnist}  # what is trained: options of TrainingDriver
 
 source "$VENV/bin/activate"    # load the site's MPI (Spectrum MPI) and Python modules before it
-exec jsrun --nrs "$SETS" --tasks_per_rs 1 --cpu_per_rs "$CORES" --gpu_per_rs "$GPUS" --bind none \
+# One resource set for each node, not for each GPU: NCCL can fail if a rank cannot see the other GPUs of its node.
+exec jsrun --nrs "$NODES" --rs_per_host 1 --tasks_per_rs "$RANKS" \
+    --cpu_per_rs ALL_CPUS --gpu_per_rs ALL_GPUS --bind none \
     TrainingDriver --trial-name "$LSB_JOBID" --output "$OUTPUT" \
     --checkpoint "$CHECKPOINT" --checkpoint-every 30m --restore auto $TRAIN

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from nnlo.doctor import files, memory, network, software
+from nnlo.doctor import fabric, files, memory, network, software
 from nnlo.doctor.hosts import RankInfo, check_cores, check_gpus, check_hosts, ranks_by_host
 from nnlo.doctor.verdict import FAIL, Verdict, merge_verdicts
 from nnlo.errors import NnloError, OptionsError, describe_error
@@ -100,6 +100,7 @@ class CheckRunner:
         verdicts = [run_check("shared memory", memory.check_shared_memory)]
         if first_on_host:
             verdicts += [
+                run_check("forks", fabric.check_forks),
                 run_check("file locks", files.check_locks, self.data),
                 run_check("HDF5 filters", files.check_filters, self.data),
             ]

@@ -1,0 +1,54 @@
+"""Checks that a rank may fork, as it does for loader processes, while a network adapter accesses its memory.
+
+The variables are those of fi_cxi(7), fi_efa(7) and ibv_fork_init(3). nnlo sets none of them, since a child that touches
+the protected memory crashes.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+from pathlib import Path
+
+from nnlo.doctor.verdict import OK, WARN, Verdict
+
+DEVICE_CLASSES = Path("/sys/class")
+_VARIABLES = {
+    "Slingshot": ("CXI_FORK_SAFE", "CXI_FORK_SAFE_HP"),
+    "EFA": ("FI_EFA_FORK_SAFE",),
+    "InfiniBand or RoCE": ("RDMAV_FORK_SAFE",),
+}
+#: From this version on, Linux tells rdma-core that a fork copies registered memory. Slingshot does not use rdma-core.
+_SAFE_KERNEL = (5, 13)
+
+
+def check_forks() -> Verdict:
+    """Whether this process has the fork protection that the fabrics of its host need."""
+    fabrics = _find_fabrics()
+    if not fabrics:
+        return Verdict("forks", OK, "no Slingshot, InfiniBand or EFA adapter: they need no protection")
+    found = ", ".join(fabrics)
+    missing = " ".join(f"{name}=1" for fabric in fabrics for name in _VARIABLES[fabric] if not _is_set(name))
+    if not missing:
+        return Verdict("forks", OK, f"{found}, with fork protection")
+    kernel = tuple(map(int, re.findall(r"\d+", platform.release())[:2]))
+    if kernel >= _SAFE_KERNEL and "Slingshot" not in fabrics:
+        return Verdict("forks", OK, f"{found}, which this kernel protects; rdma-core before version 35 needs {missing}")
+    finding = f"{found} without fork protection, so loader processes may corrupt transfers or end the job"
+    return Verdict("forks", WARN, finding, f"set {missing} for all ranks")
+
+
+def _find_fabrics() -> list[str]:
+    fabrics = {"Slingshot" for _ in DEVICE_CLASSES.glob("cxi/*")}
+    for adapter in DEVICE_CLASSES.glob("infiniband/*"):
+        driver = (adapter / "device" / "driver").resolve().name
+        fabrics.add("EFA" if driver == "efa" else "InfiniBand or RoCE")
+    return sorted(fabrics)
+
+
+def _is_set(name: str) -> bool:
+    """Whether the environment has the variable, or another variable with the same effect."""
+    if name == "FI_EFA_FORK_SAFE":  # the others count with any value
+        return os.environ.get(name, "").lower() in ("1", "on", "true", "yes") or _is_set("RDMAV_FORK_SAFE")
+    return name in os.environ or (name == "RDMAV_FORK_SAFE" and "IBV_FORK_SAFE" in os.environ)
