@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import sys
+import threading
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -23,7 +24,7 @@ from nnlo.reporting.files import OutputFiles
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.checkpointer import preemption_error
 from nnlo.runtime.launcher import launched_rank
-from nnlo.runtime.reservation import LOCK_FILE, Reservation
+from nnlo.runtime.reservation import LOCK_FILE, Reservation, remove_abandoned
 from nnlo.runtime.status import (
     COMPLETE,
     StatusFile,
@@ -149,6 +150,10 @@ class JobGuard:
             raise unwritable_folder_error(subject, error, "name another") from None
         self._contexts.callback(reservation.release, remove=True)
         self._reservations.append(reservation)
+        if others := [lock.absolute() for lock in files.folder.glob(f"{TEMPORARY_PREFIX}*.lock") if lock != path]:
+            cleaner = threading.Thread(target=remove_abandoned, args=(others,), name="lock cleaner", daemon=True)
+            cleaner.start()  # the training does not wait for their leases
+            self._contexts.callback(cleaner.join)
 
     def _is_supervised(self) -> bool:
         """Whether a supervisor watches this training's checkpoint folder."""

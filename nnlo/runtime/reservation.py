@@ -13,7 +13,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -97,25 +97,18 @@ class Reservation:
     def _is_holder_alive(self, has_lock: bool) -> bool:
         """Whether the file names a holder that keeps rewriting it."""
         other = read_json(self._path)
-        if "pid" not in other or (has_lock and other["host"] == self._holder["host"]):
+        if "pid" not in other or (has_lock and _is_local(other)):
             return False
-        latest = self._wait_for_change(other, running_time())
+        latest = _wait_for_change(self._path, other, running_time())
         return latest != other and "pid" in latest
 
     def _break_stale_lock(self, other: dict[str, Any], since: float) -> bool:
         """Remove the file if its holder is dead; returns whether it was. `other` was its content at `since`."""
-        may_be_suspended = other.get("host") == self._holder["host"] and psutil.pid_exists(other["pid"])
-        if may_be_suspended or self._has_broken_lock or self._wait_for_change(other, since) != other:
+        if self._has_broken_lock or not _has_lease_expired(self._path, other, since):
             return False
         self._path.unlink(missing_ok=True)
         self._has_broken_lock = True
         return True
-
-    def _wait_for_change(self, record: dict[str, Any], since: float) -> dict[str, Any]:
-        """The file's content, once it differs from `record` or the lease that began at `since` has ended."""
-        while (latest := read_json(self._path)) == record and running_time() < since + LEASE_SECONDS:
-            time.sleep(_POLL_SECONDS)
-        return latest
 
     def _write(self, beat: int) -> None:
         self._write_record({**self._holder, "beat": beat, **self.progress()})
@@ -179,6 +172,39 @@ class Reservation:
     def _close(self) -> None:
         with suppress(OSError):  # NFS reports failed writes here
             os.close(self._file)
+
+
+def remove_abandoned(paths: Iterable[Path]) -> None:
+    """Remove the files of reservations whose holders are dead. Takes up to one lease, for all files together.
+
+    A file that names no process stays: a job is just taking it, or has left it as a sign to an earlier holder.
+    """
+    records = {path: record for path in paths if "pid" in (record := read_json(path))}
+    since = running_time()
+    for path, record in records.items():
+        with suppress(OSError), path.open("r+b") as file:
+            has_ended = False
+            with suppress(BlockingIOError):
+                has_ended = _is_local(record) and _lock(file.fileno()) and read_json(path) == record
+            if has_ended or _has_lease_expired(path, record, since):
+                path.unlink()
+
+
+def _is_local(record: dict[str, Any]) -> bool:
+    return record.get("host") == socket.gethostname()
+
+
+def _has_lease_expired(path: Path, record: dict[str, Any], since: float) -> bool:
+    """Whether the holder has stopped rewriting its file for good. `record` was the file's content at `since`."""
+    may_be_suspended = _is_local(record) and psutil.pid_exists(record["pid"])
+    return not may_be_suspended and _wait_for_change(path, record, since) == record
+
+
+def _wait_for_change(path: Path, record: dict[str, Any], since: float) -> dict[str, Any]:
+    """The file's content, once it differs from `record` or the lease that began at `since` has ended."""
+    while (latest := read_json(path)) == record and running_time() < since + LEASE_SECONDS:
+        time.sleep(_POLL_SECONDS)
+    return latest
 
 
 def _lock(file: int) -> bool:

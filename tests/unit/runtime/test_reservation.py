@@ -6,6 +6,7 @@ import errno
 import fcntl
 import json
 import os
+import socket
 import threading
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ import torch
 
 import nnlo
 from nnlo.errors import OptionsError, Superseded
+from nnlo.reporting.tracking.outbox import Outbox
 from nnlo.runtime import reservation
 from nnlo.runtime.reservation import Reservation
 from nnlo.runtime.status import StatusFile, read_status
@@ -138,3 +140,31 @@ def test_a_job_that_was_taken_over_commits_nothing(tmp_path: Path, monkeypatch: 
         fit(checkpoint=folder, checkpoint_interval=1, restore="auto", output=tmp_path / "out")
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["cp", "lock", "status.json"]
     assert read_status(folder)["state"] == "starting"
+
+
+def test_the_next_job_removes_only_the_name_locks_of_dead_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(reservation, "LEASE_SECONDS", 0.1)
+    here = {"job": "a", "host": socket.gethostname(), "pid": os.getpid()}
+    records = {"killed": here, "remote": here | {"host": "elsewhere"}, "suspended": here, "sign": {"job": "a"}}
+    for name, record in records.items():
+        Path(f".nnlo-{name}.lock").write_text(json.dumps(record))
+    outbox = Outbox.create("wandb", None)
+    outbox.messages.write_text("unsent")
+    for path in (outbox.messages, outbox.folder):
+        os.utime(path, (0, 0))
+    with open(".nnlo-suspended.lock") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        fit(output=".", checkpoint=".", overwrite=True)
+    assert {path.name for path in tmp_path.glob(".nnlo-*.lock")} == {".nnlo-suspended.lock", ".nnlo-sign.lock"}
+    assert outbox.messages.read_text() == "unsent"
+
+
+@pytest.mark.parametrize("host", ["elsewhere", socket.gethostname()], ids=["remote", "local"])
+def test_the_file_of_a_live_job_stays_without_locks(host: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reservation, "_lock", lambda file: False)
+    live = reserve(tmp_path / "lock", "a")
+    monkeypatch.setattr(socket, "gethostname", lambda: host)
+    reservation.remove_abandoned([tmp_path / "lock"])
+    live.release()
+    assert (tmp_path / "lock").exists()
