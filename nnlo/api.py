@@ -37,8 +37,10 @@ from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model, wra
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import Values, training_options
+from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RNG_LOCK
+from nnlo.runtime.scoped import keep_torch_threads
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.tensors.placement import device_of
 from nnlo.training.callbacks import Callback
@@ -218,7 +220,7 @@ def search(
     """
     if TrialScope.current is not None:
         refuse(TRIAL_SEARCH)
-    with keep_random_state():
+    with keep_random_state(), keep_torch_threads(), alarm_scope():
         if train_data is None and val_data is None:
             return run_function_search(build, space, trials, verbose, choose_comm(comm), options, separate_runs)
         return run_python_search(build, space, (train_data, val_data), trials, verbose, choose_comm(comm), options)
@@ -280,7 +282,7 @@ def predict(
         predictor = await run_on_all(transport, partial(_make_predictor, model, inputs, step, options, verbose))
         return await predictor.collect(transport)
 
-    with RNG_LOCK, keep_random_state():  # a training may be reading ahead
+    with RNG_LOCK, keep_random_state(), keep_torch_threads():  # a training may be reading ahead
         return run_everywhere(world, run)
 
 

@@ -15,6 +15,7 @@ import pytest
 from hypothesis import settings
 
 from nnlo.logs import LOG
+from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.threads import allowed_cores
 from tests.mpi.forked import draw_blank
 from tests.mpi.launch import IMPLEMENTATIONS, available
@@ -120,6 +121,13 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling |
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if hasattr(item.config, "workerinput"):
         set_priority(item.nodeid)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def share_alarm_process() -> Iterator[None]:
+    """Thousands of trainings need not start a process each: test_process_state.py checks that it ends."""
+    with alarm_scope():
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -86,6 +86,7 @@ def _end_threads(queues: dict[str, SimpleQueue[_Order | None]], closed: threadin
 
 
 def _serve(queue: SimpleQueue[_Order | None], closed: threading.Event, niced: bool) -> None:
+    torch.get_num_threads()  # torch initialises a thread at its first call, which could undo the next line
     torch.set_num_threads(1)
     if niced and sys.platform == "linux":  # elsewhere, all threads of a process have one priority
         with suppress(OSError):  # a sandbox may forbid it

@@ -80,7 +80,7 @@ class Progress:
         phases: The number of phases that the script has left.
         before_start: Called before the training is set up.
         on_start: Called once the training is set up, with its length.
-        at_finish: Is closed when the script ends the training.
+        at_finish: Is closed when the script ends the training, or an error does.
         micro_steps: The micro-steps of this epoch.
         ended_passes: The leading passes that have ended in this epoch.
         inner_loop: The iterators of this epoch within which the script can resume.
@@ -106,7 +106,7 @@ class Progress:
         self.phases = 0
         self.before_start: list[Callable[[], None]] = []
         self.on_start: list[Callable[[Length], None]] = []
-        self.at_finish = ExitStack()
+        self.at_finish = self.driver.at_close.enter_context(ExitStack())
         self.micro_steps = 0
         self.ended_passes = 0
         self.inner_loop: list[LoaderIterator] = []

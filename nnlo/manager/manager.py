@@ -39,7 +39,7 @@ from nnlo.reporting.files import OutputFiles, OutputSelection
 from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.memory import keep_freed_memory
-from nnlo.runtime.scoped import deterministic_kernels, freeze_heap
+from nnlo.runtime.scoped import deterministic_kernels, freeze_heap, keep_torch_threads
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.io.files import write_history
 from nnlo.torch_compat import skip_compiler_import
@@ -524,7 +524,11 @@ class MPIManager:
         atexit.unregister(self._abort_unused)
         self._running_call = name
         try:
-            with deterministic_kernels(self.job.config.devices.deterministic), WorkerContext(WorkerInfo):
+            with (
+                deterministic_kernels(self.job.config.devices.deterministic),
+                WorkerContext(WorkerInfo),
+                keep_torch_threads(),
+            ):
                 yield
         finally:
             self._running_call = None

@@ -22,6 +22,7 @@ from nnlo.optimize.space import Space
 from nnlo.optimize.training.block import TrialTrainer
 from nnlo.optimize.training.cross_validation import FoldTrainer, TopologyFactory, fold_group_of
 from nnlo.optimize.training.trainer import ManagerFactory, ManagerTrainer, TrainingRunner
+from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import start_host_heartbeat
@@ -88,7 +89,7 @@ def launch_search(
     trainer: TrialTrainer = ManagerTrainer(runner, plan.objective, checkpoints, only_pt)
     if plan.folds > 1:
         trainer = FoldTrainer(runner, own_folds, plan.folds, plan.objective, checkpoints, only_pt)
-    with signals if catches_signals else nullcontext():
+    with signals if catches_signals else nullcontext(), alarm_scope():  # the trials share an alarm process
         world = search_world(comm)
         return world.run(lambda transport: run_search(transport, blocks, plan.create_search, trainer, signals))
 

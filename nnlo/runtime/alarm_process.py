@@ -13,7 +13,7 @@ _STDIN = 0
 _POLL_SECONDS = 0.25
 #: Time for the rank to print its tracebacks.
 _TRACEBACK_SECONDS = 2.0
-#: More than a pipe holds, so that no line is read in part.
+#: More than a socket holds, so that no line is read in part.
 _READ_BYTES = 1 << 21
 
 

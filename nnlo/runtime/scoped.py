@@ -89,6 +89,16 @@ def _count_promotions() -> int:
 
 
 @contextmanager
+def keep_torch_threads() -> Iterator[None]:
+    """Afterwards, torch has its present number of threads again: in this thread, and in threads that start later."""
+    threads = torch.get_num_threads()
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)  # even if unchanged here: new threads take the last number that any thread set
+
+
+@contextmanager
 def deterministic_kernels(is_wanted: bool) -> Iterator[None]:
     """If `is_wanted`, have torch use kernels whose results do not depend on timing, and refuse the others."""
     if not is_wanted:

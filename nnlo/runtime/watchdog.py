@@ -24,7 +24,7 @@ import psutil
 
 from nnlo.errors import Cause
 from nnlo.logs import log_fatal_error
-from nnlo.runtime.alarm import STDERR, cancel_alarm, set_alarm
+from nnlo.runtime.alarm import STDERR, alarm_scope, set_alarm
 from nnlo.runtime.clock import running_time
 from nnlo.runtime.forks import ParentOnly, reset_in_children
 from nnlo.runtime.status import report_status
@@ -95,6 +95,7 @@ class Watchdog:
         self._trains = False
         self._outer: Watchdog | None = None  # that of a training whose callback has started this one
         self.work: list[_Work] = []
+        self._at_stop = ExitStack()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._monitor, name="watchdog", daemon=True)
 
@@ -103,6 +104,7 @@ class Watchdog:
         if self._seconds:
             self._outer = Watchdog.current
             Watchdog.current = self
+            self._at_stop.enter_context(alarm_scope())
             self._set_alarm()
             self._thread.start()
 
@@ -113,7 +115,7 @@ class Watchdog:
         if is_running:
             Watchdog.current = self._outer
             self._thread.join()
-            cancel_alarm()
+        self._at_stop.close()
 
     def begin(self) -> None:
         """Start to time a training batch."""

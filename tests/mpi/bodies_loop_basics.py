@@ -6,7 +6,20 @@ import pytest
 import torch
 from torch import nn
 
-from tests.support.loops import Alone, assert_close, assert_same, batches, fitted, network, plain_sgd, running, train
+import nnlo
+from tests.support.loops import (
+    Alone,
+    assert_close,
+    assert_same,
+    batches,
+    fitted,
+    network,
+    plain_sgd,
+    running,
+    take_step,
+    train,
+)
+from tests.support.process_state import assert_unchanged
 
 
 @pytest.mark.parametrize(("mode", "workers"), [("allreduce", 2), ("local", 2), ("downpour", 1)])
@@ -41,3 +54,15 @@ def body_prepare_gives_all_workers_the_weights_of_the_first(comm):
         run.prepare(model, plain_sgd(model), batches(4))
         prepared = {name: value.clone() for name, value in model.state_dict().items()}
     assert_same(prepared, network_of(0).state_dict())
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "downpour"])
+def body_the_process_is_left_as_it_was(comm, mode):
+    model = network()
+    optimizer = plain_sgd(model)
+    with assert_unchanged(optimizer):
+        fitted(comm, model, batches(15), mode=mode)
+        nnlo.predict(model, torch.zeros(4, 6), comm=comm)
+        with running(comm, mode=mode) as run:
+            for batch in run.prepare(model, optimizer, batches(15))[-1]:
+                take_step(run, model, optimizer, batch)

@@ -15,7 +15,7 @@ from typing import NoReturn
 
 from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.errors import MpiFault
-from nnlo.runtime.alarm import cancel_alarm, set_alarm
+from nnlo.runtime.alarm import alarm_scope, set_alarm
 from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.launcher import detach_from_srun_shell
 from nnlo.runtime.mpi_library import (
@@ -77,12 +77,10 @@ def _init_mpi() -> None:
     """Initialise MPI. With ULFM, an alarm ends this process if that takes too long, since nothing else would."""
     level = getattr(MPI, f"THREAD_{_THREAD_LEVEL.upper()}")
     detach_from_srun_shell()
-    if has_ulfm():
-        set_alarm(START_TIMEOUT)
-    with _default_sigint():
+    with alarm_scope(), _default_sigint():
+        if has_ulfm():
+            set_alarm(START_TIMEOUT)
         MPI.Init_thread(level)
-    if has_ulfm():
-        cancel_alarm()
 
 
 if not MPI.Is_initialized():

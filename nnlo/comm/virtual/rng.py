@@ -14,6 +14,7 @@ import torch
 from numpy.random import MT19937, mtrand
 
 from nnlo.runtime.accelerator import global_generators
+from nnlo.runtime.scoped import keep_torch_threads
 
 #: The state of numpy's Mersenne twister in C: so many 32-bit words, and then the position in them.
 KEY_WORDS = 624
@@ -85,9 +86,6 @@ class SharedRandomState(RandomStates):
 @contextmanager
 def one_torch_thread() -> Iterator[None]:
     """A context in which torch computes with one thread."""
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
+    with keep_torch_threads():
+        torch.set_num_threads(1)
         yield
-    finally:
-        torch.set_num_threads(before)

@@ -98,7 +98,8 @@ class SentStepping(GuidedStepping):
         super().adopt(optimizer)
         loading = wrap_method(optimizer, optimizer.load_state_dict, self._load_absent_state)
         self.replace_method(optimizer, "load_state_dict", loading)
-        vars(optimizer)["state_dict"] = wrap_method(optimizer, optimizer.state_dict, self._save_absent_state)
+        saving = wrap_method(optimizer, optimizer.state_dict, self._save_absent_state)
+        self.replace_method(optimizer, "state_dict", saving)
 
     def _save_absent_state(self, _: Optimizer, original: Callable[[], Any]) -> Any:
         if self.handover.stage is not Stage.SETUP and not self.state.objects.is_internal:
