@@ -45,6 +45,8 @@ nav:
   - Bring your code:
       - Train with fit: howto/pytorch.md
       - Keep your own loop: howto/loop.md
+      - Convert other loops: howto/loop-patterns.md
+      - Convert a DDP script: howto/ddp.md
       - Any number of ranks: howto/split.md
       - Large models: howto/large.md
       - Write your own step: howto/steps.md
@@ -58,6 +60,7 @@ nav:
       - Learning rates and stopping: howto/rates.md
       - Search hyperparameters: howto/search.md
       - Search any function: howto/search-function.md
+      - Run a long search: howto/search-long.md
       - Watch a run: howto/watching.md
       - L-BFGS and the full batch: howto/lbfgs.md
       - Train a GAN: howto/gan.md
@@ -84,7 +87,14 @@ nav:
       - What goes with what: reference/combinations.md
       - Modes: reference/modes.md
       - Python: reference/python.md
-      - Differences from a plain loop: reference/pytorch.md
+      - Exceptions by symptom: reference/exceptions.md
+      - Rules of fit: reference/pytorch.md
+      - Rules of own loops: reference/loop.md
+      - Rules of searches: reference/search.md
+      - Rules of jobs: reference/jobs.md
+      - Data: reference/data.md
+      - Steps without split batches: reference/rates.md
+      - Servers and codecs: reference/communication.md
       - Files: reference/files.md
       - How it works: design.md
       - Architecture: architecture.md

@@ -6,6 +6,7 @@ import uuid
 from pathlib import Path
 
 import pytest
+import torch
 
 from nnlo.data.prepare import prepare
 from tests.mpi.launch import MARKER, forking_prefix
@@ -40,6 +41,25 @@ def test_the_commands_of_the_readme_run(home: Path, tmp_path: Path) -> None:
         if block.title or block.language == "sh":
             reader.do(block, f"README.md:{block.line}", {})
     assert "best of 4 trials" in reader.said
+
+
+@pytest.mark.parametrize(
+    ("page", "original", "ranks"),
+    [("loop.md", "python", 3), ("ddp.md", "python -m torch.distributed.run --standalone --nproc-per-node 2", 2)],
+    ids=["loop", "ddp"],
+)
+def test_a_converted_script_has_the_weights_of_the_original(page, original, ranks, tmp_path):
+    [diff] = [block for block in blocks_of((DOCS / "howto" / page).read_text()) if block.language == "diff"]
+    variables = {"GLOO_SOCKET_IFNAME": "lo", "PET_LOCAL_ADDR": "127.0.0.1", MARKER: uuid.uuid4().hex}
+    weights = []
+    for sign, launcher in (("-", original), ("+", f"mpirun -np {ranks} python")):
+        script = diff.side(sign).replace("shuffle=True", "shuffle=True, generator=torch.Generator().manual_seed(1)")
+        (tmp_path / "train.py").write_text(script)
+        reader = Reader(tmp_path, variables)
+        assert reader.run(f"{launcher} train.py") == 0, reader.said
+        weights.append(torch.load(tmp_path / "model.pt"))
+        (tmp_path / "model.pt").unlink()
+    torch.testing.assert_close(*weights)
 
 
 def test_there_are_pages() -> None:

@@ -1,7 +1,7 @@
 """Runs a page of the documentation as a reader would: its files, its commands and its Python, from top to bottom.
 
 A block with a title is a file of that name. `sh` blocks are commands, `python` blocks share one namespace, and `text`
-is read, not run. A comment on the line before a block says what is special about it:
+is read, not run. The file of a `diff` is its new side. A comment on the line before a block says what is special:
 
     <!-- exits 2 -->    these commands end with that code
     <!-- not run -->    these are not run
@@ -42,6 +42,10 @@ class Block:
     text: str
     line: int
 
+    def side(self, sign: str) -> str:
+        """The file of a diff: "-" before the change, and "+" after it."""
+        return "".join(f"{line[1:]}\n" for line in self.text.splitlines() if line[:1] in ("", " ", sign))
+
 
 def blocks_of(text: str) -> list[Block]:
     return [
@@ -68,7 +72,8 @@ class Reader:
 
     def do(self, block: Block, where: str, names: dict[str, Any]) -> None:
         if block.title:
-            (self.folder / block.title).write_text(block.text, encoding="utf-8")
+            text = block.side("+") if block.language == "diff" else block.text
+            (self.folder / block.title).write_text(text, encoding="utf-8")
         elif block.mark == "not run":
             return
         elif block.language == "sh":

@@ -83,7 +83,7 @@ def test_every_block_is_one_that_is_run_or_says_why_not(page: str) -> None:
     blocks = blocks_of(PAGES[page])
     assert len(blocks) * 2 == len(re.findall(r"^ *```", PAGES[page], re.MULTILINE))
     for block in blocks:
-        assert block.language in ("sh", "python", "text")
+        assert block.language in ("sh", "python", "text") or (block.language == "diff" and block.title)
         assert block.mark is None or re.fullmatch(r"says|not run|exits [12]", block.mark)
 
 
@@ -96,6 +96,12 @@ def test_every_link_leads_somewhere(page: str) -> None:
         path = (DOCS / page).parent / name if name else DOCS / page
         assert path.is_file(), target
         assert not anchor or anchor in anchors(path.read_text()), target
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page.startswith("howto/")])
+def test_a_how_to_page_is_short_and_says_what_it_is_about(page: str) -> None:
+    assert PAGES[page].splitlines()[2].startswith("This page is about ")
+    assert len(PAGES[page].split()) <= 900, "move rare cases to the reference"
 
 
 def anchors(text: str) -> set[str]:
