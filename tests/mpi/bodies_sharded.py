@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import errno
 import os
+import re
 import signal
 from contextlib import nullcontext
 from functools import partial
@@ -144,6 +145,20 @@ def body_a_run_resumes_at_another_size(comm, first_kind, first_size, second_kind
                     assert_equal_to_plain(whole_weights(train(run, kind, stop=stop)))
                 assert (run.step == 8) == (stop is None)
             loops.rest_until_all_come(comm)
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def body_a_resuming_worker_opens_only_its_own_shard(comm, size):
+    with shared_folder(comm) as folder:
+        part = comm.Split(comm.rank < size)
+        if comm.rank < size:
+            with running(part, checkpoint=folder) as run:
+                train(run, "fsdp", stop=(1, 0))
+            with mock.patch("builtins.open", wraps=open) as opens, running(part, restore=folder) as run:
+                train(run, "fsdp")
+            numbers = set(map(int, re.findall(r"shard-(\d+)", str(opens.call_args_list))))
+            assert numbers == ({comm.rank + 1} if comm.rank else set(range(1, size + 1)))
+        loops.rest_until_all_come(comm)
 
 
 def body_a_checkpoint_waits_for_gradients_that_are_held_back(comm):

@@ -42,9 +42,9 @@ async def save_shards(workers: Transport, base: Path, objects: LoopObjects, stat
     return state, await all_gather_object(workers, write_shard(base, workers.rank + 1, shards))
 
 
-def load_shards(paths: list[str], objects: LoopObjects, saved: Tree) -> None:
+def load_shards(index: Tree, objects: LoopObjects, saved: Tree) -> None:
     """Give the model its shards, and replace the references in a script's `saved` state. Raises DataError."""
-    reader = ShardReader(map(Path, paths))
+    reader = ShardReader(index)
     for name, reference in saved.pop("sharded_weights").items():
         reader.fill(find_parameter(objects.module, name), reference)
     saved.update(reader.join(saved, next(filter(is_sharded, objects.distributed.parameters))))

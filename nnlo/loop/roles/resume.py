@@ -18,7 +18,7 @@ from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.serialize import Tree, serialize
-from nnlo.storage.checkpoint.shards import SHARD_PREFIX
+from nnlo.storage.checkpoint.shards import index_shards
 from nnlo.tensors.named import as_real, find_parameter
 from nnlo.torch_compat import BATCH_NORMS
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
@@ -76,6 +76,7 @@ class ScriptStates:
             for number in numbers:
                 if number > workers:
                     self._keep_logs(self._read(number)["computing"]["loop"])
+        self._shard_index = index_shards(restored.checkpoint)
         self.for_roles = LoopCheckpoint(
             restored.checkpoint, restored.master, restored.record, {numbers[0]: self._first}
         )
@@ -108,12 +109,9 @@ class ScriptStates:
         else:
             own = {**first, "loop": {**first["loop"], "logs": {}, "recent_logs": {}}}
         centre = self._restored.master.get("stepper", self._restored.master)
-        checkpoint = self._restored.checkpoint
         return {
             **own["loop"],
-            "shards": [
-                str(checkpoint.folder / name) for name in checkpoint.manifest["files"] if name.startswith(SHARD_PREFIX)
-            ],
+            "shards": self._shard_index,
             "objects": first["loop"]["objects"] | own["loop"]["objects"],
             "position": self._positions[number if self._has_same_workers else self._first_number],
             "all_passes": [entry for position in self._positions.values() for entry in position["passes"]],

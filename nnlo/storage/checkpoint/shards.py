@@ -7,15 +7,17 @@ reference, the values that its worker held and the index at which they start.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from nnlo.errors import DataError
 from nnlo.storage.checkpoint.serialize import PIECE_BYTES, SerializedTree, StoredTensor, Tree, read_outline
-from nnlo.storage.checkpoint.store import CheckpointDraft
+from nnlo.storage.checkpoint.store import CheckpointDraft, SavedCheckpoint
 from nnlo.tensors.sharded import (
     find_axis,
     is_data_parallel,
@@ -57,19 +59,56 @@ def write_shard(base: Path, number: int, shards: dict[str, Tree]) -> dict[str, A
     return draft.hand_over()
 
 
-class ShardReader:
-    """Reads this worker's parts from the files of all shards. Raises DataError if a file cannot be read."""
+def index_shards(checkpoint: SavedCheckpoint) -> Tree:
+    """Find which shard has which part of each tensor, for `ShardReader`; None without shards. Raises DataError.
 
-    def __init__(self, paths: Iterable[Path]) -> None:
-        self._parts: defaultdict[str, list[Tree]] = defaultdict(list)
-        for path in paths:
-            for key, part in read_outline(path).items():
-                self._parts[key].append(part)
+    Tensors that are cut alike share a table, so the index does not grow with the depth of a model times its workers.
+    A table has a row for each part: the number of its file, its first indices and its shape.
+    """
+    names = [name for name in checkpoint.manifest["files"] if name.startswith(SHARD_PREFIX)]
+    if not names:
+        return None
+    rows = defaultdict(list)
+    dtypes = {}
+    for number, name in enumerate(names):
+        for key, part in read_outline(checkpoint.folder / name).items():
+            rows[key].append((number, *part["start"], *part["values"].shape))
+            dtypes[key] = str(part["values"].dtype).removeprefix("torch.")
+    tables: dict[tuple[Any, ...], int] = {}
+    table_of = {key: tables.setdefault(tuple(table), len(tables)) for key, table in rows.items()}
+    return {
+        "folder": str(checkpoint.folder),
+        "names": names,
+        "tables": [torch.tensor(table, device="cpu") for table in tables],
+        "table_of": table_of,
+        "dtypes": dtypes,
+    }
+
+
+class ShardReader:
+    """Reads this worker's parts, and opens only the shards that have some. Raises DataError if one cannot be read."""
+
+    def __init__(self, index: Tree) -> None:
+        self._index = index
+        self._read_outline = cache(read_outline)
+
+    def _find_parts(self, key: str, box: Sequence[range]) -> Iterator[Tree]:
+        """The stored parts of a tensor that overlap these indices."""
+        if key not in self._index["table_of"]:
+            return
+        table = self._index["tables"][self._index["table_of"][key]]
+        for column, own in enumerate(box, 1):
+            starts = table[:, column]
+            stops = starts + table[:, column + len(box)]
+            table = table[starts.clamp(min=own.start) < stops.clamp(max=own.stop)]
+        for number in table[:, 0].tolist():
+            yield self._read_outline(Path(self._index["folder"], self._index["names"][number]))[key]
 
     def fill(self, tensor: Tensor, reference: Tree) -> Tensor:
         """Give a tensor the values that a reference stands for."""
         key = reference[_KEY]
-        copied = sum(copy_overlap(tensor, part["values"], part["start"]) for part in self._parts[key])
+        parts = self._find_parts(key, locate(tensor))
+        copied = sum(copy_overlap(tensor, part["values"], part["start"]) for part in parts)
         if copied != local_part(tensor).numel():
             raise DataError(f"--restore: the shards do not add up to {key}: all workers have to hold a part of it")
         return tensor
@@ -78,7 +117,7 @@ class ShardReader:
         """The tree with new sharded tensors in the place of its references, on the mesh and device of `like`."""
 
         def read(reference: Tree) -> Tensor:
-            dtype = self._parts[reference[_KEY]][0]["values"].dtype
+            dtype = getattr(torch, self._index["dtypes"][reference[_KEY]])
             return self.fill(make_sharded(reference["shape"], dtype, reference["axis"], like), reference)
 
         return map_leaves(tree, lambda part: isinstance(part, dict) and _KEY in part, read)
