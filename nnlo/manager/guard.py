@@ -35,7 +35,7 @@ from nnlo.runtime.status import (
     report_status,
     supervised_status,
 )
-from nnlo.runtime.supervision import find_supervisor, join_attempt, start_host_heartbeat
+from nnlo.runtime.supervision import find_supervisor, join_attempt, watch_supervisor
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, Watchdog
 from nnlo.storage.io.atomic import TEMPORARY_PREFIX, unwritable_folder_error
@@ -109,7 +109,7 @@ class JobGuard:
             if is_supervised and self._supervised is None:
                 join_attempt(self._options.checkpoint, job)
                 self._supervised = supervised_status()
-            start_host_heartbeat()
+            watch_supervisor()
             self._status = StatusFile.current = StatusFile(self._options.checkpoint, job)
 
     def _reserve(self, files: OutputFiles | None) -> None:
@@ -134,6 +134,7 @@ class JobGuard:
             raise unwritable_folder_error(subject, error, "name another folder") from None
         self._contexts.callback(reservation.release)
         self._reservations.append(reservation)
+        watch_supervisor()  # before the other ranks of this host, so that none of them polls
         self._earlier_status = read_status(folder)
         StatusFile(folder, self._job).begin(stall_timeout=self._stall_timeout)
 

@@ -25,7 +25,7 @@ from nnlo.optimize.training.trainer import ManagerFactory, ManagerTrainer, Train
 from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import supervised_status
-from nnlo.runtime.supervision import start_host_heartbeat
+from nnlo.runtime.supervision import watch_supervisor
 from nnlo.topology import Blocks
 from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.signals import SignalCatcher
@@ -97,7 +97,7 @@ def launch_search(
 @contextmanager
 def report_to_supervisor(rank: int, stall_timeout: float) -> Iterator[None]:
     """Within the body, rank 0 tells `nnlo supervise`, if that has started the job, that the search is alive."""
-    start_host_heartbeat()
+    watch_supervisor()
     status = supervised_status()
     if rank != 0 or status is None:
         yield

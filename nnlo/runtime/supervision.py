@@ -2,6 +2,9 @@
 
 The supervisor's reservation has the name of the current attempt as "attempt", and "save" once that attempt is to save a
 checkpoint and end. The file exists before the job starts, so no NFS client remembers it as missing.
+
+On each host, a thread of one rank reads the reservation and writes the host's heartbeat. Only when that rank has seen
+the request to save do the other ranks read the file, once.
 """
 
 from __future__ import annotations
@@ -15,13 +18,18 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from nnlo.runtime.forks import reset_in_children
+from nnlo.runtime.host_lease import HostLease
+from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.reservation import HEARTBEAT_SECONDS, LEASE_SECONDS, LOCK_FILE
 from nnlo.runtime.status import ATTEMPT_VARIABLES, read_json, read_status, supervised_status
 
 SUPERVISOR_FILE = "supervisor.lock"
-#: Has a subfolder for the current attempt, with a file for each host, which the ranks there keep rewriting.
+#: Has a subfolder for the current attempt, with a file for each host, which a rank there keeps rewriting.
 HEARTBEATS_FOLDER = "heartbeats"
 _POLL_SECONDS = 0.05
+#: The attempts that this process knows to be asked to save, with their folders.
+_requests: set[tuple[Path, str]] = set()
 
 
 def find_supervisor(folder: Path | None) -> None:
@@ -49,34 +57,44 @@ def join_attempt(folder: Path, job: str) -> None:
 
 
 def is_save_requested() -> bool:
-    """Whether the supervisor of this process asks its attempt to save a checkpoint and end."""
-    status = supervised_status()
-    if status is None:
-        return False
-    record = read_json(status.folder / SUPERVISOR_FILE)
-    return record.get("attempt") == status.job and bool(record.get("save"))
+    """Whether `watch_supervisor` has seen the request to save a checkpoint and end. This opens no file."""
+    status = supervised_status() if _requests else None
+    return status is not None and (status.folder, status.job) in _requests
 
 
-def start_host_heartbeat() -> None:
-    """Show the supervisor, if there is one, that this host lives, until this process ends."""
+def watch_supervisor() -> None:
+    """Until this process ends, show its supervisor, if it has one, that this host lives, and look for its request."""
     status = supervised_status()
     if status is not None:
-        _start_once(status.folder / HEARTBEATS_FOLDER / status.job / socket.gethostname())
+        _start_watching(status.folder, status.job)
 
 
 @cache
-def _start_once(path: Path) -> None:
-    threading.Thread(target=_beat, args=(path,), name="host heartbeat", daemon=True).start()
+def _start_watching(folder: Path, job: str) -> None:
+    is_first = launched_rank() == 0  # which keeps opening the folder's lock anyway
+    lease = HostLease(f"{job}/{socket.gethostname()}", is_preferred=is_first)
+
+    def watch() -> None:
+        while True:
+            time.sleep(HEARTBEAT_SECONDS)
+            _poll(folder, job, lease)
+
+    if is_first:
+        _poll(folder, job, lease)
+    threading.Thread(target=watch, name="host heartbeat", daemon=True).start()
 
 
-def _beat(path: Path) -> None:
-    seen = b""
-    while True:
-        with suppress(OSError), open(os.open(path, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as file:
-            latest = file.read()
-            if latest == seen:  # else another rank of this host does the writing
-                latest = uuid.uuid4().hex.encode()
-                file.seek(0)
-                file.write(latest)
-            seen = latest
-        time.sleep(HEARTBEAT_SECONDS)
+reset_in_children(_start_watching.cache_clear)
+
+
+def _poll(folder: Path, job: str, lease: HostLease) -> None:
+    holds_lease = lease.renew()
+    if holds_lease:
+        path = folder / HEARTBEATS_FOLDER / job / socket.gethostname()
+        with suppress(OSError), open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+            file.write(uuid.uuid4().hex.encode())
+    if (folder, job) not in _requests and (holds_lease or lease.is_flag_set()):
+        record = read_json(folder / SUPERVISOR_FILE)
+        if record.get("attempt") == job and record.get("save"):
+            _requests.add((folder, job))
+            lease.set_flag()

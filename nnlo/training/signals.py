@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import math
 import os
 import signal
 import sys
 import threading
-import time
 from types import FrameType, TracebackType
 from typing import Any
 
@@ -16,8 +14,6 @@ from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import is_save_requested
 
 PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
-#: Seconds between two looks for a request of the supervisor.
-_POLL_SECONDS = 0.5
 
 
 class SignalCatcher:
@@ -35,14 +31,12 @@ class SignalCatcher:
         self._parent = parent
         self._previous_handlers: dict[signal.Signals, Any] = {}
         self._parent_only: ParentOnly | None = None
-        self._next_poll = math.inf
+        self._is_entered = False
 
     @property
     def caught(self) -> str | None:
-        if self._caught is None and time.monotonic() >= self._next_poll:
-            self._next_poll = time.monotonic() + _POLL_SECONDS
-            if is_save_requested():
-                self._caught = "nnlo supervise"
+        if self._caught is None and self._is_entered and is_save_requested():
+            self._caught = "nnlo supervise"
         return self._caught or (self._parent.caught if self._parent else None)
 
     @caught.setter
@@ -51,7 +45,7 @@ class SignalCatcher:
 
     def __enter__(self) -> SignalCatcher:
         self.caught = None
-        self._next_poll = -math.inf
+        self._is_entered = True
         if self._parent is None and threading.current_thread() is threading.main_thread():
             watched = [number for number in PREEMPTION_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
             self._previous_handlers = {number: signal.signal(number, self._handle) for number in watched}
@@ -59,7 +53,7 @@ class SignalCatcher:
         return self
 
     def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
-        self._next_poll = math.inf
+        self._is_entered = False
         if self._parent_only is not None:
             self._parent_only.release()
         for number, handler in self._previous_handlers.items():
