@@ -19,6 +19,7 @@ class Cause(StrEnum):
     EXCEPTION = "exception"
     TRAINING = "training"
     STORAGE = "storage"
+    IO = "io"
     INTERRUPTED = "interrupted"
     LOST = "lost"
     STALL = "stall"
@@ -64,6 +65,13 @@ class StorageError(DataError):
 
     exit_code = 1
     cause = Cause.STORAGE
+
+
+class FileSystemError(DataError):
+    """A disk or a file server has failed. The file may be sound, and a restart may succeed. Drivers exit with 1."""
+
+    exit_code = 1
+    cause = Cause.IO
 
 
 class ProtocolError(NnloError):

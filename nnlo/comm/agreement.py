@@ -19,6 +19,7 @@ _ERROR_CLASSES = (
     errors.MpiFault,
     errors.OptionsError,
     errors.StorageError,
+    errors.FileSystemError,
     errors.LoaderKilled,
     errors.DataError,
     errors.ProtocolError,

@@ -21,6 +21,7 @@ from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import retry_io
 from nnlo.logs import LOG
 from nnlo.tensors.structure import Inputs, count_samples, list_arrays
 
@@ -271,7 +272,7 @@ class Data:
 
     def _load(self, file: str) -> tuple[Arrays, Arrays]:
         with self._guard(file):
-            loaded = self.load_data(file)
+            loaded = retry_io(file, lambda: self.load_data(file))
         x, y = check_pair(file, self.weight_source.attach(loaded) if self.weight_source else loaded)
         self._check_weights(file, y)
         return self._convert(file, fill_masked(x), fill_masked(y, self.ignore_label))

@@ -22,6 +22,7 @@ from nnlo.data.base import Array, Arrays, Data, Span, as_list, copy_rows, slice_
 from nnlo.data.index import SampleIndex, slice_spans
 from nnlo.data.shuffle import SampleOrder, WindowSlice, identity_order
 from nnlo.errors import DataError
+from nnlo.io_errors import raise_if_io_error, retry_io
 
 Tensors: TypeAlias = "Tensor | list[Tensor]"
 
@@ -203,8 +204,9 @@ class ShuffleBuffer:
         count = _count_samples(spans)
         resolution = resolution or max(1, count // _SKIP_RESOLUTION)
         try:
-            return self._fill(file, spans, memory, offset), ""
+            return retry_io(file, partial(self._fill, file, spans, memory, offset)), ""
         except (DataError, OSError) as error:
+            raise_if_io_error(file, error)
             if not self._data.skips:
                 raise
             message = str(error)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO
 
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import raise_if_io_error, retry_io
 from nnlo.runtime.forks import ParentOnly
 from nnlo.text.redaction import redact_message
 
@@ -78,7 +79,7 @@ class CopyCommand:
 def _copy_file(source: str, destination: str) -> None:
     """Copy a file without a command. Raises DataError."""
     try:
-        shutil.copyfile(source, destination)
+        retry_io(source, lambda: shutil.copyfile(source, destination))
     except OSError as error:
         folder = os.path.dirname(destination)
         reason = error.strerror or str(error)
@@ -142,6 +143,7 @@ class RunFolder:
             remove_stale_folders(path.parent)
             return cls(path) if _try_mkdir(path) else None
         except OSError as error:
+            raise_if_io_error(f"--cache-data {path.parent}", error)
             reason = error.strerror or error
             raise DataError(f"--cache-data {path.parent}: cannot write there ({reason}): name another") from None
 

@@ -6,9 +6,11 @@ import math
 import os
 import sys
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import wraps
 from pathlib import Path
+from typing import Concatenate, ParamSpec, TypeVar
 
 import h5py
 import numpy as np
@@ -29,7 +31,7 @@ from nnlo.data.base import (
     slice_rows,
 )
 from nnlo.data.hdf5.arrays import read_arrays
-from nnlo.data.hdf5.files import OpenFileRegistry, describe_error
+from nnlo.data.hdf5.files import IDLE_READERS, OpenFileRegistry, describe_error
 from nnlo.data.hdf5.missing import MissingDatasetError
 from nnlo.data.hdf5.selection import (
     FEATURES_FLAG,
@@ -44,12 +46,27 @@ from nnlo.data.hdf5.selection import (
 )
 from nnlo.data.schema import FileLayout
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import retry_io
 
 #: The most files kept open at a time.
 OPEN_FILES = 4
 #: The samples of each file that a function of the user's is tried on, to learn the form of its result.
 _PROBE_ROWS = 2
 SAMPLE_AXES = ("first", "last")
+
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _retried(method: Callable[Concatenate[H5Data, str, P], T]) -> Callable[..., T]:
+    """Have a method that reads a file try again after an I/O error."""
+
+    @wraps(method)
+    def read(self: H5Data, file: str, *args: P.args, **kwargs: P.kwargs) -> T:
+        return retry_io(file, lambda: method(self, file, *args, **kwargs))
+
+    return read
 
 
 class H5Data(Data):
@@ -142,6 +159,7 @@ class H5Data(Data):
     def load_data(self, file: str) -> tuple[Arrays, Arrays]:
         return self._read(file, [(0, sys.maxsize)])
 
+    @_retried
     def inspect_file(self, file: str) -> tuple[int, str]:
         """The number of samples and their form. A few are read if there is a function of the user's."""
         if self.whole_files:
@@ -162,6 +180,7 @@ class H5Data(Data):
             assembled.append(make_empty_labels(0))
         return samples, describe_form([array for arrays in assembled for array in as_list(arrays)])
 
+    @_retried
     def describe_file(self, file: str) -> FileLayout:
         if self.whole_files and not self._selections.get(file):  # a subclass has read it in a way of its own
             return super().describe_file(file)
@@ -176,6 +195,7 @@ class H5Data(Data):
             except (KeyError, RuntimeError, ValueError) as error:
                 raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
 
+    @_retried
     def chunk_rows(self, file: str) -> int:
         """The rows of a chunk of the dataset with the largest samples; 1 if that has no chunks."""
         with self._use_file(file) as handle:
@@ -208,6 +228,7 @@ class H5Data(Data):
         else:
             self.fill_spans(file, [(start, stop)], x, y)
 
+    @_retried
     def fill_spans(self, file: str, spans: Sequence[Span], x: Arrays, y: Arrays) -> None:
         """Spans are read straight into `x` and `y` wherever the stored values need no more than a change of type."""
         if self.whole_files:
@@ -231,6 +252,7 @@ class H5Data(Data):
             sides.append(make_empty_labels(count_rows(sides[0])))
         return check_pair(file, sides)
 
+    @_retried
     def _read_sides(self, file: str, spans: Sequence[Span], features: bool = True, labels: bool = True) -> list[Arrays]:
         """The features, the labels with their weights, or both."""
         with self._use_file(file) as handle:
@@ -270,6 +292,19 @@ class H5Data(Data):
 
     @contextmanager
     def _use_file(self, file: str) -> Iterator[h5py.File]:
+        """A context for reading a file, which is opened anew after an I/O error. Raises DataError."""
+        with IDLE_READERS.reading(self):
+            try:
+                handle = self._open(file)
+                with self._guard(file):
+                    yield handle
+            except OSError as error:
+                raise DataError(f"{file}: cannot be read: {describe_error(error)}") from None
+            finally:
+                if self._shared.is_closed:
+                    self.drop_handles()
+
+    def _open(self, file: str) -> h5py.File:
         """The open file. HDF5 handles do not survive a fork, so each process opens its own. Raises DataError."""
         if self._pid != os.getpid():
             self._handles = OrderedDict()
@@ -283,13 +318,12 @@ class H5Data(Data):
                 self._close(next(iter(self._handles)))
             self._handles[file] = self._shared.open(file)
         self._handles.move_to_end(file)
-        try:
-            with self._guard(file):
-                yield self._handles[file]
-        except OSError as error:
-            raise DataError(f"{file}: cannot be read: {describe_error(error)}") from None
-        finally:
-            if self._shared.is_closed:
+        return self._handles[file]
+
+    def drop_handles(self) -> None:
+        """Close the files of this copy alone."""
+        for file in list(self._handles):
+            with suppress(OSError, RuntimeError):  # closing a bad handle may fail too
                 self._close(file)
 
     def _close(self, file: str) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import is_file, retry_io, stat_file
 from nnlo.options import split_paths
 from nnlo.text.decoding import MAX_LIST_BYTES, TextError, expand_path, read_text
 
@@ -51,7 +52,7 @@ def read_list(path: str | Path, flag: str) -> list[str]:
     """
     try:
         name = os.path.expanduser(path)
-        parts = [name] if os.path.lexists(name) else split_paths(name) or [name]
+        parts = [name] if _exists(name) else split_paths(name) or [name]
         parts = [expand_path(part) for part in parts]
         if len(parts) == 1 and _is_list(parts[0]):
             return _read_list_file(parts[0])
@@ -70,7 +71,7 @@ def _shorten(path: str | Path) -> str:
 
 
 def _is_list(name: str) -> bool:
-    if not os.path.lexists(name):
+    if not _exists(name):
         return not _WILDCARD.search(name)
     return not os.path.isdir(name) and not _is_hdf5(name)
 
@@ -80,9 +81,13 @@ def _is_hdf5(name: str) -> bool:
 
     HDF5 itself is not asked, because it may take a lock. A pipe is not touched, because it can be read only once.
     """
-    if not os.path.isfile(name):
-        return False
-    with suppress(OSError), open(name, "rb", buffering=0) as file:
+    with suppress(OSError):
+        return is_file(name) and retry_io(name, lambda: _has_signature(name))
+    return False
+
+
+def _has_signature(name: str) -> bool:
+    with open(name, "rb", buffering=0) as file:
         offset = 0
         while head := os.pread(file.fileno(), len(_HDF5_SIGNATURE), offset):
             if head == _HDF5_SIGNATURE:
@@ -96,9 +101,21 @@ def find_hdf5_files(folder: str | Path) -> list[str]:
 
     A file named .h5 or .hdf5 counts even if it is damaged, so that it is reported and not left out.
     """
-    paths = [os.path.join(folder, name) for name in sorted(glob.glob("*", root_dir=folder))]
+    paths = [os.path.join(folder, name) for name in _list_folder(folder) if not name.startswith(".")]
     paths = [path for path in paths if not os.path.isdir(path)]
     return [path for path in paths if path.lower().endswith(_HDF5_SUFFIXES) or _is_hdf5(path)]
+
+
+def _list_folder(folder: str | Path) -> list[str]:
+    """The sorted names in a folder; empty if there is no such folder. Raises FileSystemError."""
+    with suppress(OSError):
+        return sorted(retry_io(folder, lambda: os.listdir(folder)))
+    return []
+
+
+def _exists(path: str | Path) -> bool:
+    """Whether there is a file, a folder or a link of this name. Raises FileSystemError."""
+    return stat_file(path) is not None or os.path.islink(path)
 
 
 def _find_files(name: str) -> list[str]:
@@ -114,9 +131,11 @@ def _find_files(name: str) -> list[str]:
 
 def _match(pattern: str, folder: Path) -> list[str]:
     """The file of exactly that name in `folder`, or else the sorted matches of the glob."""
-    if os.path.lexists(folder / pattern):
+    if _exists(folder / pattern):
         return [str(folder / pattern)]
     if not _WILDCARD.search(pattern):
+        return []
+    if not _list_folder(folder / os.path.dirname(_WILDCARD.split(pattern)[0])):  # glob would hide an I/O error
         return []
     return sorted({str(folder / name) for name in glob.glob(pattern, root_dir=folder, recursive=True)})
 
@@ -138,9 +157,9 @@ def _resolve_line(line: str, list_path: Path) -> list[str]:
         if name in tried:
             continue
         tried.add(name)
-        if os.path.exists(list_path.parent / name):
+        if stat_file(list_path.parent / name):
             return [str(list_path.parent / name)]
-        if os.path.lexists(name):
+        if _exists(name):
             return [name]
     name = _expand_line(line)
     if not name:  # an empty cell of a spreadsheet
@@ -213,6 +232,6 @@ def resolve_files(source: FileList, flag: str) -> list[str]:
         raise DataError(f"{flag} takes the path of a list or a list of paths, not {type(source).__name__}") from None
     files = []
     for name in names:
-        is_glob = _WILDCARD.search(name) and not os.path.lexists(name)
+        is_glob = _WILDCARD.search(name) and not _exists(name)
         files += (_match(name, Path()) or [name]) if is_glob else [name]
     return files

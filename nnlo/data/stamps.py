@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from nnlo.errors import DataError
+from nnlo.io_errors import stat_file
 
 
 class FileStamps:
@@ -43,8 +43,5 @@ class FileStamps:
 
 
 def _read_stamp(path: str) -> tuple[int, int] | None:
-    try:
-        status = os.stat(path)
-    except (OSError, ValueError):  # a user's class may read something other than a file
-        return None
-    return status.st_size, status.st_mtime_ns
+    status = stat_file(path)  # a user's class may read something other than a file
+    return None if status is None else (status.st_size, status.st_mtime_ns)

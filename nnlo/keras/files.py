@@ -16,6 +16,7 @@ import h5py
 
 from nnlo.adapter import is_keras
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import raise_if_io_error, retry_io
 from nnlo.keras.backend import import_keras
 from nnlo.keras.module import KerasModule
 from nnlo.keras.old_models import OldModelReader, code_error, unknown_class_error
@@ -49,6 +50,7 @@ def read_model(path: Path, custom_objects: Mapping[str, Any] | None = None) -> A
     except OptionsError as error:
         raise OptionsError(f"model file '{path}': {error}") from error
     except Exception as error:
+        raise_if_io_error(path, error)
         if unknown := re.search(r"Could not locate \w+ '([^']+)'", str(error)):
             raise OptionsError(f"model file '{path}': {unknown_class_error(unknown[1])}") from error
         raise OptionsError(f"model file '{path}' cannot be read ({_shorten(error)}): export it again") from error
@@ -96,8 +98,9 @@ def load_keras_weights(module: KerasModule, path: Path) -> None:
             has_kernels = any(is_keras(layer, "BaseConv") for layer in model._flatten_layers())
             if has_kernels and path.suffix != ".keras" and _is_of_theano(path):
                 raise ValueError("Theano has written it, whose convolution kernels are flipped")
-            model.load_weights(path)
+            retry_io(path, lambda: model.load_weights(path))
         except Exception as error:
+            raise_if_io_error(path, error)
             raise DataError(
                 f"weights file '{path}' does not fit the model ({_shorten(error)}): give weights of this model"
             ) from error

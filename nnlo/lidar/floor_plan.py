@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from scipy import ndimage
 
 from nnlo.errors import DataError, OptionsError, describe_error
+from nnlo.io_errors import retry_io
 from nnlo.reporting.plots.style import has_matplotlib
 
 #: Points (x, y) in pixels from the centre of the plan, shape (..., 2); y grows with the row.
@@ -61,7 +62,7 @@ class FloorPlan:
         from matplotlib.image import imread
 
         try:
-            picture = imread(path)
+            picture = retry_io(path, lambda: imread(path))
         except (OSError, SyntaxError, ValueError) as error:
             raise DataError(
                 f"{path}: is not a picture ({describe_error(error)}): give a PNG with white walls"

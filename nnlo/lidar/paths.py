@@ -12,6 +12,7 @@ from scipy import ndimage
 from scipy.interpolate import CubicSpline
 
 from nnlo.errors import DataError
+from nnlo.io_errors import retry_io
 from nnlo.lidar.floor_plan import SOLID, FloorPlan, Points
 
 #: Larger plans are searched on every second, third, ... pixel, so that the grid has at most this many cells a side.
@@ -24,7 +25,7 @@ def read_waypoints(path: Path, plan: FloorPlan) -> Points:
     """The waypoints in a .npy file of rows (x, y) from -1 to 1, scaled to the plan. Raises DataError."""
     fix = "save an array of two or more rows (x, y), each from -1 to 1, with numpy.save"
     try:
-        array = np.asarray(np.load(path), dtype=np.float64)
+        array = np.asarray(retry_io(path, lambda: np.load(path)), dtype=np.float64)
     except (OSError, ValueError, EOFError, TypeError):
         raise DataError(f"{path}: is not an array of numbers: {fix}") from None
     if array.ndim != 2 or array.shape[1] != 2 or len(array) < 2 or not (np.abs(array) <= 1).all():

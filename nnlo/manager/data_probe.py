@@ -27,7 +27,8 @@ from nnlo.data.index import SampleIndex
 from nnlo.data.loader import adopt_batch
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import FileLayout, Schema, describe_repeated_source
-from nnlo.errors import DataError, OptionsError
+from nnlo.errors import DataError, FileSystemError, OptionsError
+from nnlo.io_errors import retry_io
 from nnlo.logs import LOG
 from nnlo.manager.setup.file_consistency import check_same_files
 from nnlo.model import user_code
@@ -122,16 +123,19 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
                 data.schema = (data.schema or Schema(file, summary.form, summary.layout)).merge(
                     file, summary.form, summary.layout
                 )
-                data.schema.stamps.add(file, summary.layout.sources)
             except DataError as error:
                 summary.fault = str(error)
+            else:
+                data.schema.stamps.add(file, summary.layout.sources)
         summaries.append(summary)
     return summaries
 
 
 def _inspect(data: Data, file: str) -> FileSummary:
     try:
-        return FileSummary(*data.inspect_file(file), data.describe_file(file))
+        return retry_io(file, lambda: FileSummary(*data.inspect_file(file), data.describe_file(file)))
+    except FileSystemError:
+        raise
     except MissingDatasetError as error:
         return _summarize_missing(error)
     except DataError as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import NoReturn
@@ -27,6 +26,7 @@ from nnlo.data.scheduler import BatchLocator, even_share
 from nnlo.data.shuffle import SequentialOrder, WindowShuffle, count_training_batches
 from nnlo.data.split import split_index
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import raise_if_io_error, suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import (
     count_dataset,
@@ -421,7 +421,7 @@ async def _plan_on_rank_zero(
     plan = None
     colour = None if transport.rank else 0
     if alone := await transport.split(colour):
-        with suppress(DataError):
+        with suppress_bad_file("--val-data"):
             plan = await _plan_validation_files(alone, job, None, train_sample)
     samples = (await all_gather_object(transport, plan and plan.samples))[0]
     if samples is None:
@@ -456,4 +456,5 @@ def _read_validation_sample(data: Data, index: SampleIndex) -> ProbeBatch:
     try:
         return read_first_rows(data, require_samples(index, 1, "--val-data"))
     except OSError as error:  # of a user's class, on another rank than that which has inspected the file
+        raise_if_io_error("--val-data", error)
         raise DataError(f"--val-data: {error}") from error

@@ -8,7 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nnlo.errors import DataError, Finished, OptionsError
+from nnlo.errors import Finished, OptionsError
+from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG, announce
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.manager.rank_zero import RunState
@@ -52,10 +53,10 @@ def earlier_fingerprint(job: Job) -> dict[str, Any] | None:
     elif source is not None:
         folders = [source / name for name in CheckpointStore(source).list_names()]
     for folder in reversed(folders):
-        with suppress(DataError, KeyError, TypeError, ValueError):
+        with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):
             return dict(SavedCheckpoint(folder).manifest["job"])
     if job.config.replay.replay:
-        with suppress(DataError):
+        with suppress_bad_file(job.config.replay.replay):
             return read_recorded_run(job.config.replay.replay).job_info
     return None
 

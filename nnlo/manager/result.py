@@ -14,6 +14,7 @@ from torch import nn
 
 from nnlo.adapter import adapter_of
 from nnlo.errors import DataError
+from nnlo.io_errors import is_file, read_file
 from nnlo.logs import LOG
 from nnlo.model.local_state import LocalState
 from nnlo.roles.validation.model import ValidationModel
@@ -49,11 +50,11 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout)
     ValidationModel(module, layout).load_state_dict(weights)
     adapter_of(module).enforce_constraints()
     path = restored.checkpoint.folder / RESULT_FILE
-    if not path.exists():
+    if not is_file(path):
         outcome = "stopped" if restored.record["stopping"] else "done"
         ending = {"seconds": restored.master["seconds"], "outcome": outcome, "stop_reason": restored.record["stop"]}
         return {**restored.history, **ending}
-    result = deserialize(path.read_bytes(), str(path))
+    result = deserialize(read_file(path), str(path))
     watch_all_tensors(module, layout, watches=False).load_state_dict(result["changes"])
     history: History = result["history"]
     return history

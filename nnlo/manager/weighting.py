@@ -20,6 +20,7 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import copy_to_tensor
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import add_data_hint, read_first_batch, read_first_rows
 from nnlo.manager.data_setup import index_training_data, require_samples, unsharded_copy
@@ -197,7 +198,8 @@ def _own_file_labels(
         for file, spans in index.by_file(start, min(start + step, index.samples)):
             try:
                 yield data.read_labels(file, spans)
-            except (DataError, OSError):
+            except (DataError, OSError) as error:
+                raise_if_io_error(file, error)
                 if not skips:
                     raise
 

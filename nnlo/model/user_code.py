@@ -16,19 +16,21 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from nnlo.errors import NnloError, OptionsError, describe_with_location
+from nnlo.io_errors import raise_if_io_error
 
 
 @contextmanager
 def user_code(what: str, file: str | None = None) -> Iterator[None]:
     """Turn any exception of the user's code into an OptionsError that names `what` and the line in `file`.
 
-    Errors of this library pass unchanged.
+    Errors of this library pass unchanged, and an I/O error becomes a FileSystemError.
     """
     try:
         yield
     except NnloError:
         raise
     except (Exception, SystemExit) as error:
+        raise_if_io_error(what, error)
         line = _error_line(file, error)
         location = f"{what}, line {line}" if line else what
         raise OptionsError(f"{location}: {describe_with_location(error, file)}") from error

@@ -20,6 +20,7 @@ from torch.torch_version import TorchVersion
 
 from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
+from nnlo.io_errors import is_file, raise_if_io_error, retry_io
 from nnlo.logs import LOG
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
@@ -85,16 +86,21 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
 def read_provenance(path: Path) -> dict[str, Any]:
     """What a file of weights says of their training; empty if nothing, or if `load_weights` has a fault to report."""
     try:
-        if path.suffix == ".safetensors":
-            with safe_open(path, "pt") as file:
-                return dict(json.loads(file.metadata()[PROVENANCE_KEY]))
-        if path.suffix in KERAS_SUFFIXES:
-            return {}
-        _warn_of_unsafe_torch(path)
-        state = read_pt(path, mmap=True)
-        return dict(json.loads(get_metadata(state)[PROVENANCE_KEY]["json"]))
-    except Exception:
+        return retry_io(path, lambda: _read_provenance(path))
+    except Exception as error:
+        raise_if_io_error(path, error)
         return {}
+
+
+def _read_provenance(path: Path) -> dict[str, Any]:
+    if path.suffix == ".safetensors":
+        with safe_open(path, "pt") as file:
+            return dict(json.loads(file.metadata()[PROVENANCE_KEY]))
+    if path.suffix in KERAS_SUFFIXES:
+        return {}
+    _warn_of_unsafe_torch(path)
+    state = read_pt(path, mmap=True)
+    return dict(json.loads(get_metadata(state)[PROVENANCE_KEY]["json"]))
 
 
 def _restore_extra_state(
@@ -133,14 +139,15 @@ def _omitted_tensors(model_state: Mapping[str, Any], checksums: Mapping[str, int
 
 def _read_state_dict(path: Path) -> MutableMapping[str, Any]:
     """The tensors of a file by name, on the CPU. From torch 2.10 on, runs no code from the file. Raises DataError."""
-    if not path.is_file():
+    if not is_file(path):
         raise DataError(f"weights file '{path}' is not there: give a .safetensors or .pt file ({_FLAGS})")
     try:
         if path.suffix == ".safetensors":
-            return _read_safetensors(path)
+            return retry_io(path, lambda: _read_safetensors(path))
         _warn_of_unsafe_torch(path)
-        state = read_pt(path)
+        state = retry_io(path, lambda: read_pt(path))
     except Exception as error:
+        raise_if_io_error(path, error)
         raise _unreadable_error(path, error) from error
     if not isinstance(state, MutableMapping) or not all(isinstance(name, str) for name in state):
         raise DataError(f"weights file '{path}' holds no state_dict: {_SAVE_ADVICE}")

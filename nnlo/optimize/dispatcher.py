@@ -50,7 +50,7 @@ class TrialDispatcher:
 
     Attributes:
         halt_decision: How all running trials were told to end; None before that.
-        signal_name: The signal that ends the job, whether this rank or another one caught it.
+        signal_name: The signal or the I/O error that ends the job, whether this rank or another one caught it.
     """
 
     def __init__(
@@ -144,7 +144,7 @@ class TrialDispatcher:
         number = self._assignments.pop(block).number
         outcome = _parse_outcome(message["outcome"])
         self._idle_blocks.append(block)
-        if outcome.status is Status.RUNNING:
+        if outcome.is_interrupted:
             self.search.left(number, outcome.reason)
             self.signal_name = self.signal_name or outcome.reason
             return

@@ -11,6 +11,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
+from nnlo.io_errors import read_file
 from nnlo.logs import LOG
 from nnlo.optimize.plots import View, draw
 from nnlo.optimize.protocol import write_packed_weights
@@ -131,7 +132,7 @@ class SearchFiles:
     def read_weights(self, best: Trial) -> bytes:
         """The content of the best trial's .pt file; empty if the file is unreadable, or of another trial."""
         try:
-            return self.weights.pt.read_bytes() if self._has_weights_of(best) else b""
+            return read_file(self.weights.pt) if self._has_weights_of(best) else b""
         except OSError:
             return b""
 
@@ -141,7 +142,7 @@ class SearchFiles:
         They are not if they could not be written, or if no trial was completed and the best one has since got worse.
         """
         try:
-            stored = json.loads(self.origin.read_text(encoding="utf-8"))
+            stored = json.loads(read_file(self.origin))
             return best is not None and equal_but_for_secrets(stored, _weights_origin(best))
         except (OSError, ValueError):
             return False

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import read_file
 from nnlo.logs import LOG
 from nnlo.optimize.trial import BusyInterval, Status, Trial
 from nnlo.runtime.reservation import Reservation
@@ -184,7 +185,7 @@ def read_trial_journal(folder: Path) -> JournalContents | None:
     """
     path = folder / NAME
     try:
-        content = path.read_bytes()
+        content = read_file(path)
     except FileNotFoundError:
         return None
     except OSError as error:

@@ -12,7 +12,8 @@ from typing import Any
 
 from nnlo.comm.agreement import raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.errors import Cause, NnloError, OptionsError, Preempted, TrainingError
+from nnlo.errors import Cause, FileSystemError, NnloError, OptionsError, Preempted, TrainingError
+from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG
 from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
 from nnlo.optimize.files import SearchFiles, trial_folder
@@ -89,6 +90,8 @@ def _final_error(dispatcher: TrialDispatcher | SerialDispatcher) -> NnloError | 
     search = dispatcher.search
     if search.gave_up is not None:
         return TrainingError(search.gave_up)
+    if find_io_error(dispatcher.signal_name):
+        return FileSystemError(dispatcher.signal_name)
     if dispatcher.halt_decision is EpochDecision.INTERRUPT:
         return Preempted(f"stopped by {dispatcher.signal_name}: --opt-restore goes on from there")
     if search.best is None:

@@ -13,8 +13,10 @@ from safetensors.torch import save
 from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
+from nnlo.io_errors import find_io_error
 from nnlo.optimize.objective import LAST
 from nnlo.optimize.trial import Metrics, Parameters, Status
+from nnlo.runtime.status import supervised_status
 from nnlo.storage.checkpoint.serialize import deserialize, save_to_bytes, serialize
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.pickled_entries import unpickle_entries
@@ -123,3 +125,10 @@ class TrialOutcome:
     figures: tuple[float, ...] = ()
     reason: str | None = None
     metrics: Metrics = field(default_factory=dict)
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the trial is to be resumed, as it is after an I/O error if a supervisor restarts the search."""
+        if self.status is Status.FAILED:
+            return bool(supervised_status() and find_io_error(self.reason))
+        return self.status is Status.RUNNING

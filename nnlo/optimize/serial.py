@@ -13,7 +13,7 @@ from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment
 from nnlo.optimize.search import Search
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer
-from nnlo.optimize.trial import Metrics, Status
+from nnlo.optimize.trial import Metrics
 from nnlo.runtime.clock import wait_running
 from nnlo.training.signals import SignalCatcher
 
@@ -43,7 +43,7 @@ class SerialDispatcher(DispatcherLink):
     async def run(self) -> None:
         """Search until there is nothing left to do."""
         search = self.search
-        while not (search.halts or self.signals.caught):
+        while not (search.halts or self.signals.caught or self.signal_name):
             if assignment := search.next_work(BLOCK):
                 with self.trainer.free_afterwards():
                     await self._run_trial(assignment)
@@ -52,7 +52,7 @@ class SerialDispatcher(DispatcherLink):
                 search.propose(number, len(ended), search.searcher.choose(number, ended, running))
             else:
                 break
-        self.signal_name = self.signals.caught
+        self.signal_name = self.signals.caught or self.signal_name
         if self.signal_name or search.gave_up:
             self.halt_decision = EpochDecision.INTERRUPT
         else:
@@ -66,7 +66,8 @@ class SerialDispatcher(DispatcherLink):
         with self._mark_if_overdue(assignment.seconds):
             outcome, weights = await self.trainer.train(self.transport, assignment, self)
         assert outcome is not None
-        if outcome.status is Status.RUNNING:
+        if outcome.is_interrupted:
+            self.signal_name = outcome.reason
             self.search.left(assignment.number, outcome.reason)
             return
         trial = self.search.end(assignment.number, outcome)

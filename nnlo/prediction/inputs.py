@@ -35,6 +35,7 @@ from nnlo.data.loader import Batch, cast_numpy_floats, copy_to_tensor
 from nnlo.data.sources import open_data
 from nnlo.data.stamps import FileStamps
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import retry_io
 from nnlo.tensors.structure import Inputs, count_samples, is_array, map_leaves
 
 #: The batches of a chunk. More make fewer messages, and take more memory.
@@ -79,15 +80,18 @@ class FileInputs:
         self.file = file
         self._spec = spec
         self._samples_last = samples_last
-        with open_file(file) as handle:
+        retry_io(file, self._inspect)
+
+    def _inspect(self) -> None:
+        with open_file(self.file) as handle:
             selection = self._select(handle)
             lengths = {array.shape[0] for array in selection.arrays}
             if len(lengths) > 1:
-                raise DataError(f"{file}: the features have different lengths: {selection.describe_shapes()}")
+                raise DataError(f"{self.file}: the features have different lengths: {selection.describe_shapes()}")
             self._stamps = FileStamps()
-            self._stamps.add(file, describe_layout(handle, [selection]).sources)
+            self._stamps.add(self.file, describe_layout(handle, [selection]).sources)
         self._rows = lengths.pop()
-        self.members = () if spec.adaptor else selection.members
+        self.members = () if self._spec.adaptor else selection.members
 
     def __len__(self) -> int:
         return self._rows
@@ -95,12 +99,15 @@ class FileInputs:
     def _select(self, handle: h5py.File) -> ArraySelection:
         return select_arrays(self.file, handle, [self._spec], self._samples_last, None)[0]
 
+    def _read_rows(self, start: int, stop: int) -> Any:
+        with self._stamps.guard(self.file), open_file(self.file) as handle:
+            selection = self._select(handle)
+            return selection.assemble(read_arrays(selection.arrays, [(start, stop)]))
+
     def read(self, start: int, stop: int, batch: int, dtype: torch.dtype) -> Iterator[tuple[Any, int]]:
         """The inputs of the model for the rows [start, stop): each batch with its number of rows. Raises DataError."""
         try:
-            with self._stamps.guard(self.file), open_file(self.file) as handle:
-                selection = self._select(handle)
-                arrays = selection.assemble(read_arrays(selection.arrays, [(start, stop)]))
+            arrays = retry_io(self.file, partial(self._read_rows, start, stop))
         except OSError as error:
             raise DataError(f"{self.file}: cannot be read: {describe_error(error)}") from None
         for first in range(0, stop - start, batch):

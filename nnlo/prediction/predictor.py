@@ -23,6 +23,7 @@ from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.hdf5.files import open_file
 from nnlo.errors import DataError, NnloError, OptionsError, describe_with_location
+from nnlo.io_errors import retry_io
 from nnlo.logs import LOG
 from nnlo.manager.devices import assign_devices
 from nnlo.manager.sharing import all_gather_tensors
@@ -330,7 +331,7 @@ def drop_predictions(files: Sequence[str], features: str) -> list[str]:
         with open_file(file) as handle:
             return list(handle) == [PREDICTIONS]
 
-    return [file for file in files if not is_result(file)]
+    return [file for file in files if not retry_io(file, partial(is_result, file))]
 
 
 def prediction_paths(files: Sequence[str], folder: Path, overwrite: bool) -> list[Path]:

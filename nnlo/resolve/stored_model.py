@@ -12,6 +12,7 @@ from torch import nn
 
 from nnlo.compatibility import WHOLE_WEIGHTS, refuse
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.manager.provenance import describe_params
 from nnlo.manager.result import load_result
@@ -172,7 +173,7 @@ def _find_checkpoint(weights: WeightsArguments, checkpoints: CheckpointArguments
         if saved is None:
             raise DataError(f"--restore {folder}: no checkpoint there: name another folder, or a file of weights")
         return saved
-    with suppress(DataError):
+    with suppress_bad_file(folder):
         if weights.weights and (saved := find_latest_checkpoint(folder)):
             initial = saved.manifest["job"].get("provenance", {}).get("initial_weights")
             if initial and Path(initial).name == weights.weights.name:

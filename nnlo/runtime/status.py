@@ -17,7 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from nnlo.errors import Cause, Finished, NnloError, Preempted, describe_with_location
+from nnlo.errors import Cause, FileSystemError, Finished, NnloError, Preempted, describe_with_location
+from nnlo.io_errors import find_io_error, read_file
 from nnlo.runtime.forks import reset_in_children
 from nnlo.runtime.launcher import launched_rank
 from nnlo.text.redaction import redact_message
@@ -107,18 +108,18 @@ def _overwrite(path: Path, text: bytes) -> None:
         logging.getLogger("nnlo").error("%s: cannot write (%s)", path, error.strerror)
 
 
-def read_json(path: Path) -> dict[str, Any]:
-    """The JSON object in a file; empty if there is none."""
+def read_json(path: Path, retries: bool = False) -> dict[str, Any]:
+    """The JSON object in a file; empty if there is none. With `retries`, it is read again after an I/O error."""
     try:
-        content = json.loads(path.read_bytes())
-    except (OSError, ValueError):
+        content = json.loads(read_file(path) if retries else path.read_bytes())
+    except (OSError, FileSystemError, ValueError):
         return {}
     return content if isinstance(content, dict) else {}
 
 
 def read_status(folder: Path) -> dict[str, Any]:
     """The status in a checkpoint folder; empty if there is none."""
-    return read_json(folder / STATUS_FILE)
+    return read_json(folder / STATUS_FILE, retries=True)
 
 
 def read_attempts(folder: Path) -> list[dict[str, Any]]:
@@ -195,4 +196,4 @@ def _find_cause(error: BaseException) -> Cause:
         modules += [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)][-1:]
     if any(module.startswith(("mpi4py", "torch.distributed", "nnlo.comm.")) for module in modules):
         return Cause.LOST
-    return Cause.EXCEPTION
+    return Cause.IO if find_io_error(error) else Cause.EXCEPTION

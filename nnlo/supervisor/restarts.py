@@ -16,7 +16,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
 
-from nnlo.errors import Cause, OptionsError, Preempted, StorageError, TrainingError
+from nnlo.errors import Cause, FileSystemError, OptionsError, Preempted, StorageError, TrainingError
 from nnlo.runtime.clock import running_time
 from nnlo.runtime.reservation import LEASE_SECONDS, LOCK_FILE, Reservation
 from nnlo.runtime.status import ATTEMPTS_FILE, COMPLETE, StatusFile, has_begun, read_attempts, read_status
@@ -42,12 +42,12 @@ NOT_LAUNCHED = "not launched"
 RESIZED = "resized"
 PREEMPTED = "preempted"
 #: The endings that are no fault of the job, so that another attempt may succeed.
-_RESTARTED = (Cause.LOST, Cause.STALL, HOST_LOST, NOT_LAUNCHED, RESIZED, PREEMPTED)
+_RESTARTED = (Cause.LOST, Cause.STALL, Cause.IO, HOST_LOST, NOT_LAUNCHED, RESIZED, PREEMPTED)
 _SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _POLL_SECONDS = 0.2
 #: Seconds that a job gets to end by itself once it has reported a lost rank or a stall, or has nothing to save.
 _EXIT_SECONDS = 2.0
-#: The pause after a failed launch, which doubles with each further one in a row.
+#: The pause after a failed launch or an I/O error, which doubles with each further one in a row.
 _FIRST_PAUSE_SECONDS = 2.0
 _MAX_PAUSE_SECONDS = 300.0
 #: Signals that arrive within this time count as one: `timeout` and batch systems send them to several processes.
@@ -146,6 +146,7 @@ class Supervisor:
                 break
             if status.get("has_saved"):
                 restarts = 0
+                pause = _FIRST_PAUSE_SECONDS
             if restarts >= self._options.max_restarts and ending.cause != RESIZED:
                 message = f"giving up after {restarts} restarts without a newer checkpoint (--max-restarts)"
                 if ending.cause != NOT_LAUNCHED:
@@ -153,7 +154,7 @@ class Supervisor:
                 _say(message)
                 return ending  # with the command's own exit code
             restarts += 1
-            if has_begun(status):
+            if has_begun(status) and ending.cause != Cause.IO:
                 pause = _FIRST_PAUSE_SECONDS
             else:
                 self._pause(pause)
@@ -285,7 +286,7 @@ class Supervisor:
             return
         try:
             latest: HostList | str = read_hosts(self._options.hosts)
-        except OptionsError as error:
+        except (OptionsError, FileSystemError) as error:
             latest = str(error)
         if latest == self._edited_hosts and isinstance(latest, HostList):
             self._hosts = latest

@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 
 from nnlo.errors import OptionsError
+from nnlo.io_errors import retry_io
 
 MIB = 1 << 20
 #: The size limit of file lists and graph files, in bytes.
@@ -58,10 +59,15 @@ def read_text(path: str | Path, max_bytes: int) -> str:
 
     Raises:
         TextError: If the file cannot be read, is too large or is not text.
+        FileSystemError: After lasting I/O errors.
     """
-    try:
+
+    def read() -> bytes:
         with open(path, "rb") as file:
-            data = file.read(max_bytes + 1)
+            return file.read(max_bytes + 1)
+
+    try:
+        data = retry_io(path, read)
     except OSError as error:
         raise TextError(error.strerror or str(error)) from error
     if len(data) > max_bytes:

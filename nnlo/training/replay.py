@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from nnlo.errors import DataError
+from nnlo.io_errors import read_file
 from nnlo.logs import LOG
 from nnlo.options import Options, option, to_plain_value
 from nnlo.storage.io.atomic import catch_write_errors
@@ -111,7 +112,7 @@ class RecordedRun:
 def read_recorded_run(path: Path) -> RecordedRun:
     """Read the file of a recorded run. Raises DataError if it cannot be read or is something else."""
     try:
-        header, _, body = path.read_bytes().partition(b"\n")
+        header, _, body = read_file(path).partition(b"\n")
         about = json.loads(header)
         if about.pop(_FORMAT_KEY) not in (1, FORMAT):
             raise ValueError

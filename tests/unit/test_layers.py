@@ -15,7 +15,18 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 LAYERS = (
-    ("errors", "compatibility", "options", "registry", "version", "logs", "runtime", "text", "torch_compat"),
+    (
+        "errors",
+        "io_errors",
+        "compatibility",
+        "options",
+        "registry",
+        "version",
+        "logs",
+        "runtime",
+        "text",
+        "torch_compat",
+    ),
     ("adapter", "tensors", "optim", "compress", "topology"),
     ("algos",),
     ("comm", "data", "model"),

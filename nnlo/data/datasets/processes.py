@@ -33,6 +33,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from nnlo.data.datasets import transfer
 from nnlo.errors import DataError, LoaderKilled
+from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.runtime.clock import wait_running
 from nnlo.runtime.launcher import LAUNCHERS
@@ -163,6 +164,7 @@ class _LoaderProcess:
         if failure and _FORK_FAILURE.search(failure[0]) and self._replace_fork():
             result, failure = self._exchange(method, arguments)
         if failure:
+            raise_if_io_error("reading the dataset in a loader process", failure[0])
             raise RuntimeError(f"{failure[0]}\nin a loader process:\n{failure[1]}")
         if self._movable_work and self._movable_work.reader.has_position:
             self._movable_work = None

@@ -27,6 +27,7 @@ from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.loader import iterate_isolated
 from nnlo.errors import DataError
+from nnlo.io_errors import retry_io
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo, get_worker_info
 from nnlo.tensors.structure import map_leaves
@@ -105,6 +106,12 @@ class _MapReader(_Reader):
             raise DataError(f"{fault}: keep all samples in it, and choose among them with a sampler")
 
     def read(self, rows: Any, seed: int | None, epoch: int | None = None) -> Any:
+        return self._retry(partial(self._read, rows, seed, epoch))
+
+    def _retry(self, read: Callable[[], Any]) -> Any:
+        return retry_io(f"reading a batch of {type(self.dataset).__name__}", read)
+
+    def _read(self, rows: Any, seed: int | None, epoch: int | None) -> Any:
         if self.indexes_arrays:
             rows = np.asarray(rows if self.subset_rows is None else self.subset_rows[rows], dtype=np.int64)
             return map_leaves(self.arrays, is_column, partial(take_rows, rows=rows))
@@ -120,9 +127,12 @@ class _MapReader(_Reader):
 
     def take_fingerprints(self, batches: list[Any]) -> list[list[float]]:
         """The `fingerprint` of the samples of each batch, which are read under one seed and not collated."""
+        return list(self._retry(partial(self._take_fingerprints, batches)))
+
+    def _take_fingerprints(self, batches: list[Any]) -> list[list[float]]:
         with isolated_rng(0), WorkerContext(WorkerInfo):
             if self.indexes_arrays:
-                return [fingerprint(self.read(rows, None)) for rows in batches]
+                return [fingerprint(self._read(rows, None, None)) for rows in batches]
             if self.subset_rows is None or self.takes_batches:
                 return [fingerprint(self._get_samples(rows)) for rows in batches]
             return [fingerprint([self.subset_rows[rows], self._get_samples(rows)]) for rows in batches]

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import importlib
 import os
+import threading
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 import h5py
 
 from nnlo.data.hdf5.netcdf import Packing, read_packing
 from nnlo.errors import DataError
+from nnlo.io_errors import find_io_error, is_file
+from nnlo.runtime.forks import reset_in_children
 
 #: The most names listed in the error for a missing dataset.
 LISTED_NAMES = 20
@@ -82,7 +86,7 @@ def find_sources(dataset: h5py.Dataset) -> Iterator[tuple[Any, str | None, str]]
     if dataset.is_virtual:
         for source in dataset.virtual_sources():
             paths = () if _is_pattern(source) else _source_paths(dataset, source.file_name.replace("%%", "%"))
-            yield source, next(filter(os.path.isfile, paths), None), source.dset_name.replace("%%", "%").lstrip("/")
+            yield source, next(filter(is_file, paths), None), source.dset_name.replace("%%", "%").lstrip("/")
 
 
 def _is_pattern(source: Any) -> bool:
@@ -110,13 +114,33 @@ def _source_paths(dataset: h5py.Dataset, name: str) -> Iterator[str]:
         yield os.path.join(folder, name)
 
 
+def _unmask_io_error(error: KeyError) -> None:
+    """h5py raises KeyError also for a member that it cannot read, which would then count as missing."""
+    if found := find_io_error(error):
+        raise found from error
+
+
+def find_member(group: h5py.Group, name: str) -> Any:
+    """Like `group.get(name)`, but an I/O error raises OSError."""
+    try:
+        return group[name]
+    except KeyError as error:
+        _unmask_io_error(error)
+        return None
+
+
 def open_member(file: str, group: h5py.Group, name: str) -> h5py.HLObject:
     """`group[name]`. Raises DataError if it is a link to another file that cannot be followed."""
     try:
         return group[name]
-    except KeyError:
+    except KeyError as error:
+        _unmask_io_error(error)
         link = group.get(name, getlink=True)
         if isinstance(link, h5py.ExternalLink):
+            target = os.path.join(os.path.dirname(group.file.filename), link.filename)
+            if is_file(target):  # HDF5 does not tell why it could not open the file, but a direct attempt does
+                with suppress(KeyError), open_file(target):
+                    return group[name]
             raise DataError(f"{file}: '{name}' is a link to {link.filename}, which {_NOT_FOUND}") from None
         raise
 
@@ -132,7 +156,7 @@ def open_file(file: str) -> h5py.File:
 
     HDF5 demands the same locking wherever a process opens a file, so a file that the user has open gets h5py's default.
     """
-    if not os.path.isfile(file):
+    if not is_file(file):
         raise DataError(f"{file}: {'is a folder' if os.path.isdir(file) else 'no such file'}")
     try:
         try:
@@ -166,6 +190,45 @@ class OpenFileRegistry:
         for reference in self._files.valuerefs():
             if handle := reference():
                 handle.close()
+
+
+class _HandleOwner(Protocol):
+    def drop_handles(self) -> None: ...
+
+
+class IdleReaders:
+    """The objects of this process that keep files open, and do not read at the moment.
+
+    HDF5 gives all handles of a file one descriptor, so a bad descriptor is replaced only once all of them are closed.
+    """
+
+    def __init__(self) -> None:
+        self._forget()
+        reset_in_children(self._forget)
+
+    def _forget(self) -> None:
+        self._lock = threading.Lock()
+        self._readers: WeakValueDictionary[int, _HandleOwner] = WeakValueDictionary()
+
+    @contextmanager
+    def reading(self, reader: _HandleOwner) -> Iterator[None]:
+        """A context in which `reader` keeps its handles. After an I/O error, it and all idle readers drop theirs."""
+        with self._lock:
+            self._readers.pop(id(reader), None)
+        try:
+            yield
+        except Exception as error:
+            if find_io_error(error):
+                with self._lock:
+                    for each in [reader, *self._readers.values()]:
+                        each.drop_handles()
+            raise
+        finally:
+            with self._lock:
+                self._readers[id(reader)] = reader
+
+
+IDLE_READERS = IdleReaders()
 
 
 def describe_error(error: OSError) -> str:

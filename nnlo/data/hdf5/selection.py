@@ -15,7 +15,7 @@ from numpy.lib.recfunctions import repack_fields
 
 from nnlo.data.base import Array, Arrays, Span
 from nnlo.data.hdf5.arrays import StoredArray
-from nnlo.data.hdf5.files import check_filters, check_sources, describe_names, find_sources, open_member
+from nnlo.data.hdf5.files import check_filters, check_sources, describe_names, find_member, find_sources, open_member
 from nnlo.data.hdf5.missing import MissingDatasetError
 from nnlo.data.hdf5.netcdf import read_packing, read_text
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, open_table
@@ -246,7 +246,7 @@ class _ArrayFinder:
         """The file itself, and the tables at its top level; empty for one that cannot be read."""
         tables: dict[str, Mapping[str, StoredArray]] = {}
         for name in ("/", *self.handle):
-            node = self.handle.get(name)
+            node = find_member(self.handle, name)
             if isinstance(node, h5py.Group) or (isinstance(node, h5py.Dataset) and node.dtype.names):
                 tables[name] = {}
                 with suppress(DataError):  # raised again if this is the table to read

@@ -8,7 +8,7 @@ import h5py
 import numpy as np
 
 from nnlo.data.hdf5.arrays import StoredArray
-from nnlo.data.hdf5.files import check_filters, open_member
+from nnlo.data.hdf5.files import check_filters, find_member, open_member
 from nnlo.data.hdf5.netcdf import read_text
 from nnlo.errors import DataError
 
@@ -67,7 +67,7 @@ class _GroupColumns(Mapping[str, StoredArray]):
         return StoredArray.of(member, self._samples_last)
 
     def __iter__(self) -> Iterator[str]:
-        return (name for name in self._group if getattr(self._group.get(name), "shape", None))
+        return (name for name in self._group if getattr(find_member(self._group, name), "shape", None))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
@@ -81,7 +81,7 @@ def _open_data_frame(file: str, group: h5py.Group) -> dict[str, StoredArray]:
     columns = {}
     for block in range(int(group.attrs["nblocks"])):
         values = group[f"block{block}_values"]
-        items = group.get(f"block{block}_items")
+        items = find_member(group, f"block{block}_items")
         if items is None or items.dtype.hasobject:
             raise DataError(f"{where} with column names of several levels or types: save it with plain names")
         is_empty = "shape" in values.attrs  # a placeholder, since PyTables cannot store an empty array

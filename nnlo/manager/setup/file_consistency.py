@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import DataError
+from nnlo.io_errors import stat_file
 
 
 async def check_same_files(transport: Transport, files: Sequence[str], flag: str) -> None:
@@ -66,10 +67,8 @@ def _digest(values: Sequence[object]) -> str:
 
 def _file_size(file: str) -> int | None:
     """The size in bytes; None if there is no such file, as where a user's class reads something else."""
-    try:
-        return os.path.getsize(file)
-    except OSError:
-        return None
+    status = stat_file(file)
+    return None if status is None else status.st_size
 
 
 def _describe_size(size: int | None) -> str:

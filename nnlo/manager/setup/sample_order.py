@@ -18,6 +18,7 @@ from nnlo.data.plan import FileSource, TrainingDataPlan
 from nnlo.data.shuffle import StratifiedShuffle, StreamedShuffle, WindowShuffle
 from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.errors import DataError
+from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_setup import DATASET_ORDER, is_classification
 from nnlo.roles.context import RankContext
@@ -155,8 +156,9 @@ def _probe(source: FileSource, order: WindowShuffle, classifies: bool) -> float:
     groups = [order.spans(block) for block in np.linspace(0, order.num_windows - 1, count).astype(int).tolist()]
     try:
         return label_skew(read_label_groups(source.data, source.index, groups, classifies), classifies)
-    except (DataError, OSError):  # the worker that reads these samples reports it, as --on-bad-file says
-        return 0.0
+    except (DataError, OSError) as error:
+        raise_if_io_error("--train-data", error)
+        return 0.0  # the worker that reads these samples reports it, as --on-bad-file says
 
 
 def _warn(transport: Transport, job: Job, fix: str) -> None:

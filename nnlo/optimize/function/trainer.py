@@ -16,6 +16,7 @@ from nnlo.comm import outside_job
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import LauncherLost, NnloError, Preempted, TrialAborted, TrialPruned, describe_with_location
+from nnlo.io_errors import find_io_error
 from nnlo.logs import log_fatal_error, warn_once
 from nnlo.optimize.files import function_folder
 from nnlo.optimize.function.figures import read_figures, select_numbers
@@ -141,6 +142,8 @@ class FunctionTrainer(TrialTrainer):
         else:
             log_fatal_error("".join(traceback.format_exception(error)).rstrip())
             ending.failure = describe_with_location(error)
+            if (found := find_io_error(error)) and not find_io_error(ending.failure):  # as from torch's loaders
+                ending.failure += f" ({found})"
 
 
 def _find_cause(error: BaseException | None, kinds: Any) -> BaseException | None:

@@ -11,6 +11,7 @@ from nnlo.comm.base import Task, Transport
 from nnlo.data.loader import Batch, BatchLoader, PendingBatch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import DataError, LoaderKilled
+from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 
 #: The number of batches to read ahead; those of a user's own generator are all held in memory.
@@ -143,6 +144,7 @@ class Prefetcher:
         try:
             return pending.batch
         except (DataError, OSError) as error:
+            raise_if_io_error("reading a batch", error)
             if not self._skips_bad_batches or isinstance(error, LoaderKilled):
                 raise
             placeholder = self.loader.make_placeholder(epoch, index, str(error))

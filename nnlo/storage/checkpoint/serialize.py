@@ -22,6 +22,7 @@ from torch import Tensor
 from nnlo.algos import Algorithm
 from nnlo.algos.base import State
 from nnlo.errors import DataError
+from nnlo.io_errors import retry_io
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.tensors.named import view_bytes
 
@@ -171,6 +172,9 @@ class StoredTensor:
 
     def read_rows(self, first: int, count: int) -> Tensor:
         """Raises DataError if the file cannot be read. A scalar has one row."""
+        return retry_io(self.path, lambda: self._read_rows(first, count))
+
+    def _read_rows(self, first: int, count: int) -> Tensor:
         rows = torch.empty((count, *self.shape[1:]), dtype=self.dtype, device="cpu")
         with _open_safetensors(self.path) as file:
             file.seek(self.start + first * self.row_bytes)
@@ -192,6 +196,10 @@ def _open_safetensors(path: Path) -> Iterator[io.BufferedReader]:
 
 def read_header(path: Path) -> tuple[dict[str, StoredTensor], dict[str, str]]:
     """The tensors and the metadata of a safetensors file. Raises DataError."""
+    return retry_io(path, lambda: _read_header(path))
+
+
+def _read_header(path: Path) -> tuple[dict[str, StoredTensor], dict[str, str]]:
     with _open_safetensors(path) as file:
         length = int.from_bytes(file.read(_LENGTH_BYTES), "little")
         header = json.loads(file.read(min(length, _MAX_HEADER_BYTES)))

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError, StorageError
+from nnlo.io_errors import is_file, raise_if_io_error, read_file, retry_io, suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.runtime.status import ATTEMPTS_FILE
 from nnlo.storage.checkpoint.serialize import PIECE_BYTES, Tree, TreeReader
@@ -227,12 +228,12 @@ class CheckpointStore:
     def list_names(self) -> list[str]:
         """The names of the checkpoints, oldest first. Raises DataError if the folder cannot be read."""
         try:
-            names = [entry.name for entry in os.scandir(self.base) if _NAME_PATTERN.fullmatch(entry.name)]
+            names = retry_io(self.base, lambda: os.listdir(self.base))
         except FileNotFoundError:
             return []
         except OSError as error:
             raise DataError(f"{self.base}: cannot read ({error.strerror}): name a folder of checkpoints") from None
-        return sorted(names, key=int)
+        return sorted(filter(_NAME_PATTERN.fullmatch, names), key=int)
 
     def open(self) -> None:
         """Create the folder, and clean up after killed processes. Raises OptionsError if it is not writable."""
@@ -247,7 +248,7 @@ class CheckpointStore:
         for leftover in self.base.glob(f"{TEMPORARY_PREFIX}*"):
             if leftover.suffix != ".lock":  # the results may be written here too
                 remove_if_possible(leftover)
-        with suppress(DataError):  # a job may have been killed between finishing its best checkpoint and marking it
+        with suppress_bad_file(self.base):  # a job may have died between finishing its best checkpoint and marking it
             for name in self.list_names()[-1:]:
                 if _read_manifest(self.base / name).get("is_best"):
                     self.mark_best(name)
@@ -286,7 +287,7 @@ class CheckpointStore:
     def best_name(self) -> str | None:
         """The name of the best checkpoint; None if none is marked."""
         try:
-            name = (self.base / BEST_FILE).read_text(encoding="utf-8").strip()
+            name = read_file(self.base / BEST_FILE).decode().strip()
         except (OSError, UnicodeDecodeError):
             return None
         return name if _NAME_PATTERN.fullmatch(name) else None
@@ -306,7 +307,7 @@ class SavedCheckpoint:
     @staticmethod
     def is_checkpoint(path: Path) -> bool:
         """Whether `path` is a checkpoint itself, not a folder of checkpoints."""
-        return (path / MANIFEST_FILE).exists()
+        return is_file(path / MANIFEST_FILE)
 
     def verify(self) -> None:
         """Read all files. Raises DataError if one of them is damaged or missing."""
@@ -318,13 +319,20 @@ class SavedCheckpoint:
         file_info = self.manifest["files"][name]
         digest = hashlib.sha256()
         left = file_info["bytes"]
-        try:
+
+        def read_rest() -> bool:
+            """Go on where the last try has failed; returns whether the file is too long."""
+            nonlocal left
             with open(self.folder / name, "rb") as file:
+                file.seek(file_info["bytes"] - left)
                 while piece := file.read(min(left, PIECE_BYTES)):
                     digest.update(piece)
                     consume(piece)
                     left -= len(piece)
-                is_longer = "part_of" not in file_info and file.read(1)  # later checkpoints may append to such a part
+                return "part_of" not in file_info and bool(file.read(1))  # later checkpoints may append to such a part
+
+        try:
+            is_longer = retry_io(self.folder / name, read_rest)
         except OSError as error:
             raise DataError(f"{self.folder / name}: cannot read ({error.strerror})") from None
         if left or is_longer or digest.hexdigest() != file_info["sha256"]:
@@ -351,7 +359,7 @@ class SavedCheckpoint:
 def _read_manifest(folder: Path) -> dict[str, Any]:
     path = folder / MANIFEST_FILE
     try:
-        envelope = json.loads(path.read_bytes())
+        envelope = json.loads(read_file(path))
         text = envelope["content"]
         digest = envelope["sha256"]
         if hashlib.sha256(text.encode()).hexdigest() != digest:
@@ -377,6 +385,7 @@ def find_latest_checkpoint(base: Path) -> SavedCheckpoint | None:
 
     Raises:
         DataError: If all are damaged.
+        FileSystemError: After lasting I/O errors, which do not show that a checkpoint is damaged.
     """
     if SavedCheckpoint.is_checkpoint(base):
         return _open_verified(base)
@@ -386,6 +395,7 @@ def find_latest_checkpoint(base: Path) -> SavedCheckpoint | None:
         try:
             saved = _open_verified(base / name)
         except DataError as error:
+            raise_if_io_error(base / name, error)
             errors.append(str(error))
             continue
         for message in errors:

@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from nnlo.errors import NnloError, OptionsError, StorageError
+from nnlo.errors import FileSystemError, NnloError, OptionsError, StorageError
+from nnlo.io_errors import find_io_error
 
 #: How the names of unfinished files begin; a process that is killed leaves them behind.
 TEMPORARY_PREFIX = ".nnlo-"
@@ -29,7 +30,9 @@ class WriteError(StorageError):
 
 
 def unwritable_folder_error(subject: str, error: OSError, advice: str) -> NnloError:
-    """The error for a folder that cannot be written before a run begins: wrong use, unless the disk is full."""
+    """The error for a folder that cannot be written before a run begins: wrong use, unless the disk is at fault."""
+    if found := find_io_error(error):
+        return FileSystemError(f"{subject}: cannot write there ({found}): check the disk or the file server")
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return StorageError(f"{subject}: cannot write there ({error.strerror}): make room, or {advice}")
     return OptionsError(f"{subject}: cannot write there ({error.strerror}): {advice}")

@@ -62,6 +62,7 @@ def causes() -> list[str]:
         ("""say failed ', "cause": "exception", "exit_code": 1'; exit 137""", 1, ["exception"]),
         ("""say failed ', "cause": "usage", "exit_code": 2'; exit 0""", 2, ["usage"]),
         ("""say preempted ', "cause": "storage", "exit_code": 1'; exit 1""", 1, ["storage"]),
+        ("""say failed ', "cause": "io"'; exit 1""", 0, ["io", "done"]),
         ("exit 3", 0, ["not launched", "done"]),
         (f"{sys.executable} -c 'import nnlo; exit(3)'", 3, ["exception"]),
         ("exit 0", 2, ["usage"]),

@@ -1,0 +1,104 @@
+"""Tells an I/O error, which a file server has now and then, from a missing or damaged file, and tries again after it.
+
+Code that goes on without a file after a DataError or an OSError must first call `raise_if_io_error`.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import re
+import stat
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+from nnlo.errors import DataError, FileSystemError
+
+T = TypeVar("T")
+
+#: The pause before each further try. Their sum is below the least time after which a rank counts as stalled.
+PAUSE_SECONDS = (0.2, 1.0, 2.0, 4.0)
+#: What a client gets if its handle has gone bad, or if its server has failed, is out of reach or has evicted it.
+_CODES = (
+    errno.EIO,
+    errno.ESTALE,
+    errno.EBADF,
+    errno.ETIMEDOUT,
+    errno.ENOTCONN,
+    errno.ECONNABORTED,
+    errno.ESHUTDOWN,
+    errno.EHOSTDOWN,
+    getattr(errno, "EREMOTEIO", errno.EIO),
+)
+#: How Python, HDF5 and safetensors write the code. Their exceptions, and those of other processes, may have only text.
+_WRITTEN_CODE = re.compile(rf"(?:\[Errno|errno =|\(os error) ({'|'.join(map(str, _CODES))})\b")
+
+
+def find_io_error(error: BaseException | str | None) -> OSError | None:
+    """The I/O error that an exception stems from, or that a message names; None if there is none."""
+    while error is not None:
+        if match := _WRITTEN_CODE.search(str(error)):
+            code = int(match[1])
+            return OSError(code, os.strerror(code))
+        if isinstance(error, str) or not error.__suppress_context__:  # only `raise ... from` shows a connection
+            break
+        error = error.__cause__ or error.__context__
+    return None
+
+
+def raise_if_io_error(subject: str | Path, error: BaseException | str) -> None:
+    """Raises FileSystemError if the error stems from an I/O error; `subject` names the file or the work."""
+    if isinstance(error, FileSystemError):
+        raise error
+    if found := find_io_error(error):
+        raise FileSystemError(f"{subject}: {found}: check the disk or the file server, and start the job again")
+
+
+@contextmanager
+def suppress_bad_file(subject: str | Path) -> Iterator[None]:
+    """A context that suppresses the error of a missing or damaged file. Raises FileSystemError for an I/O error."""
+    try:
+        yield
+    except (DataError, OSError) as error:
+        raise_if_io_error(subject, error)
+
+
+def retry_io(subject: str | Path, read: Callable[[], T]) -> T:
+    """Call `read`, which has to open its files itself, until it meets no I/O error. Other errors pass at once.
+
+    Raises:
+        FileSystemError: If the last try fails too. An enclosing call does not try again.
+    """
+    pauses = list(PAUSE_SECONDS)
+    while True:
+        try:
+            return read()
+        except Exception as error:
+            found = find_io_error(error)
+            if found is None or not pauses or isinstance(error, FileSystemError):
+                raise_if_io_error(subject, error)
+                raise
+        logging.getLogger("nnlo").warning("%s: %s: trying again in %g s", subject, found.strerror, pauses[0])
+        time.sleep(pauses.pop(0))
+
+
+def read_file(path: Path) -> bytes:
+    """The content of a file. Raises FileSystemError after lasting I/O errors, and any other OSError at once."""
+    return retry_io(path, path.read_bytes)
+
+
+def stat_file(path: str | Path) -> os.stat_result | None:
+    """The status of a file; None if there is no such file. Raises FileSystemError."""
+    with suppress(OSError, ValueError):
+        return retry_io(path, lambda: os.stat(path))
+    return None
+
+
+def is_file(path: str | Path) -> bool:
+    """Like `os.path.isfile`, which takes an I/O error for a missing file. Raises FileSystemError."""
+    status = stat_file(path)
+    return status is not None and stat.S_ISREG(status.st_mode)
