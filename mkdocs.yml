@@ -45,6 +45,7 @@ nav:
   - Bring your code:
       - Train with fit: howto/pytorch.md
       - Keep your own loop: howto/loop.md
+      - Evaluate and log in your loop: howto/evaluate.md
       - Convert other loops: howto/loop-patterns.md
       - Convert a DDP script: howto/ddp.md
       - Any number of ranks: howto/split.md

@@ -138,7 +138,7 @@ class Voting(MeanGradient, ServerAlgorithm, SlicewiseMerge):
 
     def slicing_conflict(self, clips_norm: bool) -> str | None:
         return (
-            ("--rand-zero or --zero random, whose random choices depend on all votes")
+            "--rand-zero or --zero random, whose random choices depend on all votes"
             if self.zero == "random"
             else None
         )

@@ -200,11 +200,9 @@ class AttributeWatcher:
             return None
         if self._has_teams:
             return "the change does not reach all ranks of a worker: drop --n-processes"
-        return (
-            None
-            if can_send
-            else ("only numbers, strings and short lists of them reach the workers: set a value of these types")
-        )
+        if can_send:
+            return None
+        return "only numbers, strings and short lists of them reach the workers: set a value of these types"
 
     def _refuse(self, path: str, obstacle: str, log: str) -> None:
         """Raise TrainingError, or warn once if `log` names a logger or a cache that the change belongs to."""

@@ -238,7 +238,7 @@ def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[st
         if name in saved and current.get(name, False) not in (saved[name], ANY):
             old, new = (template.format(value) for value in (saved[name], current.get(name, False)))
             difference = (
-                f"the saved run had {old}, and this run has {new}" if old != new else (f"the saved run trained {old}")
+                f"the saved run had {old}, and this run has {new}" if old != new else f"the saved run trained {old}"
             )
             raise OptionsError(f"--restore {base}: {difference}: give the same settings, or train without --restore")
     check_provenance(f"--restore {base}", saved.get("provenance", {}), current.get("provenance", {}))
