@@ -304,7 +304,7 @@ class Session:
         is_alone = isinstance(self.world, LocalWorld)
         ranks = "one process (for more: mpirun -np 3 ...)" if is_alone else str(self.job.topology)
         if self.world.hosts_coordinator and not is_alone:
-            ranks += ", the first of them in the master's process"
+            ranks = f"{self.job.topology.size - 1} ranks, which all train"
         sizes = f"{context.optimized.layout.numel + context.layout.sharded:,} parameters"
         if job.loop is None or job.loop.has_dataset:
             sizes += f", {context.train_data.samples:,} training samples"

@@ -31,7 +31,9 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     if job.splits_batches:
         return f"global batch {batch}, in {workers} parts"
     if job.has_user_rate:
-        return f"global batch {job.step_batches * batch}: for the steps of one process, give {_OPTION}"
+        return (
+            f"global batch {job.step_batches * batch}: for the steps of one process with batch {batch}, give {_OPTION}"
+        )
     return ""
 
 
