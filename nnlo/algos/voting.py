@@ -138,9 +138,7 @@ class Voting(MeanGradient, ServerAlgorithm, SlicewiseMerge):
 
     def slicing_conflict(self, clips_norm: bool) -> str | None:
         return (
-            "--rand-zero or --zero random, whose random choices depend on all votes"
-            if self.zero == "random"
-            else None
+            "--rand-zero or --zero random, whose random choices depend on all votes" if self.zero == "random" else None
         )
 
     def init_master(self, w: Tensor, place: InitContext) -> State:

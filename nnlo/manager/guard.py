@@ -53,15 +53,19 @@ class JobGuard:
         checkpoints: The options for checkpoints.
         stall_timeout: The limit of the watchdog in seconds; 0 for none.
         signals: Catches the signals, if there is a checkpoint folder.
+        is_trial: Whether the training is a trial, whose checkpoints lie in a folder that the search has reserved.
 
     Attributes:
         watchdog: Ends this process if its work hangs.
     """
 
-    def __init__(self, checkpoints: CheckpointArguments, stall_timeout: float, signals: SignalCatcher) -> None:
+    def __init__(
+        self, checkpoints: CheckpointArguments, stall_timeout: float, signals: SignalCatcher, is_trial: bool
+    ) -> None:
         self._options = checkpoints
         self._stall_timeout = stall_timeout
         self._signals = signals
+        self._is_trial = is_trial or TrialScope.current is not None
         if launched_rank() == 0:
             find_supervisor(checkpoints.checkpoint)
         self._supervised = None if TrialScope.current else supervised_status()  # no job resumes a function
@@ -129,7 +133,9 @@ class JobGuard:
             report_start(saves_elsewhere=True)
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            reservation = Reservation(folder / LOCK_FILE, self._job, subject, "name another folder")
+            reservation = Reservation(
+                folder / LOCK_FILE, self._job, subject, "name another folder", has_heartbeat=not self._is_trial
+            )
         except OSError as error:
             raise unwritable_folder_error(subject, error, "name another folder") from None
         self._contexts.callback(reservation.release)

@@ -333,7 +333,7 @@ class MPIManager:
     def _make_guard(self) -> JobGuard:
         config = self.job.config
         stall_timeout = 0.0 if has_virtual_clock(self.world) else config.fault_tolerance.stall_timeout
-        self.guard = JobGuard(config.checkpoints, stall_timeout, self.signals)
+        self.guard = JobGuard(config.checkpoints, stall_timeout, self.signals, config.is_trial)
         return self.guard
 
     def _make_session(self) -> Session:

@@ -46,6 +46,7 @@ class Reservation:
             takes the reservation from an earlier one at once.
         subject: What error messages begin with, such as the flag.
         advice: What they advise besides ending the other job.
+        has_heartbeat: False within a folder that the job has reserved already, whose heartbeat keeps other jobs out.
 
     Attributes:
         progress: Gives further fields of the file, which tell how far the job has come.
@@ -55,7 +56,7 @@ class Reservation:
         OSError: If the file cannot be written.
     """
 
-    def __init__(self, path: Path, job: str, subject: str, advice: str) -> None:
+    def __init__(self, path: Path, job: str, subject: str, advice: str, has_heartbeat: bool = True) -> None:
         self._path = path
         self._subject = subject
         self._holder = {"job": job, "host": socket.gethostname(), "pid": os.getpid()}
@@ -74,7 +75,8 @@ class Reservation:
             time.sleep(_POLL_SECONDS)
         self._parent_only = ParentOnly(self._close)
         self._heartbeat = threading.Thread(target=self._beat, name="heartbeat", daemon=True)
-        self._heartbeat.start()
+        if has_heartbeat:
+            self._heartbeat.start()
 
     def _try_to_take(self) -> bool:
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o666)
@@ -158,7 +160,8 @@ class Reservation:
     def release(self, remove: bool = False) -> None:
         """Let other jobs have it. A file that stays keeps the job's name, as a sign to earlier holders."""
         self._released.set()
-        self._heartbeat.join()
+        if self._heartbeat.is_alive():
+            self._heartbeat.join()
         with suppress(OSError):
             if self.is_held():
                 self._write_record({"job": self._holder["job"], **self.progress()})

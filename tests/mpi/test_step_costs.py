@@ -91,3 +91,39 @@ def test_the_costs_of_a_step_do_not_grow_with_the_job(tmp_path: Path, mpi: str) 
     for ranks in (small, large):
         assert not any(costs["opens"] for rank in ranks for costs in rank.values())
         assert [number for number, rank in enumerate(ranks) if any(costs["polls"] for costs in rank.values())] == [0]
+
+
+#: Each step of a trial records whether another thread has opened a file of the job meanwhile.
+SEARCH = """
+import os, sys, time, torch, nnlo
+from nnlo.runtime import reservation
+
+reservation.HEARTBEAT_SECONDS = 0.02
+opened = []
+sys.addaudithook(lambda event, details: event == "open" and "saved" in str(details[0]) and opened.append(details[0]))
+
+def step(model, batch):
+    opened.clear()
+    time.sleep(0.1)
+    os.write(1, f"polls: {bool(opened)}\\n".encode())
+    return model(batch).square().mean()
+
+def build():
+    return torch.nn.Linear(4, 1)
+
+def objective(trial):
+    return nnlo.fit(build(), data, checkpoint=trial.folder, **training)["epochs"][-1]["loss"]
+
+data = torch.ones(8, 4)
+training = dict(step=step, batch=4, epochs=1, split_batches=True, verbose=False)
+nnlo.search(build, {"lr": [0.1, 0.2]}, data, trials=1, checkpoint="saved/fit", figure_of_merit="loss", **training)
+nnlo.search(objective, {"x": [1, 2]}, trials=1, checkpoint="saved/function")
+"""
+
+
+@pytest.mark.parametrize("mpi", ["mpich"], indirect=True)
+def test_the_trials_of_a_search_poll_no_files(tmp_path: Path, mpi: str) -> None:
+    (tmp_path / "search.py").write_text(SEARCH)
+    result = launch(3, [tmp_path / "search.py"], mpi=mpi, cwd=tmp_path, timeout=120)
+    assert result.code == 0, result
+    assert "polls: False" in result.stdout and "polls: True" not in result.stdout, result
