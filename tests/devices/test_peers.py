@@ -109,6 +109,15 @@ def test_only_packed_votes_cross(setup, device, count):
     )  # at most 4 bits a weight
 
 
+@pytest.mark.parametrize("momentum", [0.1, None])
+def test_sync_batch_norm_waits_four_times_in_a_step(momentum, device, count):
+    def make():
+        return nn.Sequential(nn.Linear(8, 13, bias=False), nn.SyncBatchNorm(13, momentum=momentum), nn.Linear(13, 4))
+
+    assert count_exchange(count, three_ranks, device, SETUPS["allreduce"], 2, make=make)["blocking"] == 1 + 4
+    assert_same(*(run(three_ranks(), place, SETUPS["allreduce"], make=make) for place in (device, "cpu")))
+
+
 def test_torch_distributed_is_refused_where_it_cannot_work(device):
     with pytest.raises(OptionsError, match="--collective-backend torch: all ranks are in one process: use --coll"):
         run(three_ranks(), device, SETUPS["allreduce"], collective_backend="torch")

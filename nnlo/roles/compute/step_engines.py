@@ -60,9 +60,12 @@ class PausingEngine(GradientEngine):
         self._watchdog.end()
         self._team_wait_seconds = 0.0
 
-    def wait_for(self, operation: Callable[[], Awaitable[T]]) -> T:
-        """Await `operation()` from within the step, and return its result. The wait does not count as computing."""
-        if self._staging:
+    def wait_for(self, operation: Callable[[], Awaitable[T]], is_device_idle: bool = False) -> T:
+        """Await `operation()` from within the step, and return its result. The wait does not count as computing.
+
+        `is_device_idle` says that the caller has just waited for the device.
+        """
+        if self._staging and not is_device_idle:
             self._metric_sums.cpu()  # waits for the kernels that are queued, whose time is its own
         self._watchdog.end()
         began = self._transport.clock()

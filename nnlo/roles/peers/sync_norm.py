@@ -74,7 +74,7 @@ class SyncNorms:
             return type(layer).forward(layer, x)
 
         def add_up(call: int, values: Tensor) -> Any:
-            return self._engine.wait_for(partial(self._add_up, workers, call, values))
+            return self._engine.wait_for(partial(self._add_up, workers, call, values), is_device_idle=True)
 
         def add_up_gradients(gradient: Tensor) -> Any:
             # Each worker's gradient is later multiplied by the weight of its batch, and so must be this share of it.
@@ -85,19 +85,26 @@ class SyncNorms:
 
 
 def normalize(layer: nn.SyncBatchNorm, x: Tensor, is_counted: bool, add_up: AddUp, add_up_gradients: AddUp) -> Tensor:
-    """The layer's forward pass in training; the two functions sum a vector over the workers."""
+    """The layer's forward pass in training; the two functions sum a vector over the workers.
+
+    The statistics are combined on the host, in float64. Each copy makes the host wait for a GPU, so they cross in one
+    tensor each way, and so do their gradients.
+    """
     wide = x.to(torch.promote_types(x.dtype, torch.float32))
     moments = torch.var_mean(wide, [0, *range(2, x.dim())], correction=0)
-    variance, mean = (moment.cpu().double() for moment in moments)
+    variance, mean = torch.stack(moments).cpu().double()
     count = x.numel() // layer.num_features if is_counted else 0
     own = count * torch.cat([mean.new_ones(1), mean, variance + mean.square()])
     total = _SumOverWorkers.apply(own, add_up, add_up_gradients)  # type: ignore[no-untyped-call]
     mean, square = (total[1:] / total[0]).chunk(2)
     variance = (square - mean.square()).clamp_min(0)
-    _update_running_statistics(layer, mean.detach(), variance.detach(), total[0].item())
-    shape = (-1, *[1] * (x.dim() - 2))
+    total_count = total[0].item()
+    unbiased = variance.detach() * total_count / max(1, total_count - 1)
     scale = (variance + layer.eps).rsqrt()
-    y: Tensor = (wide - mean.to(wide.dtype).to(x.device).view(shape)) * scale.to(wide.dtype).to(x.device).view(shape)
+    mean, scale, unbiased = torch.stack([mean, scale, unbiased]).to(wide.dtype).to(x.device)
+    _update_running_statistics(layer, mean.detach(), unbiased.detach())
+    shape = (-1, *[1] * (x.dim() - 2))
+    y: Tensor = (wide - mean.view(shape)) * scale.view(shape)
     if layer.weight is not None:
         y = y * layer.weight.view(shape)
     if layer.bias is not None:
@@ -118,16 +125,14 @@ class _SumOverWorkers(torch.autograd.Function):
         return context.add_up_gradients(gradients[0].detach()), None, None
 
 
-def _update_running_statistics(layer: nn.SyncBatchNorm, mean: Tensor, variance: Tensor, count: float) -> None:
-    """Update a layer's running mean and variance as torch's BatchNorm does, for `count` values in each channel."""
+def _update_running_statistics(layer: nn.SyncBatchNorm, mean: Tensor, variance: Tensor) -> None:
+    """Update a layer's running mean and variance as torch's BatchNorm does, without waiting for the device."""
     if not layer.track_running_stats:
         return
     assert layer.num_batches_tracked is not None
     layer.num_batches_tracked += 1
-    if layer.momentum is None:
-        momentum = 1 / int(layer.num_batches_tracked)
-    else:
-        momentum = layer.momentum
-    for running, value in ((layer.running_mean, mean), (layer.running_var, variance * count / max(1, count - 1))):
+    momentum = 1 / layer.num_batches_tracked.to(mean.dtype) if layer.momentum is None else layer.momentum
+    for running, value in ((layer.running_mean, mean), (layer.running_var, variance)):
         assert running is not None
-        running.lerp_(value.to(running.dtype).to(running.device), momentum)
+        rounded = value.to(running.dtype)
+        running.copy_(running.to(value.dtype).lerp(rounded.to(value.dtype), momentum))
