@@ -100,7 +100,9 @@ OTHER_OBJECTS = "resuming with other prepared objects"
 OTHER_GROUPS = "resuming with parameter groups of a later model"
 
 # The same with torch.distributed.
-NO_GROUP = "process_group=True where torch cannot connect the workers"
+BAD_BACKEND = "process_group with a backend that torch lacks for the workers' devices"
+OTHER_BACKEND = "process_group with a backend that the script's own group lacks"
+NO_GROUP = "process_group where torch cannot connect the workers"
 OTHER_GROUP = "a process group or a mesh that is not that of all workers"
 DISTRIBUTED_MODE = "FSDP or DDP outside allreduce"
 DISTRIBUTED_CODEC = "FSDP or DDP with a codec"
@@ -122,7 +124,7 @@ FUNCTION_OPTION = "an option of a training, in a search without data"
 FUNCTION_VIRTUAL = "a search of a function on the virtual clock"
 FUNCTION_ULFM = "blocks of several ranks under --with-ft ulfm"
 TRIAL_SERVER = "nnlo.init() with a parameter server, in a block of several ranks"
-TRIAL_GROUP = "process_group=True in a block of several ranks"
+TRIAL_GROUP = "process_group in a block of several ranks"
 TRIAL_COMM = "a communicator that does not come from trial.comm"
 TRIAL_CHECKPOINT = "checkpoints outside trial.folder"
 TRIAL_GPUS = "max_gpus within a trial"
@@ -428,7 +430,13 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "run.prepare(), and train anew"),
     ),
     "Models that torch distributes": (
-        Rule(NO_GROUP, "process_group=True: {reason}: give each worker a GPU of its own, or device='cpu'"),
+        Rule(BAD_BACKEND,
+             "process_group={backend}: {reason}: give True, or a backend of your torch in the form 'gloo' or "
+             "'cpu:gloo,cuda:nccl'"),
+        Rule(OTHER_BACKEND,
+             "process_group={backend}, but your script has started a group with {present}: drop init_process_group(), "
+             "or give process_group=True"),
+        Rule(NO_GROUP, "process_group={value}: {reason}: give each worker a GPU of its own, or device='cpu'"),
         Rule(OTHER_GROUP,
              "the process group or mesh has {ranks} ranks, and the run {workers} workers: let "
              "nnlo.init(process_group=True) start the group, and distribute the model over all of it"),
@@ -478,7 +486,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "with mode='{mode}', a parameter server would end its script, so it cannot be in a trial: choose a mode "
              "without one, such as allreduce or local, or use nnlo.fit()"),
         Rule(TRIAL_GROUP,
-             "the collectives of torch.distributed cannot be ended when a trial fails: drop process_group=True, and "
+             "the collectives of torch.distributed cannot be ended when a trial fails: drop process_group, and "
              "prepare the plain model"),
         Rule(TRIAL_COMM, "comm: within a trial, other ranks are busy with their own: drop it, or give trial.comm"),
         Rule(TRIAL_CHECKPOINT,

@@ -125,7 +125,7 @@ async def find_obstacle(world: Transport, backend: str, device: torch.device | N
         fault = f"this torch has no {backend}"
     elif device is not None and dist.is_initialized():
         fault = "this program uses torch.distributed itself"
-    elif device is not None and device.type != "cpu":
+    elif device is not None and device.type != "cpu" and backend != "gloo":  # whose ranks may share a GPU
         place = [socket.gethostname(), device_identity(device)]
     gathered = await all_gather_object(world, [fault, place])
     users = Counter(tuple(place) for _, place in gathered if place)

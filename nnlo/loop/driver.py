@@ -19,7 +19,7 @@ from nnlo.comm.torch_group import count_group_ranks
 from nnlo.errors import Finished, NnloError, Preempted, TrainingError
 from nnlo.logs import LOG
 from nnlo.loop.data.shards import WorkerRank
-from nnlo.loop.distributed.process_group import start_process_group
+from nnlo.loop.distributed.process_group import GroupOptions, start_process_group
 from nnlo.loop.group import ScriptRelay, WorkerGroup
 from nnlo.loop.handover import Handover, Request, Stage
 from nnlo.loop.objects import LoopObjects
@@ -57,7 +57,7 @@ class RoleDriver:
         devices: The options that choose their devices.
         objects: What the script prepares.
         build_manager: Builds the manager for a length and the script's seed.
-        group_timeout: The seconds that a collective of torch's default group may take, or 0; None to start no group.
+        process_group: The default group of torch.distributed to start, if any.
 
     Attributes:
         handover: Where the script and its worker meet.
@@ -83,9 +83,9 @@ class RoleDriver:
         devices: DeviceArguments,
         objects: LoopObjects,
         build_manager: Callable[[Length, JobSeeds], MPIManager],
-        group_timeout: float | None,
+        process_group: GroupOptions | None,
     ) -> None:
-        self._group_timeout = group_timeout
+        self._process_group = process_group
         self._had_group = False  # when the training began
         self._world = world
         self._topology = topology
@@ -127,14 +127,15 @@ class RoleDriver:
         """This worker among those that are known not to be lost; a server has the place of the first."""
         if self.group is None:
             return WorkerRank(0, self._topology.workers)
-        if worker := self.allreduce:
+        worker = self.allreduce
+        if worker and worker.rendezvous.transport.size != len(self.group.peers):
             self.group.peers = [peer for peer in self.group.peers if peer in worker.rendezvous.transport.peers]
         return WorkerRank(self.group.index, len(self.group.peers))
 
     @property
     def is_like_torchrun(self) -> bool:
         """Whether the script has asked for a process group, or has prepared a model that torch distributes."""
-        return self._group_timeout is not None or bool(self._objects.distributed.roots)
+        return self._process_group is not None or bool(self._objects.distributed.roots)
 
     @property
     def has_scripts_group(self) -> bool:
@@ -243,9 +244,9 @@ class RoleDriver:
             self.device = torch.device(assignment.devices[transport.rank])
             self.group = WorkerGroup(workers, self._objects.distributed)
             self.stream = topology.rank_with_one_server(transport.id)
-        if self._group_timeout is not None:
+        if self._process_group is not None:
             device = self.device if is_worker else torch.device("cpu")
-            await start_process_group(transport, is_worker, has_script, device, self._group_timeout)
+            await start_process_group(transport, is_worker, has_script, device, self._process_group)
         if has_script:
             self.servers = ScriptRelay(transport, self._list_linked_peers(transport))
             await self.handover.pause(Stage.SETUP)

@@ -255,8 +255,9 @@ class StepLoop(CountedLoop):
         progress.rendezvous.end_micro_step()
         has_validated = self._state.has_validated
         while (worker := driver.allreduce) and not progress.is_halted:
-            if rows := driver.ask(partial(worker.rendezvous.call, Call.NEXT_STEP, record=[has_validated])):
-                return any(row[RECORD] for row in rows)
+            rows = driver.ask(partial(worker.rendezvous.call, Call.NEXT_STEP, record=[has_validated]))
+            if rows is not None:
+                return bool(rows[:, RECORD].any())
             progress.rendezvous.end_micro_step()
         if has_validated or progress.is_halted:
             return has_validated

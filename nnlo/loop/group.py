@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from nnlo.comm import tags
@@ -18,7 +19,8 @@ from nnlo.roles.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree, deserialize, serialize
 from nnlo.tensors.flat import HEADER_BYTES
 
-#: The call of a worker that is about to run a model that torch distributes, without gradients.
+#: The calls of a worker that is about to run a model that torch distributes, with and without gradients.
+FORWARD = "runs a model that torch distributes"
 EVALUATE = "evaluates a model"
 
 
@@ -58,6 +60,7 @@ class WorkerGroup:
 
     Attributes:
         peers: The workers that took part in the last call.
+        expects_forward: Whether all workers have prepared a model that torch distributes.
     """
 
     def __init__(self, transport: Transport, distributed: DistributedModels) -> None:
@@ -65,6 +68,7 @@ class WorkerGroup:
         self.transport = transport
         self._distributed = distributed
         self.peers = list(transport.peers)
+        self.expects_forward = False
         self._is_first = transport.rank == 0
         others = self.peers[1:] if self._is_first else self.peers[:1]
         self._notices = [transport.channel(peer, tags.WAITING_STEP, HEADER_BYTES) for peer in others]
@@ -77,8 +81,13 @@ class WorkerGroup:
         return self.peers.index(self.transport.id)
 
     async def exchange(self, own: Answer) -> list[Answer]:
-        """Each worker's answer. This worker first follows any evaluation that needs it."""
+        """Each worker's answer; only `own` if all are at the same forward pass.
+
+        This worker first follows any evaluation that needs it.
+        """
         while True:
+            if self.expects_forward and await self._is_common_forward(own):
+                return [own]
             answers = list(map(Answer.decode, await self._gather(own.encode())))
             numbers = [answer.value if answer.call == EVALUATE else 0 for answer in answers]
             if not await self._distributed.share_evaluation(self.transport, numbers):
@@ -86,6 +95,14 @@ class WorkerGroup:
         self.peers = [answer.peer for answer in answers]
         self._calls += 1
         return answers
+
+    async def _is_common_forward(self, own: Answer) -> bool:
+        """Whether all workers are at the same forward pass: the codes of their calls then have no variance."""
+        code = {EVALUATE: own.value, FORWARD: -1 - own.has_read}.get(own.call, 0)
+        moments = torch.tensor([code, code**2], dtype=torch.float64, device="cpu")
+        expected = moments * self.transport.size
+        has_sum = len(self.peers) == self.transport.size and await self.add_up(moments)
+        return has_sum and code != 0 and torch.equal(moments, expected)
 
     async def add_up(self, vector: Tensor) -> bool:
         """Replace `vector` by its sum over the workers; False if one is lost, which the others may not notice."""

@@ -91,8 +91,12 @@ class LoopObjects:
             return list(dict.fromkeys(part for module in self.modules for part in self._list_parameters(module)))
         return list_parameters(*self.optimizers)
 
-    def read_loss_scale(self) -> float:
-        return next((part.get_scale() for part in self.parts if isinstance(part, torch.amp.GradScaler)), 1.0)
+    def read_loss_scale(self, device: torch.device) -> Tensor | None:
+        """The scale of an enabled GradScaler, if any. Its `get_scale` would make the host wait for the device."""
+        for part in self.parts:
+            if isinstance(part, torch.amp.GradScaler):
+                return part.scale(torch.ones((), dtype=torch.float32, device=device)) if part.is_enabled() else None
+        return None
 
     def list_trained(self) -> list[nn.Module]:
         """The models that are trained, unlike a teacher or a moving average."""

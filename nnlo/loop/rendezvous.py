@@ -15,10 +15,10 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.diagnostics.batches import BatchWarnings
 from nnlo.loop.driver import RoleDriver
-from nnlo.loop.group import EVALUATE, Answer
+from nnlo.loop.group import EVALUATE, FORWARD, Answer
 from nnlo.loop.handover import MicroStep, Report, Stage
 from nnlo.loop.logs import merge_logs
-from nnlo.loop.roles.step_rendezvous import LOADER, Call
+from nnlo.loop.roles.step_rendezvous import LOADER, RECORD, Call
 from nnlo.loop.state import Gradients, LoopState
 from nnlo.storage.checkpoint.serialize import Tree
 
@@ -36,8 +36,8 @@ END_PHASE = "is done with its epochs or steps"
 FINISH = "ends its training"
 EXIT = "has come to the end of its script"
 _ENDINGS = {END_EPOCH, END_PHASE, FINISH}
-FORWARD = "runs a model that torch distributes"
 STATE_DICT = "calls state_dict() of a sharded model"
+_BEFORE_TORCH = {FORWARD: Call.FORWARD, STATE_DICT: Call.STATE_DICT}
 _ADVICE = {
     FORWARD: "; to evaluate on some workers only, use torch.no_grad()",
     STATE_DICT: "; that has only a worker's shards, and run.save(model, path) writes the whole weights",
@@ -146,7 +146,12 @@ class Rendezvous:
         return may_drift and answers[0].call == END_EPOCH and any(answer.call not in _ENDINGS for answer in answers)
 
     def exchange(self, call: str, value: Tree = None, iterator: LoaderIterator | None = None) -> list[Answer]:
-        """Make a call, in `allreduce` without a sync point. An aborted micro-step gives only this worker's answer."""
+        """Make a call, in `allreduce` without a sync point.
+
+        Returns:
+            The answers of all workers. An aborted micro-step gives only this worker's, and so may a call that comes
+            before torch's collectives, which has no value.
+        """
         own = self._describe(call, value, False, iterator)
         if self.driver.worker.world_size == 1 or self.driver.group is None:
             return [own]
@@ -154,8 +159,12 @@ class Rendezvous:
         if worker is None:
             return self.meet(call, value, iterator=iterator)
         worker.rendezvous.loader = own.loader
-        kind = {FORWARD: Call.FORWARD, STATE_DICT: Call.STATE_DICT}.get(call, Call.EXCHANGE)
-        if parts := self.driver.ask(partial(worker.rendezvous.exchange, kind, own.encode())):
+        if kind := _BEFORE_TORCH.get(call):
+            rows = self.driver.ask(partial(worker.rendezvous.call, kind, record=[own.has_read]))
+            if rows is not None:
+                self.warnings.compare_reading(bool(rows[:, RECORD].all()))
+                return [own]
+        elif parts := self.driver.ask(partial(worker.rendezvous.exchange, own.encode())):
             answers = list(map(Answer.decode, parts))
             self._compare_reading(answers)
             _check_calls(answers)
@@ -179,8 +188,8 @@ class Rendezvous:
     def is_followed(self, iterator: LoaderIterator) -> bool:
         """Whether other workers make a collective call for a batch of this loader, of which this worker has no more."""
         if worker := self.driver.allreduce:
-            rows = self.driver.ask(partial(worker.rendezvous.call, Call.FOLLOW)) or []
-            return any(row[LOADER] == name_loader(iterator) for row in rows)
+            rows = self.driver.ask(partial(worker.rendezvous.call, Call.FOLLOW))
+            return rows is not None and name_loader(iterator) in rows[:, LOADER]
         if self.driver.group is None or not self.driver.is_open:
             return False
         return any(answer.loader == name_loader(iterator) for answer in self.meet(FOLLOW))
@@ -201,12 +210,13 @@ class Rendezvous:
                 raise OptionsError(f"a worker {own.call} after the job has ended: call it before the next nnlo.init()")
             answers = self.driver.ask(partial(group.exchange, own))
             self._compare_reading(answers)
-        self.late_logs = merge_logs(answer.logs for answer in answers)
+        if own.call != FORWARD:  # which may have only this worker's answer
+            self.late_logs = merge_logs(answer.logs for answer in answers)
         return answers
 
     def _compare_reading(self, answers: list[Answer]) -> None:
         if not any(answer.call in (FOLLOW, END_PASS, PAUSE) for answer in answers):
-            self.warnings.compare_reading(answers)
+            self.warnings.compare_reading(all(answer.has_read for answer in answers))
 
 
 def name_loader(iterator: LoaderIterator | None) -> int:

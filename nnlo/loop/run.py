@@ -24,6 +24,7 @@ from nnlo.logs import configure_logging
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.diagnostics.batches import BatchWarnings
 from nnlo.loop.distributed.models import unwrap
+from nnlo.loop.distributed.process_group import GroupOptions
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
 from nnlo.loop.handover import OPEN_END
@@ -78,7 +79,7 @@ def init(
     callbacks: Sequence[Callback] = (),
     verbose: bool = True,
     comm: Any = None,
-    process_group: bool = False,
+    process_group: bool | str = False,
     **options: Any,
 ) -> Run:
     """Begin a training with a loop of your own, in this process or, under mpirun, on all ranks.
@@ -89,6 +90,8 @@ def init(
         comm: An mpi4py communicator; by default all ranks that the launcher has started, or those of a trial.
         process_group: Starts the default group of torch.distributed over the workers, for `fully_shard`,
             `DistributedDataParallel` and collectives of your own. A group that the script has started is used.
+            True takes the backend of the workers' devices. A string names it as for `init_process_group`, such as
+            "cpu:gloo,cuda:nccl" for shards that are offloaded to the CPU.
         **options: Those of `fit` that are not about the data, the loss or the optimizer: `mode`, which is
             "allreduce" by default, the options of that mode, `checkpoint`, `restore`, `device`, `output` and others.
             With `split_batches=True`, a loader's batch is the global batch, and any number of workers gives the weights
@@ -117,7 +120,7 @@ def init(
     check_options(options)
     options = adapt_to_trial(options)
     if process_group and options.get("on_worker_loss") == "continue":
-        refuse(DISTRIBUTED_LOSS, kind="process_group=True")
+        refuse(DISTRIBUTED_LOSS, kind=f"process_group={process_group!r}")
     if options.keys() & {"log_level", "log_file"}:
         output = build_options(OutputArguments, options)
         configure_logging(output.level, output.log_file, launched_rank())
@@ -152,7 +155,7 @@ class Run:
     """
 
     def __init__(
-        self, comm: Any, options: dict[str, Any], keywords: dict[str, Any], process_group: bool = False
+        self, comm: Any, options: dict[str, Any], keywords: dict[str, Any], process_group: bool | str = False
     ) -> None:
         training = build_options(TrainingArguments, options)
         algo = make_algo(ModelArguments(), training, [options])
@@ -173,8 +176,10 @@ class Run:
         self._options = options
         self._keywords = keywords
         state = self._state = LoopState()
-        group_timeout = build_options(FaultToleranceArguments, options).stall_timeout if process_group else None
-        driver = RoleDriver(self._world, topology, devices, state.objects, self._build_manager, group_timeout)
+        backend = process_group if isinstance(process_group, str) else None
+        timeout = build_options(FaultToleranceArguments, options).stall_timeout
+        group = GroupOptions(backend, timeout) if process_group else None
+        driver = RoleDriver(self._world, topology, devices, state.objects, self._build_manager, group)
         stepping = _choose_stepping(algo.algorithm, options.get("split_batches", False))
         warnings = BatchWarnings(driver, state, "checkpoint" in options)
         rendezvous = Rendezvous(driver, state, warnings, stepping.is_lockstep)

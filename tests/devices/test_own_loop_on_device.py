@@ -1,9 +1,15 @@
 """A user's own loop on a device trains as on the CPU."""
 
+import sys
+from pathlib import Path
+
 import pytest
 import torch
+from torch.distributed.fsdp import fully_shard
 
-from tests.support.loops import batches, momentum_sgd, network, running, train
+from tests.mpi.launch import launch
+from tests.support import sharded
+from tests.support.loops import batches, classify, momentum_sgd, network, running, train, warnings_of_nnlo
 
 
 @pytest.mark.parametrize("mode", ["allreduce", "local", "downpour", "easgd"])
@@ -16,3 +22,39 @@ def test_the_result_is_that_of_the_cpu(mode, device):
                 {name: value.cpu() for name, value in train(run, network(), batches(9), momentum_sgd).items()}
             )
     torch.testing.assert_close(*states)
+
+
+@pytest.mark.parametrize("compress", [None, "fp16"])
+def test_a_loss_scale_adds_no_wait_to_the_backward_pass(compress, device, count):
+    def measure(is_enabled):
+        with running(device=str(device), compress=compress) as run:
+            model = network()
+            scaler = torch.amp.GradScaler(device.type, enabled=is_enabled)
+            model, optimizer, loader, scaler = run.prepare(model, momentum_sgd(model), batches(9), scaler)
+            for _ in run.epochs(1):
+                for batch in loader:
+                    optimizer.zero_grad()
+                    count.clear()
+                    run.backward(scaler.scale(classify(model, batch)))
+                    waits = count["blocking"]
+                    scaler.step(optimizer)
+                    scaler.update()
+            return waits, run.finish()["epochs"][0]["loss"]
+
+    assert measure(True) == measure(False)
+
+
+@pytest.mark.parametrize("is_on_cpu", [True, False])
+def test_a_mesh_on_another_device_is_warned_of(is_on_cpu, device):
+    with warnings_of_nnlo() as texts, sharded.running(device="cpu" if is_on_cpu else str(device)) as run:
+        run.prepare(fully_shard(network().to(device)))
+    assert any("mesh=init_device_mesh('cpu'" in text for text in texts) == is_on_cpu
+
+
+@pytest.mark.slow
+def test_fully_shard_and_sync_batch_norm_on_two_workers(device):
+    if device.type != "standin" and torch.accelerator.device_count() < 2:
+        pytest.skip("needs two devices")
+    command = [sys.executable, "-m", "tests.support.device_loops", device.type]
+    result = launch(2, command, timeout=200, cwd=Path(__file__).parents[2], forks=False)
+    assert result.code == 0, result

@@ -7,7 +7,9 @@ import errno
 import os
 import re
 import signal
-from contextlib import nullcontext
+import sys
+from collections import Counter
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from unittest import mock
 
@@ -71,6 +73,86 @@ def body_optimizers_may_step_within_the_backward_pass(comm):
     with running(comm) as run:
         torch.testing.assert_close(train_by_hooks(run, "fsdp")[0], weights)
         assert run.finish()["epochs"][0]["loss"] == pytest.approx(loss)
+
+
+@contextmanager
+def counting_costs(costs):
+    """Appends the collectives that the package nnlo.loop starts, and the number of its lines that run."""
+    collectives = ("all_gather", "all_gather_bytes", "all_reduce", "broadcast", "gather_and_average")
+    count = Counter()
+
+    def is_of_loop(frame):
+        return frame.f_globals.get("__name__", "").startswith("nnlo.loop.")
+
+    def trace(frame, event, _):
+        name = frame.f_code.co_qualname
+        if event == "call" and frame.f_code.co_name in collectives and is_of_loop(frame.f_back):
+            count[frame.f_code.co_name] += 1
+        count["lines"] += event == "line"
+        return trace if is_of_loop(frame) and not name.startswith("StepRendezvous.wait") else None
+
+    sys.settrace(trace)
+    try:
+        yield
+    finally:
+        sys.settrace(None)
+    costs.append(count)
+
+
+@pytest.mark.parametrize("kind", ["fsdp", "ddp"])
+def body_a_forward_pass_costs_one_collective_at_any_size(comm, kind):
+    def run_forward(model, costs):
+        for has_gradients in (False, True):
+            with torch.set_grad_enabled(has_gradients), counting_costs(costs):
+                output = model(texts(2))
+        return output
+
+    def measure(part):
+        costs = []
+        with running(part) as run:
+            model, optimizer, loader, _ = sharded.prepare(run, kind, samples=36)
+            for _ in run.epochs(1):
+                for _ in loader:
+                    run.backward(run_forward(model, costs).mean())
+                    optimizer.step()
+                run_forward(model, costs)
+            run_forward(model, costs)
+        return costs
+
+    of_two = measure(comm.Split(comm.rank // 2))
+    of_four = measure(comm)
+    if comm.rank % 2:  # a first worker also runs the coordinator, for as long as it waits
+        assert of_four == of_two, (of_two, of_four)
+    for count in of_two + of_four:
+        assert count.pop("lines") > 0
+        assert count in ({"all_gather": 1}, {"all_reduce": 1}), count
+
+
+@pytest.mark.parametrize("is_within_pass", [True, False])
+def body_a_forward_pass_notices_a_loader_that_one_worker_has_read(comm, is_within_pass):
+    with warnings_of_nnlo() as warnings, running(comm) as run:
+        model, optimizer, loader, _ = sharded.prepare(run, "fsdp")
+        other = run.prepare(DataLoader(texts(8), 2), train=False)
+        for _ in run.epochs(1):
+            for index, batch in enumerate(loader):
+                if run.is_main and is_within_pass and index == 1:
+                    list(other)
+                run.backward(model(batch).mean())
+                optimizer.step()
+            if run.is_main and not is_within_pass:
+                list(other)
+            model(texts(2))
+            assert any("only its share" in text for text in warnings) == run.is_main
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "downpour"])
+def body_the_group_has_the_backend_that_is_named(comm, mode):
+    with running(comm, mode=mode, process_group="cpu:gloo") as run:
+        model = loops.network()
+        run.prepare(model, loops.plain_sgd(model), loops.batches(4))
+        assert (dist.get_backend(), dist.get_world_size()) == ("cpu:gloo", run.num_workers)
+    with pytest.raises(OptionsError, match="no backend 'glue'"):
+        nnlo.init(comm=comm, mode=mode, process_group="glue")
 
 
 def body_no_sync_reduces_nothing(comm):
@@ -245,7 +327,7 @@ def body_a_model_from_the_meta_device(comm, has_own_seed):
         with torch.device("meta"):
             model = Model()
         sharded.distribute(model, "hybrid", 4).to_empty(device=run.device)
-        torch.manual_seed(run.worker * has_own_seed)
+        torch.default_generator.manual_seed(run.worker * has_own_seed)
         for tensor in (model.shift, *reversed(list(model.parameters()))):
             nn.init.normal_(tensor)
         loops.assert_alike_on_all(run, whole_weights(run.prepare(model)))

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from nnlo.logs import LOG
 from nnlo.loop.data.contents import find_differences
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches
 from nnlo.loop.data.streams import Sharding
 from nnlo.loop.driver import RoleDriver
-from nnlo.loop.group import Answer
 from nnlo.loop.state import LoopState
 from nnlo.storage.checkpoint.serialize import Tree
 
@@ -134,8 +131,8 @@ class BatchWarnings:
                 "metric.update(run.gather(output), run.gather(y)) within it, or use a loader that is not prepared"
             )
 
-    def compare_reading(self, answers: Sequence[Answer]) -> None:
-        if self.has_read and not all(answer.has_read for answer in answers):
+    def compare_reading(self, have_all_read: bool) -> None:
+        if self.has_read and not have_all_read:
             self._iterators.unjoined = None
             self.warn(
                 "a worker has gone through a prepared loader and another has not, so it has seen only its share of the "

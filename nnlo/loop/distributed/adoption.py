@@ -24,8 +24,9 @@ from nnlo.loop.data.iterators import Padding
 from nnlo.loop.distributed.models import find_roots
 from nnlo.loop.distributed.process_group import check_group
 from nnlo.loop.driver import RoleDriver
+from nnlo.loop.group import FORWARD
 from nnlo.loop.objects import LoopObjects
-from nnlo.loop.rendezvous import FORWARD, STATE_DICT
+from nnlo.loop.rendezvous import STATE_DICT
 from nnlo.tensors.sharded import (
     has_flat_shards,
     is_data_parallel,
@@ -76,6 +77,9 @@ class Adoption:
             self._add_hooks(root)
         sharded = {name: part for name, part in model.named_parameters() if is_sharded(part)}
         self._check_shards(model, sharded)
+        if roots and self.driver.group:
+            self.collectives.exchange("prepares a model that torch distributes")
+            self.driver.group.expects_forward = True
         if roots and sharded:
             self._align_replicas(sharded)
             self._warn_of_equal_shards(sharded)
@@ -126,11 +130,21 @@ class Adoption:
                 refuse(terms.TENSOR_PARALLEL, name=name)
             if distributed.mesh is None:
                 distributed.mesh = parameter.device_mesh
-                check_group(distributed.mesh.size(), self.driver.worker.world_size)
+                self._check_mesh(distributed.mesh)
             if parameter.device_mesh != distributed.mesh:
                 refuse(terms.SEVERAL_MESHES, name=name)
             if parameter.is_meta:
                 refuse(terms.META_MODEL, name=name)
+
+    def _check_mesh(self, mesh: Any) -> None:
+        check_group(mesh.size(), self.driver.worker.world_size)
+        kind = self.driver.device.type
+        if mesh.device_type != kind:
+            self.collectives.progress.warnings.warn(
+                f"the model is sharded on {mesh.device_type}, but the run and its batches are on {kind}: give "
+                f"fully_shard mesh=init_device_mesh('{kind}', (run.num_workers,)), or nnlo.init() "
+                f"device='{mesh.device_type}'"
+            )
 
     def _align_replicas(self, sharded: dict[str, Any]) -> None:
         """On a mesh that replicates, give all replicas the weights of the first: FSDP takes them to be equal."""
@@ -154,9 +168,14 @@ class Adoption:
         for name in sharded:
             starts = [tuple(answer.value[name]) for answer in answers if len(set(answer.value.get(name, ()))) > 2]
             if len(set(starts)) < len(starts):
+                # DTensor derives each shard's numbers from the GPUs' generators, and needs the same seed in these.
+                if local_part(sharded[name]).is_cpu:
+                    fix = "first call torch.default_generator.manual_seed(seed + run.worker), which seeds only the CPU"
+                else:
+                    fix = "fill the parameters themselves, not their to_local()"
                 self.collectives.progress.warnings.warn(
                     f"the shards of '{name}' begin with the same random numbers, so its rows repeat: if you initialise "
-                    "the model after fully_shard, call torch.manual_seed(seed + run.worker) before that"
+                    f"the model after fully_shard, {fix}"
                 )
                 return
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import atexit
 import os
+import re
 import socket
 import sys
 import time
 from contextlib import ExitStack
 from datetime import timedelta
+from functools import partial
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -23,7 +26,7 @@ from nnlo.comm.torch_group import (
     find_obstacle,
     on_loopback,
 )
-from nnlo.compatibility import NO_GROUP, OTHER_GROUP, refuse
+from nnlo.compatibility import BAD_BACKEND, NO_GROUP, OTHER_BACKEND, OTHER_GROUP, refuse
 from nnlo.errors import OptionsError
 
 #: Time for gloo's threads to free their last tensors. If they do that while Python exits, the process aborts.
@@ -33,39 +36,77 @@ _started_for: list[int] = []
 _environment = ExitStack()
 
 
+class GroupOptions(NamedTuple):
+    """The group that a script asks for.
+
+    Attributes:
+        backend: As for `init_process_group`; None for the backend of the workers' devices.
+        seconds: A collective fails after this time, unless it is 0: a script that has exited no longer takes part.
+    """
+
+    backend: str | None
+    seconds: float
+
+
 async def start_process_group(
-    transport: Transport, is_worker: bool, has_script: bool, device: torch.device, seconds: float
+    transport: Transport, is_worker: bool, has_script: bool, device: torch.device, options: GroupOptions
 ) -> None:
     """Start the group over the workers, unless there is one. A server's script gets a group of itself alone.
-
-    A collective fails after `seconds`, unless these are 0: a script that has exited no longer takes part.
 
     Raises:
         OptionsError: On every rank, all of which call this, if there cannot be such a group.
     """
     kinds = await all_gather_object(transport, device.type if is_worker else None)
     workers = [peer for peer, kind in zip(transport.peers, kinds, strict=True) if kind]
-    if has_script and _started_for and (_started_for != workers or not count_group_ranks()):
+    named = options.backend if is_worker else None
+    backends = await run_on_all(transport, lambda: _parse_backend(named, device.type) if named else {})
+    present = dist.get_backend_config() if count_group_ranks() else ""
+    is_lacking = any(f"{kind}:{name}" not in present.split(",") for kind, name in backends.items())
+    needs_other = any(await all_gather_object(transport, is_lacking))
+    if has_script and _started_for and (_started_for != workers or needs_other or not present):
         end_process_group()
     if any(await all_gather_object(transport, has_script and count_group_ranks())):
         await run_on_all(transport, lambda: check_group(count_group_ranks(), len(workers)) if is_worker else None)
+        await run_on_all(transport, lambda: is_lacking and refuse(OTHER_BACKEND, backend=repr(named), present=present))
         return
-    backend = default_backend(device.type) or f"backend for {device.type}"
+    backend = backends.get(device.type) or default_backend(device.type) or f"backend for {device.type}"
     obstacle = await find_obstacle(transport, backend, device if has_script else None)
     if len(set(kinds) - {None}) > 1:
         obstacle = "the workers have devices of several types"
     group = await transport.split(0 if is_worker else 1 + transport.rank if has_script else None)
     if obstacle is None:
+        timeout = timedelta(seconds=options.seconds) or COLLECTIVE_TIMEOUT
         try:
-            await create_torch_group(
-                transport, group, backend, device, timedelta(seconds=seconds) or COLLECTIVE_TIMEOUT
-            )
+            await create_torch_group(transport, group, named or backend, device, timeout)
         except OptionsError as error:
             obstacle = str(error)
-    await run_on_all(transport, lambda: obstacle and refuse(NO_GROUP, reason=obstacle))
+    await run_on_all(
+        transport, lambda: obstacle and refuse(NO_GROUP, value=repr(options.backend or True), reason=obstacle)
+    )
     if group is not None:
         _started_for[:] = workers
         _set_variables(await all_gather_object(group, socket.gethostname()), group.rank, device)
+
+
+def _parse_backend(text: str, device_type: str) -> dict[str, str]:
+    """The backend for each type of device. Raises OptionsError unless torch has them, and one is for `device_type`."""
+    reject = partial(refuse, BAD_BACKEND, backend=repr(text))
+    if not re.fullmatch(r"[\w-]+|\w+:[\w-]+(,\w+:[\w-]+)*", text):
+        reject(reason="it is neither a name nor a list of device:name without spaces")
+    backends: dict[str, str] = {}
+    for part in text.lower().split(","):
+        kind, _, name = part.rpartition(":")
+        if not (dist.is_available() and dist.is_backend_available(name)):
+            reject(reason=f"this torch has no backend '{name}'")
+        if kind in backends:
+            reject(reason=f"it names {kind} twice")
+        kinds = dist.Backend.backend_capability.get(name, [])
+        if kind and kind not in kinds:
+            reject(reason=f"{name} does not support the device '{kind}'")
+        backends |= dict.fromkeys([kind] if kind else kinds, name)
+    if device_type not in backends:
+        reject(reason=f"it has no backend for {device_type}, on which the workers compute")
+    return backends
 
 
 def check_group(ranks: int, workers: int) -> None:

@@ -63,7 +63,7 @@ class GradientMean(Exchange):
         self._sums: list[Waitable] = []
         self._is_tracking = False
         self._codec_scale: float | None = 1.0  # the loss scale of what is encoded, and so of the residuals
-        self._extra_scale = 1.0
+        self._extra_scale: Tensor | float | None = None
         self.parameters: dict[nn.Parameter, None] = {}
         self.is_needed = transport.size > 1 or codec is not None
         self.bytes_up = self.bytes_down = 0
@@ -113,10 +113,11 @@ class GradientMean(Exchange):
         """Whether buckets can leave during the backward pass."""
         return self._tracker is not None
 
-    def follow_loss_scale(self, scale: float) -> None:
+    def follow_loss_scale(self, scale: Tensor | None) -> None:
         """Keep a GradScaler's scale from the codec, which would clamp the gradients or mix residuals of two scales."""
-        self._codec_scale = self._codec_scale or scale
-        self._extra_scale = scale / self._codec_scale
+        factor = 1.0 if scale is None else scale
+        self._codec_scale = self._codec_scale or float(factor)
+        self._extra_scale = None if scale is None and self._codec_scale == 1 else factor / self._codec_scale
 
     # The requests of the script.
 
@@ -125,15 +126,15 @@ class GradientMean(Exchange):
         rows = await self._rendezvous.call(Call.WEIGH, record=[weight])
         if rows is None:
             return 1.0
-        total = sum(row[RECORD] for row in rows)
+        total: float = sum(rows[:, RECORD].tolist())
         return weight * len(rows) / total if total else None
 
     async def begin(self, weight: float, loss: Tensor | None = None) -> None:
         """Begin the mean by each worker's `weight`: before the backward pass of `loss`, or without one after it."""
-        rows = await self._rendezvous.call(Call.AVERAGE, weight) or []
-        self._weights = [row[WEIGHT] for row in rows]
+        rows = await self._rendezvous.call(Call.AVERAGE, weight)
+        self._weights = [] if rows is None else rows[:, WEIGHT].tolist()
         self._queue.started = 0
-        if self._tracker and loss is not None and rows and weight:
+        if self._tracker and loss is not None and self._weights and weight:
             self._tracker.begin()
             self._tracker.skip_unused(loss)
             self._is_tracking = True
@@ -244,7 +245,7 @@ class GradientMean(Exchange):
 
     def _pack_for_codec(self, number: int) -> None:
         self._buckets[number].pack()
-        if self._extra_scale != 1:
+        if self._extra_scale is not None:
             self._buckets[number].vector.div_(self._extra_scale)
 
     async def _reduce_encoded(self, codec: Reducer) -> None:
@@ -270,7 +271,7 @@ class GradientMean(Exchange):
         else:
             with self._rendezvous.waiting():
                 vector.copy_(await codec.reduce(vector, self._weights, 0))
-            if self._extra_scale != 1:
+            if self._extra_scale is not None:
                 vector.mul_(self._extra_scale)
         present = set(compress(parameters, are_present))
         for bucket in self._buckets:

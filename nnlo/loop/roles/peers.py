@@ -237,7 +237,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         record = [*own_stats.to_row(), self.schedule.read_ahead, are_averaged]
         rows: list[list[float]] = []
         while not rows or any(row[CALL] < Call.END for row in rows):
-            rows = await rendezvous.meet(Call.END if own_stats.batches else Call.IDLE, record=record)
+            rows = (await rendezvous.meet(Call.END if own_stats.batches else Call.IDLE, record=record)).tolist()
         self._stats_gather.table.copy_(rendezvous.table[:, RECORD:-2])
         stats = [RoundStats.from_row(row[RECORD:-2]) for row in rows]
         if rendezvous.is_cut_short and not any(worker.batches for worker in stats):

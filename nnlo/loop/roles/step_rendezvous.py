@@ -10,7 +10,9 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import IntEnum
 from typing import TypeVar
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from nnlo.comm.base import CollectiveTransport, Waitable
 from nnlo.errors import PeerLost, TrainingError
@@ -19,7 +21,8 @@ from nnlo.loop.roles.engine import LoopEngine
 from nnlo.tensors.gradients import GradientVector
 
 T = TypeVar("T")
-Rows = list[list[float]]
+#: A row for each worker, which the next call overwrites. Read it by columns: there may be thousands of workers.
+Rows = NDArray[np.float64]
 
 #: The columns of a row: the worker's weight, its call, the loader whose batch it has, and what else the call needs.
 WEIGHT, CALL, LOADER, RECORD = range(4)
@@ -82,6 +85,7 @@ class StepRendezvous:
         self._padding = [0.0] * record_size
         self._row = torch.zeros(RECORD + record_size, dtype=torch.float64)
         self.table = torch.zeros(transport.size, len(self._row), dtype=torch.float64)
+        self._rows: Rows = self.table.numpy()
         self.loader = 0
         self.short_gradient: GradientVector | None = None
         self.deferred: Callable[[], Awaitable[None]] | None = None
@@ -110,9 +114,9 @@ class StepRendezvous:
         row = [weight, call, loader, *record, *self._padding[len(record) :]]
         while True:
             rows = await self._gather(row)
-            calls = [row[CALL] for row in rows]
+            calls = rows[:, CALL].tolist()
             if Call.EVALUATE in calls:
-                numbers = [int(row[RECORD]) if row[CALL] == Call.EVALUATE else 0 for row in rows]
+                numbers = np.where(rows[:, CALL] == Call.EVALUATE, rows[:, RECORD], 0).astype(int).tolist()
                 if await self._distributed.share_evaluation(self.transport, numbers):
                     continue
             if call in (Call.FOLLOW, Call.EVALUATE) or min(calls) == max(calls):
@@ -132,7 +136,7 @@ class StepRendezvous:
     async def _gather(self, row: list[float]) -> Rows:
         transport = self.transport
         if transport.size == 1:
-            self.table.numpy()[0] = row
+            self._rows[0] = row
         elif self.short_gradient and transport.averaging:
             if row[CALL] == Call.AVERAGE:
                 self.short_gradient.pack()
@@ -141,8 +145,7 @@ class StepRendezvous:
         else:
             self._row.numpy()[:] = row
             await self.wait([transport.all_gather(self._row, self.table)])
-        rows: Rows = self.table.tolist()
-        return rows
+        return self._rows
 
     async def attempt(self, work: Callable[[], Awaitable[T]]) -> T | None:
         """The result of `work`, which involves the other workers; None if the micro-step is aborted, or becomes so."""
@@ -160,8 +163,8 @@ class StepRendezvous:
         """The rows of `meet`; None if the micro-step is aborted."""
         return await self.attempt(lambda: self.meet(call, weight, record))
 
-    async def exchange(self, call: Call, data: bytes) -> list[bytes] | None:
+    async def exchange(self, data: bytes) -> list[bytes] | None:
         """The `data` of all workers; None if the micro-step is aborted."""
-        await self.call(call)
+        await self.call(Call.EXCHANGE)
         with self.waiting():
             return await self.attempt(lambda: self.transport.all_gather_bytes(data))

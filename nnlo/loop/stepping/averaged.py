@@ -108,7 +108,7 @@ class AveragedStepping(Stepping):
             self._watch(new)
             mean.add_parameters(new)
         if has_codec:
-            mean.follow_loss_scale(objects.read_loss_scale())
+            mean.follow_loss_scale(objects.read_loss_scale(self._driver.device))
 
     def _average_backward(
         self, mean: GradientMean, loss: Tensor, weight: float, keywords: dict[str, Any], held_gradients: bool

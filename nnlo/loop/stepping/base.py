@@ -166,8 +166,8 @@ class Stepping(ABC):
 
     def _unscale(self, loss: Tensor) -> Tensor:
         loss = loss.mean() if loss.dim() else loss
-        scale = self.state.objects.read_loss_scale()
-        return loss if scale == 1 else loss / scale
+        scale = self.state.objects.read_loss_scale(loss.device)
+        return loss if scale is None else loss / scale
 
     # The step.
 

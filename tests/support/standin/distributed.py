@@ -1,6 +1,7 @@
 """The stand-in's backend of torch.distributed: gloo on the device's memory, so nothing crosses to the host.
 
 As with NCCL, tensors of the host are refused, and a result may be used only after `wait`: until then it is NaN or 255.
+torch cannot combine a group in Python with gloo, so for "cpu:gloo,standin:standin_ccl" this group takes both.
 """
 
 import torch
@@ -30,7 +31,7 @@ class _Work(dist.Work):
 
 
 def _memory_of(tensors):
-    if any(tensor.is_cpu for tensor in tensors):
+    if any(tensor.is_cpu for tensor in tensors) and "cpu:" not in dist.get_backend_config():
         raise RuntimeError("No backend type associated with device type cpu")
     return [on_host(tensor).data for tensor in tensors]
 
@@ -43,6 +44,12 @@ class _Group(dist.ProcessGroup):
     def getBackendName(self):
         return BACKEND
 
+    def setGroupName(self, name):
+        self._name = name
+
+    def getGroupName(self):
+        return self._name
+
     def allreduce(self, tensors, options):
         targets = _memory_of(tensors)
         sums = [target.clone() for target in targets]
@@ -52,6 +59,27 @@ class _Group(dist.ProcessGroup):
         targets = _memory_of(tables[0])
         rows = [torch.empty_like(target) for target in targets]
         return _Work(self._gloo.allgather([rows], [own.clone() for own in _memory_of(tensors)]), targets, rows)
+
+    def all_gather_single(self, table, tensor, options=None):
+        return self.allgather([list(table.view(self.size(), -1))], [tensor.view(-1)])
+
+    def all_gather_single_coalesced(self, tables, tensors, options=None):
+        for table, tensor in zip(tables, tensors, strict=True):
+            work = self.all_gather_single(table, tensor)
+            work.wait()
+        return work
+
+    allgather_into_tensor_coalesced = all_gather_single_coalesced  # its name in older versions of torch
+
+    def reduce_scatter_single(self, part, whole, options):
+        target, source = _memory_of([part, whole])
+        sums = source / self.size() if options.reduceOp == dist.ReduceOp.AVG else source.clone()
+        return _Work(self._gloo.allreduce([sums]), [target], [sums.chunk(self.size())[self.rank()]])
+
+    def broadcast(self, tensors, options):
+        targets = _memory_of(tensors)
+        copies = [target.clone() for target in targets]
+        return _Work(self._gloo.broadcast(copies, options), targets, copies)
 
     def alltoall_base(self, incoming, outgoing, incoming_sizes, outgoing_sizes, options):
         target, source = _memory_of([incoming, outgoing])

@@ -191,6 +191,14 @@ def _clone_storage(storage, original=torch.UntypedStorage.clone):
     return torch._C._acc.create_empty_tensor((0,), torch.uint8).set_(storage).clone().untyped_storage()
 
 
+def _resize_storage(storage, nbytes, original=torch.UntypedStorage.resize_):
+    """For FSDP, which frees memory and takes it again. Here the memory stays, and its values become NaN."""
+    if storage.device.type != NAME or nbytes:
+        return original(storage, nbytes)
+    on_host(torch._C._acc.create_empty_tensor((0,), torch.uint8).set_(storage)).fill_(0xFF)
+    return storage
+
+
 def register():
     module = SimpleNamespace(
         is_available=lambda: True,
@@ -223,4 +231,5 @@ def register():
     own.impl("_pin_memory", _pin, "CPU")
     own.impl("is_pinned", lambda tensor, device=None: _address(tensor) in _PINNED, "CPU")
     torch.UntypedStorage.clone = _clone_storage
+    torch.UntypedStorage.resize_ = _resize_storage
     Tensor.record_stream = lambda tensor, stream: None

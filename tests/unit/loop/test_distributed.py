@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -9,6 +10,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_modul
 from torch.nn.parallel import DistributedDataParallel
 
 import nnlo
+from nnlo.comm.torch_group import on_loopback
 from nnlo.errors import OptionsError
 from tests.support import loops, sharded
 from tests.support.loops import network, plain_sgd
@@ -23,11 +25,42 @@ from tests.support.sharded import running
         ("fsdp", {"compress": "fp16"}, "drop compress"),
         ("fsdp", {"on_worker_loss": "continue"}, "nnlo supervise"),
         ("fsdp", {"save_best": "val_loss"}, "save_best .* run.save"),
+        ("ddp", {"process_group": "glue"}, "^process_group='glue': this torch has no backend 'glue': give True"),
+        ("ddp", {"process_group": "cpu:gloo,cuda:nickel"}, "no backend 'nickel'"),
+        ("ddp", {"process_group": "cpu:gloo, cuda:gloo"}, "without spaces"),
+        ("ddp", {"process_group": "cpu:gloo,cpu:gloo"}, "cpu twice"),
+        ("ddp", {"process_group": "cpu:gloo,gpu:gloo"}, "does not support the device 'gpu'"),
+        ("ddp", {"process_group": "cuda:gloo"}, "no backend for cpu"),
     ],
 )
 def test_options_are_refused_by_name(kind, options, text):
     with pytest.raises(OptionsError, match=text), running(**options) as run:
         sharded.prepare(run, kind)
+
+
+@pytest.mark.parametrize(("given", "backend"), [(True, "gloo"), ("GLOO", "gloo"), ("cpu:gloo", "cpu:gloo")])
+def test_the_backend_is_spelled_as_in_torch(given, backend):
+    with running(process_group=given):
+        assert dist.get_backend() == backend
+
+
+@pytest.mark.parametrize(("second", "is_kept"), [(True, True), ("cpu:gloo", True), ("cpu:gloo,cuda:gloo", False)])
+def test_a_later_run_keeps_the_group_unless_it_lacks_a_backend(second, is_kept):
+    with loops.running(process_group="cpu:gloo"):
+        first = dist.group.WORLD
+    with running(process_group=second):
+        assert (dist.group.WORLD is first) == is_kept
+        assert dist.get_backend() == ("cpu:gloo" if is_kept else second)
+
+
+def test_a_backend_that_the_scripts_group_lacks_is_refused():
+    with on_loopback():
+        dist.init_process_group("cpu:gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        with pytest.raises(OptionsError, match="has started a group with cpu:gloo: drop"):
+            nnlo.init(process_group="cpu:gloo,cuda:gloo")
+    finally:
+        dist.destroy_process_group()
 
 
 def split_columns(run, model):
