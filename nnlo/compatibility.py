@@ -1,4 +1,4 @@
-"""What goes with what: the one table of combinations that are refused before training, or that get a warning.
+"""What goes with what: the one table of combinations that are refused, or that get a warning.
 
 A term is an option that was given ("--pipeline", "--no-fused"), an option with a certain value ("--on-bad-file skip"),
 or one of the situations below. What is known of a run grows while it is set up, so `check_rules` is called several
@@ -47,7 +47,7 @@ MUTATION = "a forward() that changes parameters"
 LOSES_MUTATION = "gem, or a mode that votes"
 SUMMED_LOSS = "a loss with reduction='sum'"
 AVERAGING = "a mean over several batches or ranks"
-TORCH_OPTIMIZER = "a mode with an optimizer of torch's"
+TORCH_OPTIMIZER = "a mode with a torch optimizer"
 UNSLICEABLE = "Hogwild!, random zeros in votes, or clipping by norm with delay compensation"
 GPU_MASTER = "a master that steps on a GPU"
 SENT_MUTATION = "downpour with a forward() that changes parameters"
@@ -91,8 +91,8 @@ OWN_BACKWARD = "a step after loss.backward()"
 STEP_IN_BACKWARD = "a step within the backward pass in allreduce, unless the model is sharded"
 UNSYNCED_STEP = "a step within an accumulation"
 UNPREPARED_STEP = "a step of an optimizer that is not prepared"
-UNEVEN_MEETING = "a call of all workers within a pass whose shares differ, outside allreduce"
-MEETING_IN_STEP = "a call of all workers within a step, outside allreduce"
+UNEVEN_MEETING = "a collective within a pass whose shards differ in length, outside allreduce"
+MEETING_IN_STEP = "a collective within a step, outside allreduce"
 ENDED = "training after the last epoch or step"
 RANGE_RESUME = "resuming a loop over a plain range"
 OTHER_CHECKPOINT = "resuming a loop from a checkpoint of fit"
@@ -103,7 +103,7 @@ OTHER_GROUPS = "resuming with parameter groups of a later model"
 BAD_BACKEND = "process_group with a backend that torch lacks for the workers' devices"
 OTHER_BACKEND = "process_group with a backend that the script's own group lacks"
 NO_GROUP = "process_group where torch cannot connect the workers"
-OTHER_GROUP = "a process group or a mesh that is not that of all workers"
+OTHER_GROUP = "a process group or a mesh that does not span all workers"
 DISTRIBUTED_MODE = "FSDP or DDP outside allreduce"
 DISTRIBUTED_CODEC = "FSDP or DDP with a codec"
 DISTRIBUTED_LOSS = "a process group that should go on without a lost worker"
@@ -119,7 +119,7 @@ EARLY_OPTIMIZER = "an optimizer from before fully_shard"
 CONSTANT_LOSS = "a loss that does not come from the model"
 ENDED_GROUP = "saving shards after destroy_process_group()"
 LOCAL_FOLDER = "shards in a checkpoint folder that not all workers reach"
-DIVIDED_STATE = "resuming at another size, if each worker's optimizer has a state of its own"
+DIVIDED_STATE = "resuming with another number of workers, if each worker's optimizer has a state of its own"
 FUNCTION_OPTION = "an option of a training, in a search without data"
 FUNCTION_VIRTUAL = "a search of a function on the virtual clock"
 FUNCTION_ULFM = "blocks of several ranks under --with-ft ulfm"
@@ -194,7 +194,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message="--batch-shares divides a global batch: give --split-batches too"),
         Rule("--batch-shares auto", beside="--deterministic",
              message="--batch-shares auto depends on timing: list the shares, or drop --deterministic"),
-        Rule(SHARE_COUNT, "--batch-shares has {shares} for {workers}: give one for each worker"),
+        Rule(SHARE_COUNT, "--batch-shares has {shares} for {workers}: give one share for each worker"),
         Rule(DISTRIBUTED_SHARES,
              "batch_shares='auto' cannot tell work from waiting within {kind}: list the shares, such as [3, 3, 2, 2]"),
     ),
@@ -202,7 +202,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule("--local-lr | --post-local-from", without="--sync-every",
              message="{subject} has no effect with --sync-every 1: give --sync-every 2 or more, or drop it"),
         Rule("--backup-workers", without="--synchronous",
-             message="--backup-workers has no effect without --synchronous: add that, or drop it"),
+             message="--backup-workers has no effect without --synchronous: add --synchronous, or drop "
+             "--backup-workers"),
         Rule("--pipeline", _CLASH, beside="--delay-compensation | --backup-workers"),
         Rule("--hogwild", _CLASH, beside="--synchronous | --local-lr | --compress | --compress-down | --pipeline"),
         Rule("--hogwild", _CLASH, beside=_LATE),
@@ -213,7 +214,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message="{subject} is for --worker-optimizer sgd, not {worker_optimizer}: give --worker-optimizer-params, "
              "or drop it"),
         Rule("--nesterov-outer", without="--outer-momentum",
-             message="--nesterov-outer needs --outer-momentum: give one above 0, or drop it"),
+             message="--nesterov-outer needs --outer-momentum: give a momentum above 0, or drop it"),
         Rule("--rand-zero", beside="--zero", without="--zero random",
              message="--rand-zero is --zero random: drop it, or --zero {zero}"),
         Rule("--graph-p | --graph-attempts | --graph-seed | --graph-count", _OTHER_GRAPH, without="--graph random"),
@@ -223,7 +224,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(_CLIP, without=OPTIMIZER,
              message="--clip-norm, --clip-value are not read by --mode {mode}, which has no --optimizer: drop them"),
         Rule(_CLIP, without=GRADIENTS,
-             message="--clip-norm, --clip-value are for gradients; --mode {mode} steps by something else: drop them"),
+             message="--clip-norm, --clip-value are for gradients; --mode {mode} does not give its optimizer "
+             "gradients: drop them"),
         _unread("--scale auto", "with {other}", beside=f"{GRAPH} | --hogwild | --elastic-momentum | --batch all"),
         _unread("--epochs", "with --rounds", beside="--rounds"),
     ),
@@ -231,8 +233,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(_FEEDBACK, without="--compress",
              message="--error-feedback has no effect without --compress: name a codec, or drop it"),
         Rule("--error-feedback", beside="--mode easgd",
-             message="--error-feedback: --mode easgd sends what workers and centre differ by, where the next exchange "
-             "finds again what compression left out: drop it"),
+             message="--error-feedback: --mode easgd sends the difference between worker and centre, so the next "
+             "exchange already includes what compression left out: drop it"),
         Rule(_FEEDBACK, beside="--mode choco",
              message="--error-feedback does not apply to --mode choco, which keeps what is left out: drop it"),
         Rule("--bucket-mib", beside="--sync-every",
@@ -260,9 +262,10 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "collectives, as in allreduce: drop it"),
         Rule("--on-bad-file skip", beside="--n-processes",
              message="--on-bad-file skip is for workers of one rank: drop it, or --n-processes"),
-        Rule("--hogwild", "--hogwild knows one master: drop --n-masters, or --hogwild", beside="--n-masters"),
+        Rule("--hogwild", "--hogwild works with only one master: drop --n-masters, or --hogwild", beside="--n-masters"),
         Rule("--hogwild", without=SHARED_MEMORY,
-             message="--hogwild needs all ranks on one host, in shared memory: start it so, or drop --hogwild"),
+             message="--hogwild needs all ranks on one host, in shared memory: start the job on one host, or drop "
+             "--hogwild"),
         Rule("--hogwild", beside=GPU,
              message="--hogwild computes with weights in the host's memory: give --device cpu, or drop --hogwild"),
         Rule("--max-gpus | --master-gpu", beside="--device cpu",
@@ -288,7 +291,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message=_SERVERS + "in synchronous steps, this --compress-down needs all weights at once: choose fp16, "
              "bf16, sign or bins, or give --no-synchronous"),
         Rule("--n-servers", beside=WHOLE_STATE,
-             message=_SERVERS + "optimizer '{optimizer}' may need all parameters at once: choose one of torch's "
+             message=_SERVERS + "optimizer '{optimizer}' may need all parameters at once: choose a torch optimizer "
              "without step hooks, such as adamw, adafactor or muon, or one server"),
     ),
     "Data": (
@@ -318,11 +321,11 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
     ),
     "Steps and optimizers": (
         Rule("--scheduler-interval step", without=SCHEDULER,
-             message="--scheduler-interval step has no effect without a scheduler: give one, or drop it"),
+             message="--scheduler-interval step has no effect without a scheduler: give a scheduler, or drop it"),
         Rule(SUMMED_LOSS, beside=AVERAGING,
              message="loss '{loss}' is a sum, and gradients are averaged: give it reduction='mean'"),
         Rule(GROUPS, without=TORCH_OPTIMIZER,
-             message="the model has param_groups(), and this --mode has no optimizer of torch's to heed them"),
+             message="the model has param_groups(), and this --mode has no torch optimizer to use them"),
         Rule(MUTATION, _LOST % "{other}", beside="--n-processes | --local-lr"),
         Rule(MUTATION, _LOST % "this --mode", beside=LOSES_MUTATION),
         Rule("--compile", "--compile does not work with Keras models: drop it", beside=KERAS),
@@ -333,7 +336,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(MANUAL, _MANUAL + " with --amp: drop it, and use torch.autocast in the step", beside="--amp"),
         Rule(MANUAL, beside="--batch all",
              message=_MANUAL + " with --batch all, which is computed in pieces: give the number of samples"),
-        Rule(MANUAL, _MANUAL + " with param_groups(): move these into get_optimizer()", beside=GROUPS),
+        Rule(MANUAL, _MANUAL + " with param_groups(): move the groups into get_optimizer()", beside=GROUPS),
         Rule(MANUAL, without=f"{ALLREDUCE} | {WORKER_OPTIMIZER}",
              message=_MANUAL + " in this mode: give --mode allreduce, easgd or local"),
         Rule(MANUAL, _MANUAL + " with {other}: drop it", beside=_NO_PLAIN_MEAN, without=WORKER_OPTIMIZER),
@@ -341,11 +344,11 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message=_MANUAL + " with --sync-every in this mode: drop it, or give --mode local"),
         Rule(MANUAL, beside=SAMPLES, without=WORKER_OPTIMIZER,
              message=_MANUAL + " with 'samples' in its result, which comes after the gradients are averaged: drop "
-             "that, or give --mode local"),
+             "'samples', or give --mode local"),
         Rule(CLOSURE, _CLOSURE + " in this mode: give --mode allreduce", without=ALLREDUCE),
         Rule(CLOSURE, _CLOSURE + " with {other}: drop it", beside=_NO_PLAIN_MEAN),
         Rule(CLOSURE, _CLOSURE + " with --n-processes: drop it, and start more workers", beside="--n-processes"),
-        Rule(CLOSURE, _CLOSURE + " with {other}, since it needs the true gradient: drop that", beside=_CLIP),
+        Rule(CLOSURE, _CLOSURE + " with {other}, since it needs the true gradient: drop {other}", beside=_CLIP),
         Rule(CLOSURE, _CLOSURE + " with {other}: choose another optimizer", beside=MUTATION),
         Rule("--batch all", "--batch all does not work in this mode: give --mode allreduce", without=ALLREDUCE),
         Rule("--batch all", beside=f"{_NO_PLAIN_MEAN} | --sync-every | --on-bad-file skip",
@@ -355,10 +358,11 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule("--checkpoint-every | --keep-best", without="--checkpoint",
              message="{subject} is for --checkpoint: name a folder there, or drop it"),
         Rule("--restore auto", without="--checkpoint",
-             message="--restore auto looks into the folder of --checkpoint: name that, or a folder here"),
+             message="--restore auto looks into the folder of --checkpoint: give --checkpoint, or name the folder to "
+             "restore"),
         _unread("--checkpoint-interval | --keep", "without --checkpoint", without="--checkpoint"),
         Rule("--record", "--record and --replay are for two runs: drop one of them", beside="--replay"),
-        Rule("--record | --replay", "{subject} knows one master: drop --n-masters", beside="--n-masters"),
+        Rule("--record | --replay", "{subject} works with only one master: drop --n-masters", beside="--n-masters"),
         Rule("--record | --replay", beside="--hogwild",
              message="{subject} does not work with --hogwild, which keeps no order: drop one of them"),
         Rule("--report | --timeline | --export", without=FOLDER,
@@ -378,8 +382,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(WRAPPED_MODEL, "nnlo distributes the model itself: give model.module, without {kind}"),
         Rule(PLAIN_TENSOR, "run.prepare(): an optimizer holds a plain tensor: make it an nn.Parameter"),
         Rule(OWN_ITERATOR,
-             "the {loader} does not yield one batch for each of its batch sampler, so nnlo cannot deal them out: "
-             "prepare a plain DataLoader, and wrap that"),
+             "the {loader} does not yield one batch for each batch of its batch sampler, so nnlo cannot shard it: "
+             "prepare a plain DataLoader, and wrap the prepared loader"),
         Rule(OTHER_SPLIT,
              "data_split={split} divides the samples of the first loader, which has to shuffle or go in order: drop "
              "it"),
@@ -397,7 +401,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "allreduce"),
         Rule(LATE_PARAMETERS,
              "mode='{mode}' exchanges only the parameters that an optimizer had, unfrozen, at run.prepare(): give "
-             "it all, and freeze some after that call; or choose allreduce without compress"),
+             "the optimizer all parameters, and freeze some after that call; or choose allreduce without compress"),
         Rule(LATE_LOAD,
              "mode='{mode}' loses the weights that run.load() gives during the training: load them before it, or "
              "choose allreduce"),
@@ -411,10 +415,10 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "a {kind} steps a prepared model, but was not prepared itself: give it to run.prepare() too"),
         Rule(UNEVEN_MEETING,
              "a worker {call} within a pass over the training data, of which the workers of mode='{mode}' get "
-             "unequal shares: move it behind the pass, call run.log() there, or count steps with run.steps()"),
+             "unequal shards: move the call after the pass, call run.log() there, or count steps with run.steps()"),
         Rule(MEETING_IN_STEP,
-             "a worker {call} within a step, and the workers of mode='{mode}' meet only between steps: call "
-             "run.log() there, or choose allreduce"),
+             "a worker {call} within a step, and the workers of mode='{mode}' can run a collective only between "
+             "steps: call run.log() there, or choose allreduce"),
         Rule(ENDED,
              "{call}: training has ended with run.finish(), run.epochs() or run.steps(): give all but the last of "
              "these loops finish=False"),
@@ -423,10 +427,10 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "range(n)"),
         Rule(OTHER_CHECKPOINT, "restore: {folder} is not from a loop with nnlo.init(): name another folder"),
         Rule(OTHER_OBJECTS,
-             "restore: its loop has prepared {saved} where this one has {prepared}: prepare the same objects, or "
+             "restore: the saved run prepared {saved} where this run has {prepared}: prepare the same objects, or "
              "train without restore="),
         Rule(OTHER_GROUPS,
-             "restore: its loop had given the optimizer parameters of another model: give them to it before "
+             "restore: the saved run had given the optimizer parameters of another model: give them to it before "
              "run.prepare(), and train anew"),
     ),
     "Models that torch distributes": (
@@ -449,12 +453,12 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "the model is sharded, as by fully_shard (FSDP): run it in a loop with nnlo.init(process_group=True), "
              "or give the whole model"),
         Rule(WHOLE_WEIGHTS,
-             "{user} needs the whole model on one rank, and this one is sharded: evaluate in your loop, and call "
+             "{user} needs the whole model on one rank, and this model is sharded: evaluate in your loop, and call "
              "run.save(model, path) there"),
         Rule(TENSOR_PARALLEL,
              "'{name}' is distributed by tensor parallelism, whose ranks would need the same batch: use fully_shard "
              "alone"),
-        Rule(SEVERAL_MESHES, "'{name}' lies on a second mesh: give all calls of fully_shard the same"),
+        Rule(SEVERAL_MESHES, "'{name}' lies on a second mesh: give all calls of fully_shard the same mesh"),
         Rule(FLAT_SHARDS, "run.prepare() does not take FullyShardedDataParallel: use fully_shard"),
         Rule(ZERO_OPTIMIZER,
              "run.prepare() does not take a ZeroRedundancyOptimizer: use fully_shard, which shards the state of a "
@@ -471,8 +475,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "give its real loss with samples=0"),
         Rule(ENDED_GROUP, "{path} needs the shards of all workers: call run.finish() before destroy_process_group()"),
         Rule(LOCAL_FOLDER,
-             "checkpoint='{folder}': each worker writes its own shard, and not all see this folder: name one on a "
-             "shared file system"),
+             "checkpoint='{folder}': each worker writes its own shard, and not all see this folder: name a folder on "
+             "a shared file system"),
         Rule(DIVIDED_STATE,
              "restore: each worker's optimizer has a state of its own, which cannot be divided anew: resume with "
              "{workers} workers"),
@@ -484,13 +488,15 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(FUNCTION_ULFM, "a function cannot go on without a rank of its block: start the job without --with-ft"),
         Rule(TRIAL_SERVER,
              "with mode='{mode}', a parameter server would end its script, so it cannot be in a trial: choose a mode "
-             "without one, such as allreduce or local, or use nnlo.fit()"),
+             "without a server, such as allreduce or local, or use nnlo.fit()"),
         Rule(TRIAL_GROUP,
              "the collectives of torch.distributed cannot be ended when a trial fails: drop process_group, and "
              "prepare the plain model"),
-        Rule(TRIAL_COMM, "comm: within a trial, other ranks are busy with their own: drop it, or give trial.comm"),
+        Rule(TRIAL_COMM, "comm: within a trial, other ranks are busy with their own trials: drop it, or give "
+             "trial.comm"),
         Rule(TRIAL_CHECKPOINT,
-             "checkpoint='{folder}': a trial could go on from another's weights: give a folder within trial.folder"),
+             "checkpoint='{folder}': a trial could go on from another trial's weights: give a folder within "
+             "trial.folder"),
         Rule(TRIAL_GPUS, "max_gpus: the search divides the GPUs among its trials: give it to nnlo.search()"),
         Rule(TRIAL_SEARCH, "nnlo.search() is called within a trial: put all parameters into one space"),
     ),

@@ -155,7 +155,9 @@ class CountedLoop(EpochPolicy):
                 progress.end_epoch(END_PHASE, is_resumable=False)
             state.begin_phase(progress.phases, self._start)
         if progress.phases == state.phase and self._start != state.start:
-            raise OptionsError(f"restore: its run began with start={state.start}: give run.epochs() the same")
+            raise OptionsError(
+                f"restore: the saved run began with start={state.start}: give run.epochs() the same start"
+            )
         progress.phase_policy = self
 
     @abstractmethod

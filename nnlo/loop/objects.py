@@ -254,7 +254,7 @@ class LoopObjects:
                     "run.backward() of the resumed run"
                 )
             elif last in moments and last not in self._late[name]:
-                warnings.append(f"a new {name} gets the state of the one that the loop had prepared in {last}")
+                warnings.append(f"a new {name} gets the state of the object that the loop had prepared in {last}")
                 self._late[name] = moments
         self._saved_late = {}
         return warnings

@@ -40,7 +40,7 @@ STATE_DICT = "calls state_dict() of a sharded model"
 _BEFORE_TORCH = {FORWARD: Call.FORWARD, STATE_DICT: Call.STATE_DICT}
 _ADVICE = {
     FORWARD: "; to evaluate on some workers only, use torch.no_grad()",
-    STATE_DICT: "; that has only a worker's shards, and run.save(model, path) writes the whole weights",
+    STATE_DICT: "; state_dict() has only a worker's shards, and run.save(model, path) writes the whole weights",
 }
 
 
@@ -141,7 +141,7 @@ class Rendezvous:
                 return answers
 
     def _is_epoch_put_off(self, answers: list[Answer]) -> bool:
-        """Whether the first worker has validated alone, and must catch up with a common call in a later step."""
+        """Whether the first worker has validated alone, and must catch up with a collective in a later step."""
         may_drift = self.step is not None and not self.is_lockstep
         return may_drift and answers[0].call == END_EPOCH and any(answer.call not in _ENDINGS for answer in answers)
 

@@ -87,25 +87,25 @@ def init(
     Args:
         callbacks: Called on rank 0, as in `fit`. They may log and stop; changing the training is up to the loop.
         verbose: Shows progress.
-        comm: An mpi4py communicator; by default all ranks that the launcher has started, or those of a trial.
+        comm: An mpi4py communicator; by default all ranks that the launcher has started, or the ranks of a trial.
         process_group: Starts the default group of torch.distributed over the workers, for `fully_shard`,
             `DistributedDataParallel` and collectives of your own. A group that the script has started is used.
             True takes the backend of the workers' devices. A string names it as for `init_process_group`, such as
             "cpu:gloo,cuda:nccl" for shards that are offloaded to the CPU.
-        **options: Those of `fit` that are not about the data, the loss or the optimizer: `mode`, which is
+        **options: The options of `fit` that are not about the data, the loss or the optimizer: `mode`, which is
             "allreduce" by default, the options of that mode, `checkpoint`, `restore`, `device`, `output` and others.
             With `split_batches=True`, a loader's batch is the global batch, and any number of workers gives the weights
-            of one process. `batch` then states the size of ready batches, as of a loader with `batch_size=None`.
-            `batch_shares`, a list or "auto", gives unequal workers unequal parts.
+            of one process. `batch` then states the size of ready batches, such as the items of a loader with
+            `batch_size=None`. `batch_shares`, a list or "auto", gives unequal workers unequal parts.
 
     Returns:
-        The run. An earlier one of this process is finished first.
+        The run. An earlier run of this process is finished first.
 
     Raises:
         OptionsError: If an option is unknown, or cannot work.
 
     Example:
-        >>> run = nnlo.init(checkpoint="checkpoints", restore="auto")
+        >>> run = nnlo.init(split_batches=True, checkpoint="checkpoints", restore="auto")
         >>> model, optimizer, loader = run.prepare(model, optimizer, loader)
         >>> for epoch in run.epochs(10):
         ...     for x, y in loader:
@@ -151,7 +151,16 @@ class Run:
     """A training that your loop drives; `nnlo.init` creates it. As a context manager, it calls `finish` at the end.
 
     Attributes:
-        device: What this worker computes on.
+        device: The device that this worker computes on.
+
+    Example:
+        >>> with nnlo.init(split_batches=True) as run:
+        ...     model, optimizer, loader = run.prepare(model, optimizer, loader)
+        ...     for epoch in run.epochs(2):
+        ...         for x, y in loader:
+        ...             optimizer.zero_grad()
+        ...             run.backward(F.cross_entropy(model(x), y))
+        ...             optimizer.step()
     """
 
     def __init__(
@@ -221,17 +230,17 @@ class Run:
 
     @property
     def num_workers(self) -> int:
-        """The number of workers. After one is lost, this and `worker` change, by the end of the epoch at the latest."""
+        """The number of workers. After a worker is lost, this number and `worker` change by the end of the epoch."""
         return self._driver.worker.world_size
 
     @property
     def is_main(self) -> bool:
-        """Whether this is the first worker: the one to print and to save."""
+        """Whether this is the first worker, which should do the printing and saving."""
         return self._driver.group is not None and self.worker == 0
 
     @property
     def samples(self) -> int:
-        """The samples in the current batch of a prepared loader or `split`; 0 without one, and for a padding batch."""
+        """This worker's samples in the current batch of a prepared loader or `split`; 0 for padding or no batch."""
         return self._fetcher.count_samples()
 
     @property
@@ -260,8 +269,8 @@ class Run:
 
         Models move to `device`, and get the first worker's weights. They stay the objects that they are, as do
         optimizers, which in `allreduce` get the first worker's state. A DataLoader, or the prepared loader of an
-        earlier run, yields this worker's share of its batches. Checkpoints hold all of these, and any other
-        object with `state_dict` and `load_state_dict`. In `allreduce`, a model may be one of `fully_shard` or
+        earlier run, yields this worker's shard of its batches. Checkpoints hold all of these, and any other
+        object with `state_dict` and `load_state_dict`. In `allreduce`, a model may use `fully_shard` or
         `DistributedDataParallel`, whose gradients torch then averages. Each worker keeps its own shards.
 
         A parameter server serves within the call that completes a model, an optimizer and a loader, or else within the
@@ -271,7 +280,7 @@ class Run:
             *objects: Models, optimizers, DataLoaders, schedulers, random generators and so on, in any order. None is
                 passed through.
             train: Whether the loop trains on these loaders, so that their `len` is the same on all workers. By default,
-                that holds for the first loader, and for any other from its first `backward` on.
+                this is true for the first loader, and for any other loader from its first `backward` on.
             ahead: How many batches the loop fetches from these loaders before it needs them, as a prefetcher does.
 
         Returns:
@@ -296,7 +305,8 @@ class Run:
         A checkpoint is loaded when the iteration starts. When it ends, all workers have the final weights.
 
         Args:
-            count: The number of epochs, with those before `start`; by default the option `epochs`, or else no limit.
+            count: The number of epochs, including the epochs before `start`; by default the option `epochs`, or else no
+                limit.
             start: The first epoch, as after a checkpoint of your own. Samplers and datasets get the same numbers.
             finish: False if more training follows this loop.
         """
@@ -330,11 +340,12 @@ class Run:
 
         Args:
             loss: The mean loss of this worker's batch.
-            samples: What that is the mean of, such as the number of tokens. Workers count by it in the mean, and with
-                0 the batch is left out. By default, it is the samples of the current batch of a prepared loader, or 1.
+            samples: The number of items, such as tokens, that the loss is the mean of. It weights this worker's
+                gradient, and with 0 the batch is left out. By default, it is the samples of the current batch of a
+                prepared loader, or 1.
             batch: The batch of the loss, if the loop holds several: the object that a prepared loader has yielded, or
-                any tensor of it. By default, it is the batch that was fetched last, or `ahead` batches before that.
-            **keywords: Those of `Tensor.backward`, such as `retain_graph`.
+                any tensor of it. By default, it is the batch that was fetched last, or `ahead` batches earlier.
+            **keywords: The keywords of `Tensor.backward`, such as `retain_graph`.
 
         Raises:
             OptionsError: If the script has ended the training.
@@ -345,7 +356,7 @@ class Run:
     def split(self, batch: T) -> T:
         """With `split_batches`, this worker's part of the first worker's batch; all workers have to call this.
 
-        The next `backward` counts by the size of the part. If a short batch leaves a worker no samples, the worker
+        The next `backward` is weighted by the size of the part. If a short batch leaves a worker no samples, the worker
         gets a padding batch, or under `torch.no_grad()` an empty part.
 
         Args:
@@ -379,9 +390,10 @@ class Run:
     def log(self, **values: float | Tensor) -> None:
         """Record numbers for the history, the progress line and the loggers, as means over the epoch and the workers.
 
-        A value counts by the samples of the current batch, if the loop has one. Names that begin with val_ are those of
-        a validation, which `early_stopping` and `keep_best` can follow. The loss is recorded without this. After the
-        training, values go to the last epoch; `finish` or the end of the script then joins and writes them.
+        A value is weighted by the samples of the current batch, if the loop has a batch. Names that begin with val_
+        belong to a validation, which `early_stopping` and `keep_best` can follow. The loss is recorded without this
+        call. After the training, values go to the last epoch; `finish` or the end of the script then averages and
+        writes them.
 
         Example:
             >>> run.log(acc=(output.argmax(1) == y).float().mean())
@@ -408,7 +420,7 @@ class Run:
 
         Args:
             value: This worker's value. It is ignored if its weight is 0, and may then be NaN.
-            weight: What it counts with, such as its number of samples.
+            weight: The weight of the value, such as its number of samples.
 
         Returns:
             The same on all workers, without a gradient; NaN if all weights are 0.
@@ -431,7 +443,7 @@ class Run:
         return total
 
     def gather(self, tensor: T) -> T:
-        """The tensors of all workers, joined along axis 0 in their order; all have to call this.
+        """The tensors of all workers, concatenated along axis 0 in worker order; all workers have to call this.
 
         The tensors may differ in length, and a scalar counts as one row. Tuples, lists and dicts of tensors are
         gathered tensor by tensor. Called for each batch of a prepared loader, this gives every sample once, in the
@@ -489,7 +501,7 @@ class Run:
     # Files of weights.
 
     def save(self, model: nn.Module, path: str | os.PathLike[str]) -> None:
-        """Write the whole weights of a model, also of a sharded one; all workers have to call this.
+        """Write the whole weights of a model, even if it is sharded; all workers have to call this.
 
         The first worker replaces the file atomically. It has the weights of `centre`, under the names of the model
         without `DistributedDataParallel` and `torch.compile`.

@@ -299,7 +299,7 @@ def body_fetching_ahead_and_evaluating_alone_are_warned_of(comm):
         if run.is_main:
             list(run.prepare(batches(4)))
         run.finish()
-    for text in ("fetches ahead", "only its share"):
+    for text in ("fetches ahead", "only its shard"):
         assert sum(text in call.args[0] for call in warn.call_args_list) == (comm.rank == 0), text
 
 

@@ -76,7 +76,7 @@ def body_a_mean_of_the_first_worker_alone_is_named(comm, mode):
 
 
 def body_a_mean_within_unequal_shares_is_refused(comm):
-    with running(comm, mode="local") as run, pytest.raises(OptionsError, match="unequal shares"):
+    with running(comm, mode="local") as run, pytest.raises(OptionsError, match="unequal shards"):
         train(run, network(), batches(4, 40), each_step=lambda batch: run.mean(1.0))
 
 
@@ -267,7 +267,7 @@ def cycle_rightly(run, model, optimizer, loader):
 
 
 WARNINGS = {
-    "has not joined": read_a_share,
+    "has not combined": read_a_share,
     "batches that it has kept": keep_the_batches,
     "the same losses": take_the_same_batches,
     "other samples": prepare_own_data,

@@ -142,7 +142,7 @@ def body_a_forward_pass_notices_a_loader_that_one_worker_has_read(comm, is_withi
             if run.is_main and not is_within_pass:
                 list(other)
             model(texts(2))
-            assert any("only its share" in text for text in warnings) == run.is_main
+            assert any("only its shard" in text for text in warnings) == run.is_main
 
 
 @pytest.mark.parametrize("mode", ["allreduce", "downpour"])

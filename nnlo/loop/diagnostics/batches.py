@@ -42,8 +42,8 @@ class BatchWarnings:
         if sampler is not None and sampler.total_size > len(sampler.dataset):  # type: ignore[arg-type]
             self.warn(
                 "the shards of a validation loader differ in length, since nnlo leaves out the samples that its "
-                "DistributedSampler repeats: if your script joins the results by collectives of its own, leave that "
-                "loader unprepared; if it is for training, give run.prepare() train=True"
+                "DistributedSampler repeats: if your script combines the results with collectives of its own, leave "
+                "that loader unprepared; if it is for training, give run.prepare() train=True"
             )
         number = iterator.seeds.number
         if source.key in self._resumed and iterator.epoch is None and source.read_epoch() in range(number):
@@ -91,7 +91,7 @@ class BatchWarnings:
         if source.key in self.measured and source.sharding.kind is Sharding.BY_GROUP:
             self.warn(
                 "the stream shards itself, which only its first batch has shown, so len(loader) was divided by the "
-                "workers until now: if the dataset's length is that of one shard, use len(loader.loader)"
+                "workers until now: if len(dataset) is the length of one shard, use len(loader.loader)"
             )
 
     def check_loss(self, batches: LossBatches, has_weight: bool) -> None:
@@ -99,8 +99,8 @@ class BatchWarnings:
         shares = [batch.share for batch in batches.new.values()]
         if not has_weight and any(abs(share - shares[0]) > 1e-9 for share in shares):
             self.warn(
-                "the batches of two loaders are shared unequally among the workers, and the loss counts by the first: "
-                "give each loss its own run.backward(loss, batch=batch)",
+                "the batches of two loaders are sharded unequally among the workers, and the loss is weighted by the "
+                "first loader's batch: give each loss its own run.backward(loss, batch=batch)",
                 everywhere=True,
             )
         if self._iterators.of_last_loss:
@@ -126,8 +126,8 @@ class BatchWarnings:
         if self._iterators.unjoined is not None:
             self._iterators.unjoined = None
             self.warn(
-                "the loop has gone through a prepared loader, of which each worker gets only its share, and has not "
-                "joined the results: write run.sum(total) / run.sum(count) after the pass, or "
+                "the loop has gone through a prepared loader, of which each worker gets only its shard, and has not "
+                "combined the results: write run.sum(total) / run.sum(count) after the pass, or "
                 "metric.update(run.gather(output), run.gather(y)) within it, or use a loader that is not prepared"
             )
 
@@ -135,7 +135,7 @@ class BatchWarnings:
         if self.has_read and not have_all_read:
             self._iterators.unjoined = None
             self.warn(
-                "a worker has gone through a prepared loader and another has not, so it has seen only its share of the "
+                "a worker has gone through a prepared loader and another has not, so it has seen only its shard of the "
                 "data: evaluate on all workers with run.mean(), or use a loader that is not prepared",
                 everywhere=True,
             )

@@ -103,7 +103,7 @@ def test_it_takes_one_host_and_one_master() -> None:
     algo, data = Algo("sgd", lr=0.1, loss="mse", hogwild=True), Rows(*integers(40), 4)
     with pytest.raises(OptionsError, match="--hogwild needs all ranks on one host, in shared memory"):
         train_here(VirtualWorld(3), data, algo, linear)
-    with pytest.raises(OptionsError, match="--hogwild knows one master: drop --n-masters, or --hogwild"):
+    with pytest.raises(OptionsError, match="--hogwild works with only one master: drop --n-masters, or --hogwild"):
         train_here(together(5), data, algo, linear, num_masters=2)
 
 

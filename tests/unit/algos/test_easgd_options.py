@@ -145,7 +145,10 @@ def test_compression_has_no_feedback() -> None:
             {"elastic_momentum": 0.1, "worker_optimizer_params": {"momentum": 1}},
             "momentum and --elastic-momentum are the same setting",
         ),
-        ({"error_feedback": True, "compress": "fp16"}, "--error-feedback: --mode easgd sends what workers and centre"),
+        (
+            {"error_feedback": True, "compress": "fp16"},
+            "--error-feedback: --mode easgd sends the difference between worker and centre",
+        ),
         ({"worker_optimizer_params": {"beta": 1}}, "--worker-optimizer-params: optimizer 'sgd' has no setting 'beta'"),
     ],
 )

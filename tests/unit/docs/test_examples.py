@@ -13,6 +13,7 @@ DOCUMENTED = [
     nnlo.predict,
     nnlo.search,
     nnlo.init,
+    nnlo.Run,
     nnlo.MPIManager,
     nnlo.Algo,
     nnlo.Data,

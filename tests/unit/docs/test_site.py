@@ -117,7 +117,7 @@ def test_tables_of_options_are_up_to_date() -> None:
 
 def test_the_table_of_combinations_is_up_to_date() -> None:
     text = PAGES["reference/combinations.md"]
-    assert "| `--hogwild` | `--n-masters` |  | **refused:** --hogwild knows one master" in text
+    assert "| `--hogwild` | `--n-masters` |  | **refused:** --hogwild works with only one master" in text
     assert text == fill_tables(text), "make options writes it anew"
 
 

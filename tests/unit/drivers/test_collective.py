@@ -58,7 +58,7 @@ def test_the_worker_optimizer_brings_the_rate_that_schedules_change() -> None:
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("local --nesterov-outer", "--nesterov-outer needs --outer-momentum: give one above 0"),
+        ("local --nesterov-outer", "--nesterov-outer needs --outer-momentum: give a momentum above 0"),
         ("local --post-local-from 3", "--post-local-from has no effect with --sync-every 1: give"),
         ("local --sync-every 2 --post-local-from 0", "--post-local-from must be at least 1"),
         ("local --outer-lr 0", "--outer-lr must be above 0"),
@@ -79,9 +79,12 @@ def test_the_worker_optimizer_brings_the_rate_that_schedules_change() -> None:
         ("allreduce --bucket-mib 1 --compress fp16 --error-feedback", "has no effect with --error-feedback: drop one"),
         (
             "sign --clip-norm 1",
-            "--clip-norm, --clip-value are for gradients; --mode sign steps by something else: drop them",
+            "--clip-norm, --clip-value are for gradients; --mode sign does not give its optimizer gradients: drop them",
         ),
-        ("vote --clip-value 1", "--clip-norm, --clip-value are for gradients; --mode vote steps by something else"),
+        (
+            "vote --clip-value 1",
+            "--clip-norm, --clip-value are for gradients; --mode vote does not give its optimizer gradients",
+        ),
         ("downpour --post-local-from 2", "--post-local-from is not read by --mode downpour, but by local"),
     ],
 )

@@ -72,7 +72,10 @@ def test_the_others_are_read() -> None:
         ("--delay-compensation -0.1", "--delay-compensation must be at least 0, not -0.1"),
         ("--delay-compensation inf", "--delay-compensation must be a finite number, not inf"),
         ("--backup-workers -1", "--backup-workers must be at least 0, not -1"),
-        ("--backup-workers 1", "--backup-workers has no effect without --synchronous: add that, or drop it"),
+        (
+            "--backup-workers 1",
+            "--backup-workers has no effect without --synchronous: add --synchronous, or drop --backup-workers",
+        ),
         *(
             (f"--synchronous {flag} {value}", f"{flag} has no effect with --synchronous, which applies no late update")
             for flag, value in (("--staleness", "inverse"), ("--max-staleness", 0), ("--delay-compensation", 0.1))
