@@ -81,11 +81,11 @@ class H5Data(Data):
             alphabetical order. With `("name", function)`, the function gets the values as they are stored, and
             returns the arrays to train on, of the same length.
         labels_name: The same for the labels. Files need no "labels" if a step or the model computes the loss.
-        preloading: The number of fillings of the shuffle buffer that a thread reads ahead.
+        preloading: The number of shuffle buffers that a thread reads ahead.
         cache: As for `Data`.
         copy_command: As for `Data`.
         feature_columns: Columns to pick from a table (a compound dataset, a group of datasets or a pandas store) and to
-            stack as floats of shape (N, columns). The table need not be named if only one has them.
+            stack as floats of shape (N, columns). The table need not be named if only one table has these columns.
         label_columns: The same for the labels, which keep their type; a single column has the shape (N,).
         sample_axis: "first" or "last": the axis of each dataset along which the samples lie.
         sample_weights_name: A dataset, or a column of the table of the labels or features, with a weight for each
@@ -197,7 +197,7 @@ class H5Data(Data):
 
     @_retried
     def chunk_rows(self, file: str) -> int:
-        """The rows of a chunk of the dataset with the largest samples; 1 if that has no chunks."""
+        """The rows of a chunk of the dataset with the largest samples; 1 if that dataset has no chunks."""
         with self._use_file(file) as handle:
             arrays = [array for selection in self._select(file, handle) for array in selection.arrays]
             largest = max(arrays, key=lambda array: math.prod(array.dataset.shape) * array.dataset.dtype.itemsize)

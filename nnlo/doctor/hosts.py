@@ -147,7 +147,7 @@ def check_gpus(job: Sequence[RankInfo]) -> Verdict:
     user_counts = Counter((visible[rank], devices[rank]) for rank in users)
     (shared_by, device), sharers = user_counts.most_common(1)[0]
     if sharers > 1:
-        fix = "that works, and they share its memory and time; for one each start a worker a GPU"
+        fix = "they share its memory and time; to avoid that, start one worker per GPU"
         return Verdict("GPUs", WARN, f"{finding}; {sharers} workers share {device} of {shared_by.host}", fix)
     return Verdict("GPUs", OK, finding)
 

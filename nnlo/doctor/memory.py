@@ -41,7 +41,7 @@ def check_host_sharing(job: Sequence[RankInfo], can_share: Sequence[bool]) -> li
     ]
     if not hosts:
         return []
-    fix = "start the ranks of a host within one container and network namespace; until then MPI carries what they say"
+    fix = "start the ranks of a host within one container and network namespace; until then they exchange MPI messages"
     return [Verdict("shared memory", WARN, f"ranks of {', '.join(hosts)} cannot reach one another's memory", fix)]
 
 

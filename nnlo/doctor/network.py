@@ -122,7 +122,7 @@ def judge_speeds(name: str, speed_of_pair: dict[Pair, Speed], job: Sequence[Rank
     finding = f"{1e6 * latency:.0f} us a message, {rate / 1e9:.2g} GB/s between {where}"
     if rate >= MIN_BANDWIDTH:
         return [Verdict(name, OK, finding)]
-    fix = "see that MPI takes the fast network (UCX_NET_DEVICES, FI_PROVIDER), and that ranks have cores of their own"
+    fix = "check that MPI uses the fast network (UCX_NET_DEVICES, FI_PROVIDER), and that ranks have cores of their own"
     if job[pair[0]].host != job[pair[1]].host and len(ranks_by_host(job)) > 2:
         fix += "; if the network is slow, give allreduce --compress bins:bits=8, or else --collective-backend torch"
     return [Verdict(name, WARN, finding, fix)]

@@ -136,4 +136,4 @@ def run_check(name: str, check: Callable[..., Verdict], *arguments: Any) -> Verd
     except NnloError as error:
         return Verdict(name, FAIL, str(error), "correct what it names")
     except Exception as error:
-        return Verdict(name, FAIL, f"cannot be looked at ({describe_error(error)})", "see to what it names first")
+        return Verdict(name, FAIL, f"cannot be looked at ({describe_error(error)})", "fix this error first")

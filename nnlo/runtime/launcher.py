@@ -106,4 +106,6 @@ def check_single_process() -> None:
     """Raises OptionsError if a launcher started several processes of a command that runs in a single one."""
     launched = launched_size()
     if launched > 1:
-        raise OptionsError(f"{launched} processes were started for what takes one: run it without mpirun")
+        raise OptionsError(
+            f"{launched} processes were started for a command that uses one process: run it without mpirun"
+        )

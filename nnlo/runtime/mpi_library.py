@@ -82,7 +82,7 @@ def thread_level(settings: Mapping[str, object]) -> str:
     """
     level = str(os.environ.get("MPI4PY_RC_THREAD_LEVEL") or settings.get("thread_level", "funneled")).lower()
     if level not in THREAD_LEVELS:
-        raise MpiFault(f"MPI4PY_RC_THREAD_LEVEL={level} is no thread level: give one of {', '.join(THREAD_LEVELS)}")
+        raise MpiFault(f"MPI4PY_RC_THREAD_LEVEL={level} is not a thread level: give one of {', '.join(THREAD_LEVELS)}")
     return level
 
 

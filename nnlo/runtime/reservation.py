@@ -155,7 +155,7 @@ class Reservation:
     def verify(self) -> None:
         """Raises Superseded if another job has taken the reservation."""
         if not self.is_held():
-            raise Superseded(f"{self._subject}: another job has taken over, so this one ends and writes nothing more")
+            raise Superseded(f"{self._subject}: another job has taken over, so this job ends and writes nothing more")
 
     def release(self, remove: bool = False) -> None:
         """Let other jobs have it. A file that stays keeps the job's name, as a sign to earlier holders."""

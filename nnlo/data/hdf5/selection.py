@@ -233,7 +233,7 @@ class _ArrayFinder:
         selection = self.select(weights)
         if selection.members or math.prod(selection.arrays[0].shape[1:]) != 1 or selection.arrays[0].dtype.kind == "c":
             raise DataError(
-                f"{self.file}: {selection.describe_shapes()}: {WEIGHTS_FLAG} takes one real number a sample"
+                f"{self.file}: {selection.describe_shapes()}: {WEIGHTS_FLAG} takes one real number per sample"
             )
         return selection
 

@@ -66,7 +66,7 @@ class SyncNorms:
             await wait_for(workers, workers.all_gather(own, table))
         calls = set(table[:, 0].tolist()) - {_DONE}
         if len(calls) > 1:
-            raise TrainingError("workers are at different SyncBatchNorm layers: run the same ones for every batch")
+            raise TrainingError("workers are at different SyncBatchNorm layers: run the same layers for every batch")
         return table.sum(0)[1 : 1 + len(values)] if calls else None
 
     def _forward(self, workers: CollectiveTransport, number: int, layer: nn.SyncBatchNorm, x: Tensor) -> Tensor:

@@ -300,7 +300,7 @@ def _encode(value: Tree, tensors: dict[str, Tensor]) -> Any:
     """`value` as JSON can represent it; its tensors are added to `tensors`."""
     if isinstance(value, Tensor):
         if value.layout is not torch.strided or value.dtype not in _DTYPE_NAMES:
-            raise TypeError(f"a tensor of {value.dtype} and {value.layout} cannot be saved: use a dense, real one")
+            raise TypeError(f"a tensor of {value.dtype} and {value.layout} cannot be saved: use a dense, real tensor")
         tensors[name := str(len(tensors))] = value.detach()
         return {_TENSOR: name}
     if value is None or isinstance(value, (bool, int, float, str)):

@@ -399,10 +399,12 @@ def find_latest_checkpoint(base: Path) -> SavedCheckpoint | None:
             errors.append(str(error))
             continue
         for message in errors:
-            LOG.warning("%s; restoring %s, the one before", message, saved.folder)
+            LOG.warning("%s; restoring %s, an earlier checkpoint", message, saved.folder)
         return saved
     if errors:
-        raise DataError(f"{errors[0]}, and {base} has no other: name another folder, or train anew without --restore")
+        raise DataError(
+            f"{errors[0]}, and {base} has no other checkpoint: name another folder, or train anew without --restore"
+        )
     return None
 
 

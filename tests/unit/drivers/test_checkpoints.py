@@ -156,9 +156,9 @@ def test_a_damaged_checkpoint_is_left_for_the_one_before(
     history = run_driver(*EPOCHS, "--restore", "cp", "--seed", "0")
     assert history["restored"][0]["checkpoint"] == "cp/000001"
     said = capsys.readouterr().err
-    assert "cp/000002/master.safetensors: damaged" in said and "restoring cp/000001, the one before" in said
+    assert "cp/000002/master.safetensors: damaged" in said and "restoring cp/000001, an earlier checkpoint" in said
     shutil.rmtree("cp/000001")
-    assert "damaged: it is not as it was written, and cp has no other" in refused("--restore", "cp")
+    assert "damaged: it is not as it was written, and cp has no other checkpoint" in refused("--restore", "cp")
 
 
 def test_what_callbacks_write_is_of_the_whole_run() -> None:

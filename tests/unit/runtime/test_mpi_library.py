@@ -166,7 +166,7 @@ def test_where_there_is_no_library_both_ways_to_one_are_named(monkeypatch: pytes
 def test_a_command_that_is_one_process_is_not_several(started) -> None:
     check_single_process()
     started(BY_SRUN)
-    with pytest.raises(OptionsError, match="4 processes were started for what takes one"):
+    with pytest.raises(OptionsError, match="4 processes were started for a command that uses one process"):
         check_single_process()
 
 

@@ -247,7 +247,7 @@ def test_after_damage_to_a_file_the_one_before_is_found(
     damage(path)
     assert held(find_latest_checkpoint(tmp_path)) == OLD
     (line,) = told.messages
-    assert line.startswith(f"{path}: ") and line.endswith(f"restoring {tmp_path / '000001'}, the one before")
+    assert line.startswith(f"{path}: ") and line.endswith(f"restoring {tmp_path / '000001'}, an earlier checkpoint")
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
@@ -296,7 +296,7 @@ def test_where_no_other_is_whole_it_is_an_error(name: str, damage: Callable[[Pat
     paths = [write(store, OLD) / name, write(store, NEW) / name]
     for path in paths:
         damage(path)
-    with pytest.raises(DataError, match=f"^{paths[1]}: .* {tmp_path} has no other: name another folder"):
+    with pytest.raises(DataError, match=f"^{paths[1]}: .* {tmp_path} has no other checkpoint: name another folder"):
         find_latest_checkpoint(tmp_path)
 
 
