@@ -47,10 +47,24 @@ def test_every_link_leads_to_a_file():
         assert [target for target in targets if not (page.parent / target).is_file()] == []
 
 
-def test_the_headline_throughput_is_that_of_the_benchmarks():
+def read_benchmark(row_start):
+    """The figure in the cell that follows these first cells of a row in the benchmarks."""
     benchmarks = (ROOT / "docs" / "benchmarks.md").read_text()
-    rows = [line for line in benchmarks.splitlines() if re.match(r"\| `downpour` \| (two loops|DDP)", line)]
-    assert len(rows) == 2
-    for row in rows:
-        ratios = [float(ratio) for ratio in re.findall(r"([\d.]+) ±", row)]
-        assert f"{min(ratios):.2f} to {max(ratios):.2f}" in read_section("Performance")
+    (figure,) = re.findall(rf"^\| {re.escape(row_start)} \| ([\d.]+)", benchmarks, re.MULTILINE)
+    return float(figure)
+
+
+def test_the_speeds_are_those_of_the_benchmarks():
+    slow_host = "8 hosts at 1 Gbit/s, one host 3 times as slow | 256 | sleep, 0.4 s for 32 samples on a fast host"
+    expected = [
+        read_benchmark("2 equal ranks on one host | 64 | compute | equal"),
+        read_benchmark("4 on one host | 128 | 0.1 s"),
+        read_benchmark("none | `fit`"),
+        read_benchmark("8 hosts at 1 Gbit/s | 256 | 0.4 s"),
+        read_benchmark("none | 1"),
+        read_benchmark("`fp16` | 1.88‡") / read_benchmark("`fp16`"),
+        read_benchmark("2 on one host, one rank on a busy core | 64 | compute | automatic"),
+        read_benchmark(f"{slow_host} | automatic"),
+    ]
+    speeds = re.findall(r"\| ([\d.]+) \|$", read_section("Performance"), re.MULTILINE)
+    assert speeds == [f"{speed:.2f}" for speed in expected]
