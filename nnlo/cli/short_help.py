@@ -14,11 +14,11 @@ class ShortHelp:
 
 
 _COMMON = """
-    help help_all config model model_params loss data train_data val_data features_name labels_name batch epochs
+    help help_all config model loss data train_data val_data features_name labels_name batch split_batches epochs
     mode optimizer lr device output trial_name overwrite dry_run
 """
-_TRAINING = "train_split check_data early_stopping seed checkpoint restore weights evaluate predict"
-_SEARCH = "block_size num_iterations hyper_opt search_space figure_of_merit n_fold pruner opt_restore"
+_TRAINING = "train_split early_stopping seed checkpoint restore weights evaluate predict"
+_SEARCH = "model_params block_size num_iterations hyper_opt search_space figure_of_merit n_fold pruner opt_restore"
 
 #: By the name of the command.
 SHORT_HELP = {
@@ -31,7 +31,7 @@ Examples:
 
   # your own model and files; the same line resumes after an interruption
   mpirun -np 5 TrainingDriver --model net.py --train-data train/ \\
-      --val-data val/ --checkpoint checkpoints --restore auto
+      --val-data val/ --split-batches --checkpoint checkpoints --restore auto
 
 TrainingDriver --help-all also lists the options for each mode, schedules,
 compression, fault tolerance, logging and more.
