@@ -31,9 +31,7 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     if job.splits_batches:
         return f"global batch {batch}, in {workers} parts"
     if job.has_user_rate:
-        return (
-            f"global batch {job.step_batches * batch}: for the steps of one process with batch {batch}, give {_OPTION}"
-        )
+        return f"global batch {job.step_batches * batch}, which {_OPTION} would keep at {batch} on any number of ranks"
     return ""
 
 
