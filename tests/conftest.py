@@ -4,6 +4,7 @@ import gc
 import importlib
 import logging
 import os
+import signal
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -128,6 +129,12 @@ def share_alarm_process() -> Iterator[None]:
     """Thousands of trainings need not start a process each: test_process_state.py checks that it ends."""
     with alarm_scope():
         yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def handle_ctrl_c() -> None:
+    """Tests raise SIGINT, which is ignored in whatever a shell starts in the background."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(autouse=True)
