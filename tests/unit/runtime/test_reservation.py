@@ -17,7 +17,7 @@ import torch
 import nnlo
 from nnlo.errors import OptionsError, Superseded
 from nnlo.reporting.tracking.outbox import Outbox
-from nnlo.runtime import reservation
+from nnlo.runtime import reservation, supervision
 from nnlo.runtime.reservation import Reservation
 from nnlo.runtime.status import StatusFile, read_status
 from nnlo.storage.checkpoint.store import CheckpointStore
@@ -126,6 +126,7 @@ def test_a_job_that_was_taken_over_commits_nothing(tmp_path: Path, monkeypatch: 
     """Its successor begins at the last moment: after the first job has made sure that the folder is still its own."""
     folder = tmp_path / "cp"
     monkeypatch.setenv("NNLO_ATTEMPT", f"supervisor-1:{folder}")
+    monkeypatch.setattr(supervision, "_start_watching", lambda folder, job: None)  # its thread would outlive the test
     verify = Reservation.verify
 
     def verify_and_lose(self: Reservation) -> None:
