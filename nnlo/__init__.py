@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from nnlo.loop import Run, init
     from nnlo.manager import MPIManager
     from nnlo.model import ModelBuilder, ModelFromJson, ModelPytorch
+    from nnlo.model.step_group import gather
     from nnlo.optimize.function.trial import Trial
     from nnlo.runtime.worker_info import get_worker_info
     from nnlo.training.algo import Algo
@@ -39,6 +40,7 @@ __all__ = [
     "TrialPruned",
     "__version__",
     "fit",
+    "gather",
     "get_worker_info",
     "init",
     "predict",
@@ -59,6 +61,7 @@ _MODULES = {
     "Trial": "nnlo.optimize.function.trial",
     "TrialPruned": "nnlo.errors",
     "fit": "nnlo.api",
+    "gather": "nnlo.model.step_group",
     "init": "nnlo.loop",
     "get_worker_info": "nnlo.runtime.worker_info",
     "predict": "nnlo.api",

@@ -1,4 +1,4 @@
-"""Joins the values of the workers' scripts: logs, means, gathered rows, and the statistics of `SyncBatchNorm`."""
+"""Joins the values of the workers' scripts: logs, means and gathered rows."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from nnlo.comm.agreement import try_call
 from nnlo.compatibility import MEETING_IN_STEP, NO_SPLIT, UNEVEN_MEETING, refuse
@@ -27,7 +27,6 @@ from nnlo.loop.logs import VALIDATION_PREFIX, merge_logs
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import FOLLOW, START
 from nnlo.reporting.loggers.progress import metric_parts
-from nnlo.roles.peers.sync_norm import normalize
 from nnlo.storage.checkpoint.serialize import Tree, save_to_bytes
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.recorder import NON_METRIC_KEYS
@@ -207,20 +206,6 @@ class Collectives:
         if worker is None:
             refuse(MEETING_IN_STEP, call="differentiates the result of run.gather()", mode=self.options["mode"])
         self.driver.ask(partial(worker.mean.sum, vector))
-
-    def normalize(self, layer: nn.SyncBatchNorm, x: Tensor) -> Tensor:
-        """The forward pass of a prepared `SyncBatchNorm`, which is synchronised where the script may be training."""
-        iterator = self.fetcher.find_reading() or self.fetcher.find_training()
-        may_have_batch = iterator is not None or self.fetcher.first is None or self.state.iterators.drawn.waiting
-        may_train = (iterator is not None and iterator.source.trains) or (may_have_batch and torch.is_grad_enabled())
-        if not (layer.training and self.rendezvous.is_lockstep and may_train):
-            return type(layer).forward(layer, x)
-
-        def add_up(values: Tensor) -> Tensor:
-            return torch.stack([answer.value for answer in self.exchange("runs a SyncBatchNorm", values)]).sum(0)
-
-        self.state.has_gathered = True
-        return normalize(layer, x, not self.state.iterators.is_padding(iterator), add_up, add_up)
 
     # Logs.
 

@@ -35,6 +35,7 @@ _TAKEN = {
     *("mode", "epochs", "rounds", "seed", "early_stopping", "target_metric", "max_bad_updates", "data_split"),
     *("device", "max_gpus", "master_gpu", "deterministic", "n_servers", "master_trains", "collective_backend"),
     *("wait", "transport", "on_worker_loss", "stall_timeout", "min_workers", "split_batches", "batch_shares"),
+    *("sync_batchnorm", "collate_whole"),
 } - {"dry_run", "snapshots_per_epoch", "log_lr"}
 
 _OF_OPTIMIZER = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "elastic_momentum", "gem_lr")
@@ -44,6 +45,7 @@ _INSTEAD = {
     **dict.fromkeys(option_names(ScheduleArguments), "use a torch scheduler, and prepare it"),
     **dict.fromkeys(("clip_norm", "clip_value"), "clip after run.backward()"),
     **dict.fromkeys(("loss", "metrics"), "compute it in your loop, and call run.log()"),
+    "gather_loss": "write output, y = run.gather((model(x), y)) in your loop",
     "batch": "give your DataLoader a batch_size",
     "amp": "use torch.autocast in your loop",
     "compile": "call torch.compile on your model",

@@ -22,9 +22,11 @@ from nnlo.loop.gathering import NormForward
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import PreparedLoader
 from nnlo.loop.rendezvous import PREPARE, START
+from nnlo.loop.step_group import LoopStepGroup
 from nnlo.loop.stepping.base import Stepping
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
+from nnlo.model.sync_norm import normalize
 from nnlo.training.seeds import GeneratorState
 
 _LOADERS = (DataLoader, PreparedLoader)
@@ -104,9 +106,10 @@ class Preparation:
         seeding = self._progress.seeding
         seeding.agree(self._collectives.exchange("prepares a model", seeding.seeds.base)[0].value)
         self._driver.ask(partial(broadcast_model, group.transport, model, model))
-        for layer in model.modules():
-            if isinstance(layer, nn.SyncBatchNorm):
-                self._stepping.replace_method(layer, "forward", NormForward(layer, self._collectives.normalize))
+        layers = [layer for layer in model.modules() if isinstance(layer, nn.SyncBatchNorm)]
+        for number, layer in enumerate(layers, 1):
+            forward = NormForward(layer, partial(normalize, LoopStepGroup(self._collectives), number))
+            self._stepping.replace_method(layer, "forward", forward)
 
     def _follow_move(self, optimizer: Optimizer) -> None:
         """On some kinds of device, a model that moves there gets new parameters."""

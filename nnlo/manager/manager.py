@@ -94,6 +94,10 @@ class MPIManager:
             ranks then gives the weights of one process. It implies the mode "allreduce", in which every rank trains.
         batch_shares: With `split_batches`, each worker's share of a batch, such as [3, 3, 2, 2]; or "auto", to follow
             the workers' speeds.
+        gather_loss: With `split_batches`, whether the loss gets the outputs and labels of the global batch. By default,
+            it gets them unless it is known to be a mean or the outputs are large.
+        sync_batchnorm: Whether BatchNorm layers normalise over the samples of all workers.
+        collate_whole: With `split_batches`, each worker reads and collates the global batch, and then keeps its part.
         num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
         rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
         callbacks: Called on rank 0 during training.
@@ -197,6 +201,9 @@ class MPIManager:
         synchronous: bool = False,
         split_batches: bool = False,
         batch_shares: str | Sequence[int] | None = None,
+        gather_loss: bool | None = None,
+        sync_batchnorm: bool | None = None,
+        collate_whole: bool = False,
         num_servers: int = RanksArguments.n_servers,
         rounds: int | None = None,
         callbacks: Sequence[Callback] = (),

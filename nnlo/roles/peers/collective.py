@@ -18,6 +18,7 @@ from nnlo.compress.identity import Identity
 from nnlo.data.scheduler import BatchSpan
 from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
+from nnlo.model.sync_norm import SyncNorms
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.step_engines import PausingEngine
 from nnlo.roles.peers.buckets import Buckets, BucketSource
@@ -43,7 +44,7 @@ from nnlo.roles.peers.reducers import (
     wait_for,
 )
 from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsWithBuffers
-from nnlo.roles.peers.sync_norm import SyncNorms
+from nnlo.roles.peers.step_group import PeerStepGroup
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
@@ -202,24 +203,27 @@ class CollectiveWorker(PeerWorker):
     # One round.
 
     @cached_property
-    def _norms(self) -> SyncNorms | None:
-        if not self._plan.syncs_norms:
-            return None
+    def _step_group(self) -> PeerStepGroup:
         assert isinstance(self._engine, PausingEngine)
-        return SyncNorms(self._context.module, self._engine)
+        return PeerStepGroup(self._context.module, self._engine, self._workers)
+
+    @cached_property
+    def _norms(self) -> SyncNorms | None:
+        return SyncNorms(self._context.module, self._step_group) if self._plan.syncs_norms else None
 
     async def _run_round(self) -> None:
         self._job.collective.begin(self.progress.epoch, self.model.state)
         if not self._norms:
             await super()._run_round()
             return
-        with self._norms.synchronize(self._workers):
+        self._step_group.workers = self._workers
+        with self._norms.synchronize():
             await super()._run_round()
 
     async def _compute(self) -> ComputeResult:
         result = await self._compute_batches()
         if self._norms:
-            await self._norms.finish(self._workers)
+            await self._step_group.finish(self._workers)
         return result
 
     def _after_batch(self, samples: int) -> None:

@@ -31,6 +31,19 @@ class RanksArguments(Options):
         metavar="SHARES",
         or_numbers=True,
     )
+    gather_loss: bool | None = option(
+        None,
+        help="with --split-batches, compute the loss from the outputs and labels of the global batch; by default, "
+        "that is done unless the loss is known to be a mean or the outputs are large",
+    )
+    sync_batchnorm: bool | None = option(
+        None, help="in --mode allreduce, let BatchNorm layers normalise over the samples of all workers"
+    )
+    collate_whole: bool = option(
+        False,
+        help="with --split-batches, let each worker read and collate the global batch, and then keep its part; for a "
+        "collate_fn that mixes or pads the samples",
+    )
     master_trains: bool = option(
         False,
         help="make rank 0 a worker too, so that N ranks are N workers; for the modes without a parameter server: "
@@ -92,6 +105,9 @@ class RanksArguments(Options):
         omitted = {
             ("split_batches", False),
             ("batch_shares", None),
+            ("gather_loss", None),
+            ("sync_batchnorm", None),
+            ("collate_whole", False),
             ("master_trains", False),
             ("n_servers", 1),
             ("collective_backend", "auto"),
