@@ -19,7 +19,7 @@ from nnlo.loop.data.queue import BatchQueue
 from nnlo.loop.data.split import count_rows
 from nnlo.loop.diagnostics.steps import StepWarnings
 from nnlo.loop.distributed.models import load_on_device
-from nnlo.loop.gathering import GatheredRows, interleave_samples, join_rows
+from nnlo.loop.gathered_rows import GatheredRows, interleave_samples, join_rows
 from nnlo.loop.group import Answer
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import Fetcher

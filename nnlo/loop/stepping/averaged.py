@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from nnlo.compatibility import CONSTANT_LOSS, LATE_PARAMETERS, OWN_BACKWARD, STEP_IN_BACKWARD, UNSYNCED_STEP, refuse
 from nnlo.loop.data.iterators import LossBatches
-from nnlo.loop.gathering import stop_nan
+from nnlo.loop.gathered_rows import stop_nan
 from nnlo.loop.handover import MicroStep
 from nnlo.loop.objects import list_parameters
 from nnlo.loop.rendezvous import name_loader
