@@ -11,13 +11,20 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.model.step_group import StepGroup
+from nnlo.torch_compat import BATCH_NORMS
+
+
+def list_norms(module: nn.Module, includes_plain: bool) -> list[Any]:
+    """A model's `SyncBatchNorm` layers, or with `includes_plain` all its BatchNorm layers."""
+    kinds = BATCH_NORMS if includes_plain else nn.SyncBatchNorm
+    return [layer for layer in module.modules() if isinstance(layer, kinds)]
 
 
 class SyncNorms:
     """The `SyncBatchNorm` layers of a worker's model, which add up their statistics in `group`."""
 
-    def __init__(self, module: nn.Module, group: StepGroup) -> None:
-        self._layers = [layer for layer in module.modules() if isinstance(layer, nn.SyncBatchNorm)]
+    def __init__(self, module: nn.Module, group: StepGroup, includes_plain: bool = False) -> None:
+        self._layers = list_norms(module, includes_plain)
         self._group = group
 
     @contextmanager

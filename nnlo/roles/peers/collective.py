@@ -209,7 +209,8 @@ class CollectiveWorker(PeerWorker):
 
     @cached_property
     def _norms(self) -> SyncNorms | None:
-        return SyncNorms(self._context.module, self._step_group) if self._plan.syncs_norms else None
+        includes_plain = bool(self._job.config.ranks.sync_batchnorm)
+        return SyncNorms(self._context.module, self._step_group, includes_plain) if self._plan.syncs_norms else None
 
     async def _run_round(self) -> None:
         self._job.collective.begin(self.progress.epoch, self.model.state)

@@ -17,6 +17,7 @@ from nnlo.comm.base import CollectiveTransport
 from nnlo.errors import TrainingError
 from nnlo.roles.compute.step_engines import PausingEngine
 from nnlo.roles.peers.reducers import wait_for
+from nnlo.torch_compat import BATCH_NORMS
 
 #: The call of a worker that is done. The layer of number i, from 1, makes the call i forwards and -i backwards.
 _DONE = 0
@@ -34,7 +35,7 @@ class PeerStepGroup:
     is_in_step = True
 
     def __init__(self, module: nn.Module, engine: PausingEngine, workers: CollectiveTransport) -> None:
-        layers = [layer for layer in module.modules() if isinstance(layer, nn.SyncBatchNorm)]
+        layers = [layer for layer in module.modules() if isinstance(layer, BATCH_NORMS)]
         self._engine = engine
         self.workers = workers
         self._longest = 1 + 2 * max(layer.num_features for layer in layers)
