@@ -25,8 +25,8 @@ from nnlo.manager.setup.agree import Agreement, agree
 from nnlo.manager.setup.constants import warn_of_different_constants
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
 from nnlo.manager.setup.loss_mean import warn_if_loss_is_no_mean
-from nnlo.manager.setup.own_model import borrow_model, forbid_old_views, forbid_original, shape_and_place
 from nnlo.manager.setup.norms import plan_norms
+from nnlo.manager.setup.own_model import borrow_model, forbid_old_views, forbid_original, shape_and_place
 from nnlo.manager.setup.probe import (
     NO_FACTS,
     ModelFacts,
