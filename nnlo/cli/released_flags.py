@@ -76,12 +76,15 @@ _FOURTH = {
     "nnlo supervise": "checkpoint hosts max-restarts requeue no-requeue host-timeout ssh",
 }
 
+_FIFTH_TRAINING = "split-batches no-split-batches batch-shares"
+_FIFTH = dict.fromkeys(("TrainingDriver", "OptimizationDriver", "MPIGDriver"), _FIFTH_TRAINING)
+
 
 def _list_releases(command: str) -> list[frozenset[str]]:
     """All flags of a command in each release that has changed them, with their leading dashes."""
     names = _GENERAL.split()
     releases = []
-    for added in (_FIRST, _SECOND, _THIRD, _FOURTH):
+    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH):
         if command in added:
             names += added[command].split()
             releases.append(frozenset(f"--{name}" for name in names))

@@ -22,7 +22,7 @@ MID_LOOP = 11
 INTERRUPTED_TRIAL = 5
 
 
-def store_interface():
+def describe_names():
     make_release3.add_names()
     make_interface.EXPORTING += " nnlo.reporting.loggers"
     make_interface.NAMES["nnlo.optimize.python.result"] = "SearchResult"
@@ -30,8 +30,12 @@ def store_interface():
     names = make_interface.describe_names()
     del names["nnlo:Run"]["parameters"]  # only `init` creates a run
     del names["nnlo:Trial"]["parameters"]  # and only `search` a trial
+    return names
+
+
+def store_interface():
     earlier = [FORMAT1, make_format2_interface.FORMAT2, release3.FOLDER]
-    make_format2_interface.store_changes(names, earlier, release4.FOLDER)
+    make_format2_interface.store_changes(describe_names(), earlier, release4.FOLDER)
 
 
 def interrupt_fit(name):

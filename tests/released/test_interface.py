@@ -17,6 +17,7 @@ RELEASES = [
     FORMAT1.with_name("format2"),
     FORMAT1.with_name("format2") / "release3",
     FORMAT1.with_name("release4"),
+    FORMAT1.with_name("release5"),
 ]
 NAMES = interface.read_names(RELEASES)
 FLAGS = json.loads((FORMAT1 / "flags.json").read_text())

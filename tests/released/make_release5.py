@@ -1,0 +1,73 @@
+"""Writes release5/. It was run with commit cbb45894, version 0.3.0, and only that commit may write these files:
+
+python -m tests.released.make_release5 [interface] [fits] [loops]
+"""
+
+import sys
+from functools import partial
+
+import pytest
+import torch
+
+from nnlo.errors import Preempted
+from tests.released import (
+    make_format2_interface,
+    make_interface,
+    make_release3,
+    make_release4,
+    release3,
+    release4,
+    release5,
+)
+from tests.released.make_format1 import check_release, scratch_folder
+from tests.released.trainings import FORMAT1, MID_EPOCH, assert_close
+
+RELEASE = "cbb45894"
+#: An epoch of a loop has 8 steps, or 4 without split batches.
+MID_LOOP = 6
+
+
+def store_interface():
+    make_interface.NAMES["nnlo.errors"] += " FileSystemError"
+    earlier = [FORMAT1, make_format2_interface.FORMAT2, release3.FOLDER, release4.FOLDER]
+    make_format2_interface.store_changes(make_release4.describe_names(), earlier, release5.FOLDER)
+
+
+def interrupt_fit(name):
+    with pytest.raises(Preempted):
+        release5.fit(name, MID_EPOCH)
+
+
+def interrupt_loop(name):
+    job = release5.launch_loop(name, MID_LOOP, forks=False)
+    assert job.code == Preempted.exit_code, job
+
+
+def finish_loop(name):
+    job = release5.launch_loop(name, forks=False)
+    assert job.code == 0, job
+    return release5.read_loop_result()
+
+
+def resume(finish, name):
+    """The result of the unbroken run, with the place at which the stored run resumes."""
+    resumed = finish(name)
+    with scratch_folder():
+        unbroken = {**finish(name), "restored_at": resumed["restored_at"]}
+    assert_close(resumed, unbroken)
+    return unbroken
+
+
+store_runs = partial(make_release3.store_runs, folder=release5.FOLDER)
+PARTS = {
+    "interface": store_interface,
+    "fits": lambda: store_runs("fits", release5.FITS, interrupt_fit, partial(resume, release5.fit)),
+    "loops": lambda: store_runs("loops", release5.LOOPS, interrupt_loop, partial(resume, finish_loop)),
+}
+
+if __name__ == "__main__":
+    check_release(RELEASE)
+    torch.set_num_threads(1)
+    release5.FOLDER.mkdir(exist_ok=True)
+    for part in sys.argv[1:] or PARTS:
+        PARTS[part]()
