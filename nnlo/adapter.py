@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 
 from torch import nn
 
+from nnlo.torch_compat import BATCH_NORMS
+
 #: The endings of Keras' files that hold weights.
 KERAS_SUFFIXES = (".h5", ".hdf5", ".keras")
 _Job = TypeVar("_Job")
@@ -51,6 +53,14 @@ class ModelAdapter:
     def shares_model(self, other: object) -> bool:
         """Whether `other` is a second module around the same model of the user's."""
         return False
+
+    def list_batch_norms(self) -> list[Any]:
+        """The model's BatchNorm layers, each once."""
+        return [layer for layer in self.module.modules() if isinstance(layer, BATCH_NORMS)]
+
+    def pool_statistics(self, layer: Any, group: Any, number: int) -> dict[str, Any] | None:
+        """The attributes with which such a layer takes the statistics of a `StepGroup`; None for a layer of torch."""
+        return None
 
     def adapt_step(self, job: _Job, sample: Any) -> _Job:
         """The job with a step that can create the model's weights from `sample`, a first batch."""

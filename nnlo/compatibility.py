@@ -56,6 +56,7 @@ WHOLE_UPDATES = "a codec whose updates cannot be cut"
 WHOLE_REPLIES = "synchronous steps with --compress-down topk or qsgd"
 WHOLE_STATE = "an optimizer of your own, or one with step hooks"
 SAMPLES = "'samples' in the result of the step, with several workers"
+UNSYNCED_NORMS = "--sync-batchnorm outside allreduce, or with --n-processes, --compile, fp16 or a closure"
 
 # What --split-batches cannot cut.
 SMALL_BATCH = "more workers than a full batch has samples"
@@ -247,6 +248,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message="--bucket-mib has no effect with --compress {compress}: drop one of them"),
     ),
     "Ranks and devices": (
+        Rule(UNSYNCED_NORMS, "--sync-batchnorm needs workers that meet at each layer: {fixes}"),
         Rule("--n-servers", without=SERVER,
              message="--n-servers {n_servers}: the workers of --mode {mode} exchange among themselves: drop it"),
         Rule("--n-masters", without=SERVER,

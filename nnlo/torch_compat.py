@@ -10,15 +10,18 @@ import pkgutil
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
+from functools import partial, wraps
 from operator import attrgetter
-from typing import Any, NoReturn
+from typing import Any, NoReturn, ParamSpec, TypeVar
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from nnlo.errors import OptionsError
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
 
 
 def _refuse(name: str, *args: Any, **kwargs: Any) -> NoReturn:
@@ -82,6 +85,7 @@ fused_sgd = _find("torch:_fused_sgd_")
 fused_adam = _find("torch:_fused_adam_")
 fused_adamw = _find("torch:_fused_adamw_")
 
+_is_in_export = _find("torch.compiler:is_exporting", bool)
 _collation = _find("torch.utils.data._utils.collate:")
 _loader_worker = _find("torch.utils.data._utils.worker:")
 
@@ -164,6 +168,25 @@ def is_lost_by_fork(device_module: object) -> bool:
 def is_compiler_imported() -> bool:
     """Whether torch's compiler, which takes seconds to import, is in use."""
     return "torch._dynamo" in sys.modules
+
+
+def outside_compiler(function: Callable[_P, _R]) -> Callable[_P, _R]:
+    """A decorator like `torch.compiler.disable`, which would import the compiler in every run."""
+    disabled: Callable[_P, _R] | None = None
+
+    @wraps(function)
+    def call(*arguments: _P.args, **keywords: _P.kwargs) -> _R:
+        nonlocal disabled
+        if disabled is None and is_compiler_imported():
+            disabled = torch.compiler.disable(function)  # type: ignore[no-untyped-call]
+        return (disabled or function)(*arguments, **keywords)
+
+    return call
+
+
+def is_exporting() -> bool:
+    """Whether torch records this code for a file, by `torch.export` or by a trace."""
+    return bool(torch.jit.is_tracing() or _is_in_export())  # type: ignore[attr-defined,no-untyped-call]
 
 
 def is_compiler_error(error: Exception) -> bool:

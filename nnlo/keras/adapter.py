@@ -21,6 +21,7 @@ from nnlo.keras.callbacks import join_callbacks
 from nnlo.keras.files import load_keras_weights, read_model
 from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, make_keras_step, uses_compiled_loss
 from nnlo.keras.module import KerasModule
+from nnlo.keras.norms import PooledMoments
 from nnlo.keras.optimizer import CompiledOptimizer, read_settings, write_settings
 from nnlo.model.inspect.walker import is_users
 from nnlo.optim.scheduler_length import SchedulerLength
@@ -60,6 +61,13 @@ class KerasAdapter(ModelAdapter):
     def shares_model(self, other: object) -> bool:
         module = self.module
         return isinstance(other, KerasModule) and other is not module and other.shared_model is module.shared_model
+
+    def list_batch_norms(self) -> list[Any]:
+        layers = self.module.shared_model._flatten_layers()
+        return [layer for layer in layers if is_keras(layer, "BatchNormalization") and layer.trainable]
+
+    def pool_statistics(self, layer: Any, group: Any, number: int) -> dict[str, Any]:
+        return {"_moments": PooledMoments(self.module, layer, group, number)}
 
     def adapt_step(self, job: Any, sample: ProbeBatch) -> Any:
         return replace(job, loss=job.loss.with_step(make_keras_step(job, self.module, sample)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -29,14 +30,43 @@ def import_keras() -> Any:
     return keras
 
 
+class _Swaps(threading.local):
+    """The open calls of `swap_values` in a thread: their variables, and the tensors that these do not have now."""
+
+    def __init__(self) -> None:
+        self.open: list[tuple[Sequence[Any], list[Any]]] = []
+
+
+_SWAPS = _Swaps()
+
+
 @contextmanager
 def swap_values(variables: Sequence[Any], tensors: Sequence[Any]) -> Iterator[None]:
     """Within the body, Keras' variables have these tensors as their memory."""
-    previous = [variable._value for variable in variables]
-    for variable, tensor in zip(variables, tensors, strict=True):
-        variable._value = tensor
+    others = list(tensors)
+    _exchange(variables, others)
+    _SWAPS.open.append((variables, others))
     try:
         yield
     finally:
-        for variable, tensor in zip(variables, previous, strict=True):
-            variable._value = tensor
+        _SWAPS.open.pop()
+        _exchange(variables, others)
+
+
+@contextmanager
+def suspend_swaps() -> Iterator[None]:
+    """Within the body, the variables are as outside this thread's calls of `swap_values`."""
+    for swap in reversed(_SWAPS.open):
+        _exchange(*swap)
+    try:
+        yield
+    finally:
+        for swap in _SWAPS.open:
+            _exchange(*swap)
+
+
+def _exchange(variables: Sequence[Any], tensors: list[Any]) -> None:
+    previous = [variable._value for variable in variables]
+    for variable, tensor in zip(variables, tensors, strict=True):
+        variable._value = tensor
+    tensors[:] = previous

@@ -11,7 +11,7 @@ import keyword
 import re
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any
 
@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from nnlo.adapter import WrappedModel, is_keras
 from nnlo.errors import OptionsError
-from nnlo.keras.backend import import_keras, swap_values
+from nnlo.keras.backend import import_keras, suspend_swaps, swap_values
 from nnlo.model.inputs import list_input_keys
 from nnlo.torch_compat import own_buffers, own_parameters
 
@@ -37,6 +37,7 @@ class _SharedModel:
         self.lock = threading.RLock()
         self.variables: dict[str, Any] = {}
         self.own_tensors: dict[str, Tensor] = {}
+        self.layers: list[Any] = []
         self._generators: list[Any] = []
         self._global_generator = self.keras.random.SeedGenerator(0)
 
@@ -45,10 +46,10 @@ class _SharedModel:
 
     def find_variables(self) -> None:
         """Name the variables by position, as Keras' own names depend on what the process has built before."""
-        layers = self.model._flatten_layers()
-        for layer in layers:
+        self.layers = self.model._flatten_layers()
+        for layer in self.layers:
             _check_layer(layer)
-        self._generators = [generator for layer in layers for generator in layer._seed_generators]
+        self._generators = [generator for layer in self.layers for generator in layer._seed_generators]
         for position, variable in enumerate(self.model.weights):
             name = f"{position}_{re.sub(r'_[0-9]+$', '', variable.name).replace('.', '_')}"
             self.variables[name] = variable
@@ -180,6 +181,20 @@ class KerasModule(WrappedModel):
                 if causes := re.findall(r"\x1b\[1m(?!Exception enc)(.*?)\x1b\[0m", str(error), re.DOTALL):
                     error.args = (" ".join(causes[-1].split()),)  # Keras puts it below a line that names the layer
                 raise
+
+    @contextmanager
+    def released(self) -> Iterator[None]:
+        """Let another thread use the Keras model while this one waits, also in the middle of a call of the model."""
+        shared = self._shared
+        losses = [list(layer._losses) for layer in shared.layers]  # which each call of the model clears
+        with suspend_swaps(), ExitStack() as locks:
+            with suppress(RuntimeError):  # which says that this thread holds the lock no more
+                while True:
+                    shared.lock.release()
+                    locks.callback(shared.lock.acquire)
+            yield
+        for layer, own in zip(shared.layers, losses, strict=True):
+            layer._losses[:] = own
 
     def forward(self, *inputs: Any, **named: Any) -> Any:
         """The Keras model's output; several inputs are given in its order, or by their names."""

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 
 from nnlo import compatibility as terms
 from nnlo.adapter import is_keras
+from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
@@ -26,7 +27,7 @@ from nnlo.loop.step_group import LoopStepGroup
 from nnlo.loop.stepping.base import Stepping
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
-from nnlo.model.sync_norm import normalize
+from nnlo.model.sync_norm import list_norms
 from nnlo.training.seeds import GeneratorState
 
 _LOADERS = (DataLoader, PreparedLoader)
@@ -101,15 +102,26 @@ class Preparation:
         place_model(model, self._driver.device)
         self._moved |= {old: new for old, new in zip(before, model.parameters(), strict=True) if new is not old}
         group = self._driver.group
-        if group is None or len(group.peers) == 1:
+        if group is None:
             return
-        seeding = self._progress.seeding
-        seeding.agree(self._collectives.exchange("prepares a model", seeding.seeds.base)[0].value)
-        self._driver.ask(partial(broadcast_model, group.transport, model, model))
-        layers = [layer for layer in model.modules() if isinstance(layer, nn.SyncBatchNorm)]
-        for number, layer in enumerate(layers, 1):
-            forward = NormForward(layer, partial(normalize, LoopStepGroup(self._collectives), number))
-            self._stepping.replace_method(layer, "forward", forward)
+        is_alone = len(group.peers) == 1
+        if not is_alone:
+            seeding = self._progress.seeding
+            seeding.agree(self._collectives.exchange("prepares a model", seeding.seeds.base)[0].value)
+            self._driver.ask(partial(broadcast_model, group.transport, model, model))
+        self._prepare_norms(model, is_alone)
+
+    def _prepare_norms(self, model: nn.Module, is_alone: bool) -> None:
+        """Give BatchNorm layers the statistics of all workers, as far as `sync_batchnorm` or their class asks."""
+        option = self._collectives.options.get("sync_batchnorm")
+        is_local = is_alone or option is False
+        if is_local and not count_group_ranks():
+            return
+        group = LoopStepGroup(self._collectives)
+        for number, layer in enumerate(list_norms(model, includes_plain=bool(option) and not is_local), 1):
+            if not isinstance(layer.forward, NormForward):  # as it is in a layer that two models share
+                for name, method in NormForward(model, layer, group, number, is_local).methods.items():
+                    self._stepping.replace_method(layer, name, method)
 
     def _follow_move(self, optimizer: Optimizer) -> None:
         """On some kinds of device, a model that moves there gets new parameters."""

@@ -194,7 +194,7 @@ async def build_rank(
     model = await run_on_all(transport, partial(_describe_for_optimizer, agreement, module))
     release_freed_memory(layout.numel * layout.dtype.itemsize)  # that of the trials
     job, plan = await run_on_all(transport, partial(plan_steps, job, agreement.plan, model, module, train_data, node))
-    plan = plan_norms(job, plan, module, warns=transport.rank == 0)
+    plan = await run_on_all(transport, partial(plan_norms, job, plan, module, warns=transport.rank == 0))
     plan = replace(plan, may_pace=_may_pace(job, train_data) and not transport.is_one_process)
     plan = replace(plan, idles_at_sync_points=job.loop is not None)
     leader = transport.peers[node.team[0]] if node.team else transport.id

@@ -42,7 +42,7 @@ from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.setup.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
-from nnlo.reporting.advice import announce_batch_norm, describe_global_batch
+from nnlo.reporting.advice import describe_global_batch
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
@@ -315,7 +315,6 @@ class Session:
         name = adapter_of(context.module).display_name(job.builder.name)
         summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, batch, steps]))
         announce(summary, job.config.verbose and bool(job.scheduler or job.loop or job.counts_batches or batch))
-        announce_batch_norm(job, context.module)
         LOG.info("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
 

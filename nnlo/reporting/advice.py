@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torch import nn
-
-from nnlo.adapter import adapter_of
 from nnlo.data.cut import LEAST_PART
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.logs import announce
-from nnlo.torch_compat import BATCH_NORMS
 from nnlo.training.job import Job
 
 _OPTION = "--split-batches (split_batches=True)"
@@ -33,18 +29,6 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     if job.has_user_rate:
         return f"global batch {job.step_batches * batch}, which {_OPTION} would keep at {batch} on any number of ranks"
     return ""
-
-
-def announce_batch_norm(job: Job, module: nn.Module) -> None:
-    """Name `SyncBatchNorm` if BatchNorm keeps split batches from giving the weights of one process."""
-    if not job.splits_batches or job.topology.workers == 1 or adapter_of(module).is_keras:
-        return
-    if any(isinstance(part, BATCH_NORMS) and not isinstance(part, nn.SyncBatchNorm) for part in module.modules()):
-        announce(
-            "BatchNorm normalises each worker's part of a batch by itself: for the weights of one process, call "
-            "nn.SyncBatchNorm.convert_sync_batchnorm(model)",
-            job.config.verbose,
-        )
 
 
 def announce_server_wait(job: Job, waits: Sequence[float], seconds: float) -> None:

@@ -109,12 +109,14 @@ def test_only_packed_votes_cross(setup, device, count):
     )  # at most 4 bits a weight
 
 
-@pytest.mark.parametrize("momentum", [0.1, None])
-def test_sync_batch_norm_waits_four_times_in_a_step(momentum, device, count):
+@pytest.mark.parametrize(("momentum", "waits"), [(0.1, 2), (None, 3)])
+def test_sync_batch_norm_waits_once_in_each_pass(momentum, waits, device, count):
+    """Without a momentum, torch's own `forward` also reads the number of batches."""
+
     def make():
         return nn.Sequential(nn.Linear(8, 13, bias=False), nn.SyncBatchNorm(13, momentum=momentum), nn.Linear(13, 4))
 
-    assert count_exchange(count, three_ranks, device, SETUPS["allreduce"], 2, make=make)["blocking"] == 1 + 4
+    assert count_exchange(count, three_ranks, device, SETUPS["allreduce"], 2, make=make)["blocking"] == 1 + waits
     assert_same(*(run(three_ranks(), place, SETUPS["allreduce"], make=make) for place in (device, "cpu")))
 
 

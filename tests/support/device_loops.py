@@ -53,8 +53,8 @@ def check_sync_batch_norm(comm, device, count, **options):
     state, waits = train(nn.SyncBatchNorm(8, momentum=None))
     expected = loops.train(loops.Alone(), loops.network(nn.BatchNorm1d(8, momentum=None)), loops.batches(12))
     torch.testing.assert_close(state, expected, check_device=False)
-    _, usual_waits = train(nn.BatchNorm1d(8))
-    assert waits == usual_waits + 4, (waits, usual_waits)
+    _, usual_waits = train(nn.BatchNorm1d(8, momentum=None))
+    assert waits == usual_waits + 2, (waits, usual_waits)
 
 
 def main(device):

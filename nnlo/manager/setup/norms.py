@@ -7,32 +7,67 @@ from dataclasses import replace
 import torch
 from torch import nn
 
+from nnlo.adapter import adapter_of
 from nnlo.algos.allreduce import Allreduce
-from nnlo.logs import LOG
+from nnlo.compatibility import UNSYNCED_NORMS, refuse
+from nnlo.logs import LOG, warn_once
 from nnlo.model.sync_norm import list_norms
 from nnlo.roles.plan import ExchangePlan, StepKind
+from nnlo.runtime.trial_scope import TrialScope
 from nnlo.training.job import Job
 
 
 def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> ExchangePlan:
-    """The plan in which `SyncBatchNorm` is synchronised, if it can be; with `warns`, says so if it cannot."""
-    is_alone = job.topology.workers == 1 and job.topology.processes == 1
-    if is_alone or not list_norms(module, bool(job.config.ranks.sync_batchnorm)):
+    """The plan in which the layers are synchronised that `--sync-batchnorm` or their class asks for.
+
+    With `warns`, it says so if layers normalise a worker's samples alone although the user has not chosen that.
+
+    Raises:
+        OptionsError: If the option is given, and the run cannot synchronise the layers.
+    """
+    option = job.config.ranks.sync_batchnorm
+    layers = list_norms(module, includes_plain=True)
+    if warns and option and not layers:
+        _warn(job, "--sync-batchnorm has no effect on a model that trains no BatchNorm layer")
+    if option is False or (job.topology.workers == 1 and job.topology.processes == 1):
         return plan
+    chosen = list_norms(module, includes_plain=bool(option))
+    if warns and job.splits_batches and len(chosen) < len(layers):
+        _warn(
+            job,
+            "BatchNorm normalises each worker's part of a batch by itself: for the weights of one process, give "
+            "--sync-batchnorm (sync_batchnorm=True); to keep it so, --no-sync-batchnorm",
+        )
+    if not chosen:
+        return plan
+    if fixes := "; ".join(_list_fixes(job, plan, module)):
+        if option:
+            refuse(UNSYNCED_NORMS, fixes=fixes)
+        if warns:
+            _warn(job, f"SyncBatchNorm normalises each rank's batch by itself here: to synchronise it, {fixes}")
+        return plan
+    if job.loop:  # `Run.prepare` has seen to it
+        return plan
+    # Buckets would be summed between the layers' sums, of which an idle worker knows no order.
+    return replace(plan, syncs_norms=True, bucket_bytes=0)
+
+
+def _list_fixes(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
+    """What the user has to change before the workers can meet at each layer."""
+    is_shared = any(map(adapter_of(module).shares_model, job.built_modules.values()))
     obstacles = {
         "give --mode allreduce": not isinstance(job.algorithm, Allreduce),
         "drop --n-processes, and start more workers": job.topology.processes > 1,
         "drop --compile": job.config.devices.compile,
         "give --amp bf16 instead of fp16": job.amp is torch.float16,
         "choose an optimizer that needs no closure": plan.step is StepKind.CLOSURE,
+        "use mpirun, or give a function that builds a Keras model for each virtual rank": is_shared,
     }
-    fixes = [fix for fix, applies in obstacles.items() if applies]
-    if not fixes and job.loop:  # `Run.prepare` has seen to it
-        return plan
-    if not fixes:  # buckets would be summed between the layers' sums, of which an idle worker knows no order
-        return replace(plan, syncs_norms=True, bucket_bytes=0)
-    if warns:
-        LOG.warning(
-            "SyncBatchNorm normalises each rank's batch by itself here: to synchronise it, %s", "; ".join(fixes)
-        )
-    return plan
+    return [fix for fix, applies in obstacles.items() if applies]
+
+
+def _warn(job: Job, text: str) -> None:
+    if job.config.is_trial or TrialScope.current:
+        warn_once(text)
+    else:
+        LOG.warning("%s", text)

@@ -1,0 +1,197 @@
+"""Gives the BatchNorm layers of a model the statistics of all workers.
+
+A layer runs its own `forward`, whatever a subclass has made of it. Only its calls of `F.batch_norm` are taken over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from torch import nn
+from torch.overrides import TorchFunctionMode
+
+from nnlo.adapter import adapter_of
+from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
+from nnlo.model.step_group import StepGroup
+from nnlo.model.sync_norm.statistics import LayerSums, batch_norm
+from nnlo.torch_compat import is_exporting, outside_compiler
+
+
+def list_norms(module: nn.Module, includes_plain: bool) -> list[Any]:
+    """A model's `SyncBatchNorm` layers, or with `includes_plain` all its BatchNorm layers."""
+    layers = adapter_of(module).list_batch_norms()
+    return [layer for layer in layers if includes_plain or isinstance(layer, nn.SyncBatchNorm)]
+
+
+class SyncNorms:
+    """The layers of a worker's model that add up their statistics in `group`; see `list_norms`."""
+
+    def __init__(self, module: nn.Module, group: StepGroup, includes_plain: bool = False) -> None:
+        adapter = adapter_of(module)
+        self._methods: list[tuple[dict[str, Any], str, Any]] = []
+        for number, layer in enumerate(list_norms(module, includes_plain), 1):
+            methods = adapter.pool_statistics(layer, group, number) or SyncForward(module, layer, group, number).methods
+            self._methods += [(vars(layer), name, method) for name, method in methods.items()]
+
+    @contextmanager
+    def synchronize(self) -> Iterator[None]:
+        """A context in which the layers use the samples of all workers."""
+        hidden = [attributes.get(name) for attributes, name, _ in self._methods]
+        for attributes, name, method in self._methods:
+            attributes[name] = method
+        try:
+            yield
+        finally:
+            for (attributes, name, _), method in zip(self._methods, hidden, strict=True):
+                if method is None:
+                    del attributes[name]
+                else:
+                    attributes[name] = method
+
+
+class SyncForward:
+    """Stands for the `forward` of a BatchNorm layer, and runs it with the statistics of all workers.
+
+    Args:
+        model: The model.
+        layer: One of its layers.
+        group: The workers.
+        number: The layer's number among those that are synchronised, from 1.
+
+    Attributes:
+        hidden: The `forward` that the user has put on the layer itself; None if it has that of its class.
+    """
+
+    def __init__(self, model: nn.Module, layer: Any, group: StepGroup, number: int) -> None:
+        self._model = model
+        self._layer = layer
+        self._group = group
+        self._number = number
+        self.hidden: Callable[..., Any] | None = vars(layer).get("forward")
+
+    @property
+    def methods(self) -> dict[str, Any]:
+        """What the layer gets as attributes. A copy or a pickle of the layer has none of them."""
+        return {
+            "forward": self,
+            "__getstate__": partial(_read_plain_state, self._layer),
+            "__prepare_scriptable__": partial(_check_scriptable, self._layer),
+        }
+
+    @property
+    def __wrapped__(self) -> Callable[..., Any]:
+        """The layer's own `forward`. A lazy layer changes its class."""
+        return self.hidden or type(self._layer).forward.__get__(self._layer)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """For a layer that copies its attributes without `__getstate__`, as one with a parametrization does."""
+        return partial, (self.hidden,) if self.hidden else (type(self._layer).forward, self._layer)
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        layer = self._layer
+        # Without running statistics, a layer in eval mode takes those of the batch too.
+        takes_statistics = layer.training or (self._model.training and layer.running_mean is None)
+        if not takes_statistics or is_exporting():
+            return self.__wrapped__(*arguments, **keywords)
+        return self._run_with_statistics(*arguments, **keywords)
+
+    @outside_compiler
+    def _run_with_statistics(self, *arguments: Any, **keywords: Any) -> Any:
+        if not self._group.is_in_step:
+            return self.__wrapped__(*arguments, **keywords)
+        with without_process_group(self._layer), _GlobalStatistics(self._group, self._number) as mode:
+            output = self.__wrapped__(*arguments, **keywords)
+        if not mode.has_seen_call:
+            warn_once(
+                f"{type(self._layer).__name__} does not call F.batch_norm, so nnlo cannot give it the statistics of "
+                "all workers: call that function, or compute them from nnlo.gather(x)"
+            )
+        return output
+
+
+def _read_plain_state(layer: nn.Module) -> dict[str, Any]:
+    """A layer's state for a copy or a pickle, without the `methods` of its `SyncForward`."""
+    state = dict(type(layer).__getstate__(layer))  # type: ignore[no-untyped-call]
+    state.pop("__getstate__", None)
+    state.pop("__prepare_scriptable__", None)
+    forward = state.get("forward")
+    if isinstance(forward, SyncForward):
+        del state["forward"]
+        if forward.hidden:
+            state["forward"] = forward.hidden
+    return state
+
+
+def _check_scriptable(layer: nn.Module) -> nn.Module:
+    """TorchScript would look for the source of a `SyncForward`."""
+    if isinstance(layer.forward, SyncForward):
+        raise OptionsError(
+            "torch.jit.script cannot compile a synchronised BatchNorm layer: give it copy.deepcopy(model), or call "
+            "it after the training"
+        )
+    return layer
+
+
+class _GlobalStatistics(TorchFunctionMode):
+    """A context in which `F.batch_norm` and `torch.batch_norm` take a batch's statistics from all workers' rows."""
+
+    def __init__(self, group: StepGroup, number: int) -> None:
+        super().__init__()
+        self._group = group
+        self._number = number
+        self.has_seen_call = False
+
+    def __torch_function__(
+        self, function: Any, types: Any, arguments: Sequence[Any] = (), keywords: Mapping[str, Any] | None = None
+    ) -> Any:
+        keywords = keywords or {}
+        if function not in _ARGUMENT_NAMES:
+            return function(*arguments, **keywords)
+        self.has_seen_call = True
+        given = dict(zip(_ARGUMENT_NAMES[function], arguments, strict=False), **keywords)
+        if not given["training"]:
+            return function(*arguments, **keywords)
+        sums = LayerSums(self._group, self._number, given["eps"])
+        names = ("input", "running_mean", "running_var", "weight", "bias", "momentum")
+        return batch_norm(sums, *(given[name] for name in names))
+
+
+_ARGUMENT_NAMES: dict[Any, tuple[str, ...]] = {
+    F.batch_norm: ("input", "running_mean", "running_var", "weight", "bias", "training", "momentum", "eps"),
+    torch.batch_norm: ("input", "weight", "bias", "running_mean", "running_var", "training", "momentum", "eps"),
+}
+
+
+@contextmanager
+def without_process_group(layer: nn.Module) -> Iterator[None]:
+    """A context in which a `SyncBatchNorm` calls `F.batch_norm`, as it does where torch has no process group.
+
+    With a group, torch's `forward` refuses CPUs and runs collectives of its own. The layer then gets a class in which
+    BatchNorm's `forward` takes the place of that one, below those of the user's subclasses.
+    """
+    kind: Any = type(layer)
+    if not (isinstance(layer, nn.SyncBatchNorm) and dist.is_available() and dist.is_initialized()):
+        yield
+        return
+    layer.__class__ = _derive_ungrouped(kind)
+    try:
+        yield
+    finally:
+        layer.__class__ = kind
+
+
+class _Ungrouped(nn.SyncBatchNorm):
+    forward = nn.BatchNorm1d.forward
+
+
+@cache
+def _derive_ungrouped(kind: type) -> type:
+    bases = (_Ungrouped,) if kind is nn.SyncBatchNorm else (kind, _Ungrouped)
+    return type(kind.__name__, bases, {"__module__": kind.__module__})

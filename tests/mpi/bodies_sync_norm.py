@@ -1,0 +1,132 @@
+"""Bodies for test_sync_norm.py: own loops with `sync_batchnorm`, against the unchanged script."""
+
+import copy
+import io
+import pickle
+
+import pytest
+import torch
+from torch import nn
+
+from nnlo.errors import OptionsError
+from tests.support import loops, sharded
+from tests.support.loops import Alone, running, train, warnings_of_nnlo
+from tests.support.norms import LAYERS, assert_exact, assert_plain, batches, network, penalize_gradient
+
+EXACT = {"split_batches": True, "sync_batchnorm": True}
+
+
+@pytest.mark.parametrize("name", LAYERS)
+def body_a_layer_sees_the_global_batch(comm, name):
+    model = network(name)
+    with running(comm, **EXACT) as run:
+        state = train(run, model, batches())
+    assert_exact(state, train(Alone(), network(name), batches()))
+    assert_plain(model)
+
+
+def body_a_part_may_have_one_sample(comm):
+    with running(comm, **EXACT, batch_shares=[5, 1, 1]) as run:
+        state = train(run, network(), batches(5))
+    assert_exact(state, train(Alone(), network(), batches(5)))
+
+
+def body_batches_of_their_own_are_joined_too(comm):
+    with running(comm, sync_batchnorm=True) as run:
+        state = train(run, network(), batches(3))
+    assert_exact(state, train(Alone(), network(), batches(3 * comm.size)))
+
+
+def body_a_gradient_penalty_is_exact(comm):
+    with running(comm, **EXACT) as run:
+        state = train(run, network("subclass"), batches(), loss=penalize_gradient)
+    assert_exact(state, train(Alone(), network("subclass"), batches(), loss=penalize_gradient))
+
+
+def body_a_lazy_layer_is_synchronised(comm):
+    def make():
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(6, 3), nn.LazyBatchNorm1d()).double()
+        model(next(iter(batches()))[0])
+        return model
+
+    with running(comm, **EXACT) as run:
+        state = train(run, make(), batches())
+    assert_exact(state, train(Alone(), make(), batches()))
+
+
+@pytest.mark.parametrize("wrap", ["fsdp", "ddp", "none"])
+def body_beside_a_process_group(comm, wrap):
+    name = "subclass" if wrap == "ddp" else "subclass of SyncBatchNorm"  # DDP refuses that class on CPUs
+    with sharded.running(comm, **EXACT) as run:
+        wrappers = {"fsdp": sharded.fully_shard, "ddp": nn.parallel.DistributedDataParallel, "none": lambda same: same}
+        model = wrappers[wrap](network(name))
+        train(run, model, batches())
+        state = sharded.whole_weights(model)
+    reference = network("subclass")
+    expected = train(Alone(), reference, batches())
+    assert_exact({key: state[key] for key in expected}, dict(expected))
+
+
+def body_copies_of_a_prepared_model_are_plain(comm):
+    def reload(model):
+        file = io.BytesIO()
+        torch.save(model, file)
+        return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
+
+    x = next(iter(batches()))[0] + comm.rank
+    expected = network("subclass")(x)
+    with running(comm, **EXACT) as run:
+        model = run.prepare(network("subclass"))
+        averaged = torch.optim.swa_utils.AveragedModel(model)
+        for twin in (copy.deepcopy(model), pickle.loads(pickle.dumps(model)), reload(model), averaged):
+            assert_plain(twin)
+            assert_exact(twin(x), expected)
+        assert_exact(copy.deepcopy(run.prepare(network("parametrized")))(x), network("parametrized")(x))
+        model = run.prepare(network())
+        with pytest.raises(OptionsError, match="deepcopy"):
+            torch.jit.script(model)
+        scripted = torch.jit.script(copy.deepcopy(model))
+        for exported in (scripted, torch.jit.trace(model, x), torch.export.export(model, (x,)).module()):
+            assert_exact(exported(x), network()(x))
+
+
+def body_a_forward_that_the_script_has_set_runs_and_stays(comm):
+    def make():
+        model = network()
+        model[2].forward = lambda x: nn.BatchNorm1d.forward(model[2], x).sin()
+        return model, model[2].forward
+
+    model, forward = make()
+    with running(comm, **EXACT) as run:
+        state = train(run, model, batches())
+    assert_exact(state, train(Alone(), make()[0], batches()))
+    assert model[2].forward is forward
+
+
+def body_a_compiled_model_is_synchronised(comm):
+    model = network("subclass")
+    with running(comm, **EXACT) as run:
+        train(run, torch.compile(model, backend="eager"), batches())
+    assert_exact(model.state_dict(), train(Alone(), network("subclass"), batches()))
+
+
+def body_false_keeps_each_part_by_itself(comm):
+    states = []
+    for name in ("subclass", "subclass of SyncBatchNorm"):
+        with warnings_of_nnlo() as texts, running(comm, split_batches=True, sync_batchnorm=False) as run:
+            states.append(train(run, network(name), batches()))
+        assert not texts
+    assert_exact(*states)
+
+
+def body_without_the_option_one_warning_names_it(comm):
+    with warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+        train(run, network(), batches())
+    assert sum(comm.allgather(sum("sync_batchnorm=True" in text for text in texts))) == 1
+
+
+def body_another_mode_is_refused(comm):
+    refusal = pytest.raises(OptionsError, match="give mode='allreduce'")
+    with refusal, running(comm, mode="local", sync_batchnorm=True) as run:
+        train(run, network(), batches(), loops.plain_sgd)
