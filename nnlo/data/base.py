@@ -161,7 +161,7 @@ class Data:
     def count_data(self) -> int:
         """The number of samples in an epoch of `generate_data`. Override it if counting is cheaper than reading."""
         if self.makes_batches:
-            return count_epoch_samples(self.checked_batches())
+            return count_epoch_samples(count_batch(x, y) for x, y in self.checked_batches())
         return sum(self.count_file(file) for file in self.file_names)
 
     def generate_data(self) -> Iterator[Any]:
@@ -300,12 +300,12 @@ class Data:
         return convert_types(file, x, types[:inputs]), convert_types(file, y, types[inputs:])
 
 
-def count_epoch_samples(batches: Iterable[tuple[Any, Any]]) -> int:
-    """The number of samples in the batches of a generator; warns if that takes long."""
+def count_epoch_samples(sizes: Iterable[int]) -> int:
+    """The sum of the sizes of a generator's batches; warns if that takes long."""
     samples = 0
     warn_at = time.monotonic() + _COUNT_WARNING_SECONDS
-    for x, y in batches:
-        samples += count_batch(x, y)
+    for size in sizes:
+        samples += size
         if time.monotonic() > warn_at:
             warn_at = math.inf
             LOG.warning(

@@ -6,11 +6,8 @@ from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import Any
 
-import numpy as np
-from torch import Tensor
-
-from nnlo.compatibility import NO_ROWS, SMALL_BATCH, refuse
-from nnlo.tensors.structure import list_arrays, map_leaves
+from nnlo.compatibility import SMALL_BATCH, refuse
+from nnlo.data.datasets.layout import BatchLayout
 
 #: BatchNorm refuses a single sample, and `squeeze()` removes its batch axis.
 LEAST_PART = 2
@@ -136,26 +133,6 @@ class ShareSchedule:
         self.change(self.coming, max(0, self.delay - 1))
 
 
-def check_first_axis(batch: Any, samples: int) -> None:
-    """Raise OptionsError unless all arrays of a collated batch, except scalars, have `samples` rows."""
-    for array in list_arrays(batch):
-        if array.ndim and len(array) != samples:
-            refuse(NO_ROWS, samples=samples, shape=tuple(array.shape))
-
-
 def take_part(batch: Any, rows: slice, samples: int) -> Any:
-    """Some rows of a collated batch of any structure, as views.
-
-    Arrays are cut, and so are lists and tuples with a plain value for each of the `samples`, such as file names.
-
-    Raises:
-        OptionsError: If an array has another number of rows.
-    """
-
-    def has_rows(part: Any) -> bool:
-        if isinstance(part, Tensor | np.ndarray):
-            return part.shape[:1] == (samples,)
-        return type(part) in (list, tuple, range) and len(part) == samples and not list_arrays(part)
-
-    check_first_axis(batch, samples)
-    return map_leaves(batch, has_rows, lambda part: part[rows])
+    """Some rows of a collated batch that belongs to no loader; see `BatchLayout.take`."""
+    return BatchLayout().take(batch, rows, samples)

@@ -23,7 +23,8 @@ from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Arrays, Data, are_empty_labels, as_list, count_batch, count_rows, split_batch
 from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
-from nnlo.data.cut import ALL_ROWS, BatchCut, take_part
+from nnlo.data.cut import ALL_ROWS, BatchCut
+from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
@@ -268,11 +269,8 @@ class GeneratorLoader(BatchLoader):
         yield from islice(self.data.checked_batches(), self.turn[0], None, self.turn[1])
 
 
-class SplitGeneratorLoader(GeneratorLoader):
-    """Reads every batch of a generator, and keeps this worker's rows.
-
-    To read a batch again, as after the loss of a worker, it runs the generator from the start of the epoch.
-    """
+class RewindingGeneratorLoader(GeneratorLoader):
+    """To read a batch again, as after the loss of a worker, runs the generator from the start of the epoch."""
 
     _next = (0, 0)
 
@@ -280,13 +278,56 @@ class SplitGeneratorLoader(GeneratorLoader):
         if (epoch, k) != self._next:
             self._epoch = None
         self._next = (epoch, k + 1)
-        batch = super().read(epoch, k)
-        return batch and take_samples(batch, self._own_rows(epoch, k, batch.samples))
+        return super().read(epoch, k)
 
 
-def take_samples(batch: Batch, rows: slice) -> Batch:
-    """Some samples of a batch. Raises OptionsError unless each of its arrays has a row for each sample."""
-    x, y = (take_part(side, rows, batch.samples) for side in (batch.x, batch.y))
+class RowsLoader(BatchLoader):
+    """Reads every batch whole, as one process does, and keeps this worker's rows.
+
+    Args:
+        make_whole: Builds the loader of one process from `dtype` and `options`.
+        layout: Knows the first batch.
+    """
+
+    def __init__(
+        self, make_whole: Callable[..., BatchLoader], layout: BatchLayout, dtype: torch.dtype, **options: Any
+    ) -> None:
+        self._whole = make_whole(dtype, **options)
+        self._layout = layout
+        self.draws_random_numbers = self._whole.draws_random_numbers
+
+    def read(self, epoch: int, k: int) -> Batch | None:
+        return self._keep_rows(epoch, k, self._whole.read(epoch, k))
+
+    def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
+        whole = self._whole.read_ahead(epoch, k, upcoming, submit)
+        return whole and PendingBatch(whole.sources, lambda: self._keep_rows(epoch, k, whole.batch))
+
+    def _keep_rows(self, epoch: int, k: int, batch: Batch | None) -> Batch | None:
+        if batch is None:
+            return None
+        samples = self._whole.count_samples(epoch, k) or self._layout.count(join_sides(batch.x, batch.y), batch.samples)
+        rows = self._own_rows(epoch, k, samples)
+        if rows.start == rows.stop:
+            return EMPTY_PART
+        return take_samples(replace(batch, samples=samples), rows, self._layout)
+
+    def cancel_read_ahead(self) -> None:
+        self._whole.cancel_read_ahead()
+
+    def preload(self, upcoming: Sequence[BatchSpan]) -> None:
+        self._whole.preload(upcoming)
+
+
+def join_sides(x: Any, y: Any) -> Any:
+    """The batch of which `split_batch` has made these."""
+    return x if y is None else (x, y)
+
+
+def take_samples(batch: Batch, rows: slice, layout: BatchLayout | None = None) -> Batch:
+    """Some samples of a batch, with the `layout` of its loader. Raises OptionsError if the batch cannot be cut."""
+    part = (layout or BatchLayout()).take(join_sides(batch.x, batch.y), rows, batch.samples)
+    x, y = (part, None) if batch.y is None else part
     return Batch(x, y, len(range(batch.samples)[rows]))
 
 
@@ -295,7 +336,7 @@ def make_batch(data: Data, x: Any, y: Any, dtype: torch.dtype, samples: int | No
     if not data.keeps_types:
         batch = as_batch(x, y, dtype)
         return replace(batch, samples=samples) if samples else batch
-    batch = adopt_batch(x if y is None else (x, y), samples)
+    batch = adopt_batch(join_sides(x, y), samples)
     return cast_numpy_floats(batch, dtype) if data.marks_numpy_floats else batch
 
 

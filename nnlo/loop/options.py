@@ -72,7 +72,7 @@ def choose_sharding(options: dict[str, Any], algorithm: Algorithm, worker: Worke
     graph_batches = algorithm.sync_every if on_graph else 0
     ranks = build_options(RanksArguments, options)
     schedule = ShareSchedule(ranks.first_shares(worker.world_size), ranks.has_automatic_shares)
-    splitter = Splitter(options.get("batch"), schedule) if ranks.split_batches else None
+    splitter = Splitter(options.get("batch"), schedule, ranks.collate_whole) if ranks.split_batches else None
     return ShardingOptions(split if has_parts else None, worker, graph_batches, splitter)
 
 

@@ -9,7 +9,7 @@ import os
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -20,11 +20,12 @@ from nnlo.comm.base import Transport
 from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
 from nnlo.data.cut import Shares, cut_probe
 from nnlo.data.datasets.batches import PyDatasetData
+from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.hdf5.missing import MissingDatasetError, common_missing_error
 from nnlo.data.index import SampleIndex
-from nnlo.data.loader import adopt_batch
+from nnlo.data.loader import Batch, adopt_batch, join_sides, take_samples
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import FileLayout, Schema, describe_repeated_source
 from nnlo.errors import DataError, FileSystemError, OptionsError
@@ -156,10 +157,7 @@ def _join_first(texts: Sequence[str]) -> str:
 def read_first_rows(data: Data, index: SampleIndex, shares: Shares = (1,)) -> ProbeBatch:
     """The first few samples; of a dataset a part of a batch by `shares`, since its code may count on that size."""
     if isinstance(data, DatasetData):
-        if data.sampler:
-            rows = data.sampler.batches(0)[0]
-        else:
-            rows = rows_of([span[1:] for span in index.parts(0, min(data.batch_size, index.samples))])
+        rows = _list_first_rows(data, index)
         rows = rows[cut_probe(len(rows), shares)]
         with user_code(f"reading a batch of {type(data.dataset).__name__}"):
             return _make_probe(data, *split_batch(data.read_batch(rows, 0)), len(rows))
@@ -168,6 +166,27 @@ def read_first_rows(data: Data, index: SampleIndex, shares: Shares = (1,)) -> Pr
         x, y = index.read(data, 0, min(SAMPLE_ROWS + 1, index.samples))
     names = data.list_feature_members() if isinstance(x, list) else ()
     return ProbeBatch(x, y, data.schema, feature_names=names)
+
+
+def read_collated_part(data: DatasetData, index: SampleIndex, shares: Shares, layout: BatchLayout) -> ProbeBatch:
+    """A part of the first batch, which is collated whole. Raises OptionsError if it cannot be cut."""
+    samples = len(_list_first_rows(data, index))
+    whole = read_first_rows(data, index)
+    part = cut_sample(whole, samples, shares, layout)
+    layout.require_rows(join_sides(whole.x, whole.y), samples)
+    return part
+
+
+def cut_sample(whole: ProbeBatch, samples: int, shares: Shares, layout: BatchLayout) -> ProbeBatch:
+    """A worker's part of a batch. Raises OptionsError unless the batch can be cut as one of `samples` samples."""
+    part = take_samples(Batch(whole.x, whole.y, samples), cut_probe(samples, shares), layout)
+    return replace(whole, x=part.x, y=part.y, batch=whole.batch and part)
+
+
+def _list_first_rows(data: DatasetData, index: SampleIndex) -> Any:
+    if data.sampler:
+        return data.sampler.batches(0)[0]
+    return rows_of([span[1:] for span in index.parts(0, min(data.batch_size, index.samples))])
 
 
 def read_first_batch(data: Data) -> ProbeBatch | None:
@@ -179,8 +198,7 @@ def _make_probe(data: Data, x: Any, y: Any, samples: int | None = None) -> Probe
     names = data.sample_keys.features if data.sample_keys and isinstance(x, Inputs) else ()
     if not data.keeps_types:
         return ProbeBatch(x, y, feature_names=names)
-    values = x if y is None else (x, y)
-    batch = adopt_batch(values, samples)
+    batch = adopt_batch(join_sides(x, y), samples)
     return ProbeBatch(batch.x, batch.y, batch=batch, feature_names=names if batch.x is x else ())
 
 

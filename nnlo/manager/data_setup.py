@@ -15,11 +15,12 @@ from nnlo.comm.base import Transport
 from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
 from nnlo.data.cut import BatchCut
+from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch, make_evaluation_order
 from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
-from nnlo.data.loader import IndexedLoader, mix_seed
+from nnlo.data.loader import IndexedLoader, RowsLoader, mix_seed
 from nnlo.data.partition import DataSplit, SampleSubset, restrict_split, select_classes
 from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import BatchLocator, even_share
@@ -31,6 +32,7 @@ from nnlo.logs import LOG
 from nnlo.manager.data_probe import (
     count_dataset,
     count_files,
+    read_collated_part,
     read_first_rows,
     require_pairs_for_teams,
 )
@@ -63,6 +65,8 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
     data.num_workers = job.topology.workers
     if isinstance(data, DatasetData | IterableData):  # ranks compare their samples, and must see the same stream
         data.processes.set_seed(derive_seed(job.seed, SeedPurpose.LOADERS))
+    if job.config.ranks.collate_whole:
+        await run_on_all(transport, partial(_require_collation, data))
     if data.makes_batches:
         plan = await plan_generator(transport, job, data, unsharded_copy(job, data), is_classification(job))
     elif isinstance(data, DatasetData):
@@ -75,6 +79,15 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
     shares = job.config.ranks.first_shares(data.num_workers)
     cut = await run_on_all(transport, partial(BatchCut, job.data.batch_size, data.worker, shares))
     return replace(plan, cut=cut)
+
+
+def _require_collation(data: Data) -> None:
+    """Raises OptionsError if no code of the user's makes the batches. Those of a generator are always made whole."""
+    if not (data.makes_batches or (isinstance(data, DatasetData) and not data.indexes_arrays)):
+        raise OptionsError(
+            "--collate-whole has no effect, since the batches are rows of arrays or files: drop it, or give a "
+            "DataLoader with a collate_fn"
+        )
 
 
 async def index_training_data(
@@ -116,15 +129,29 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     """The plan for a map-style dataset: its batches are numbered like those of files."""
     await run_on_all(transport, partial(_refuse_file_options, job))
     index, held_out = await index_training_data(transport, job, data)
-    await run_on_all(
-        transport, partial(data.processes.set_seed, derive_seed(job.seed, SeedPurpose.LOADERS, data.worker))
-    )
+    collates_whole = job.config.ranks.collate_whole
+    seed = derive_seed(job.seed, SeedPurpose.LOADERS, 0 if collates_whole else data.worker)
+    await run_on_all(transport, partial(data.processes.set_seed, seed))
     shares = job.config.ranks.first_shares(job.batch_parts if job.splits_batches else 1)
-    sample = await run_on_all(transport, partial(read_first_rows, data, index, shares))
+    layout = BatchLayout()
+    read_sample = partial(read_collated_part, layout=layout) if collates_whole else read_first_rows
+    sample = await run_on_all(transport, partial(read_sample, data, index, shares))
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
     if data.sampler:
-        return await run_on_all(transport, partial(_plan_sampler, job, data, index, sample, transport.rank))
+        plan = await run_on_all(transport, partial(_plan_sampler, job, data, index, sample, transport.rank))
+    else:
+        plan = replace(await _plan_order(transport, job, data, index, sample), held_out=held_out)
+    if not collates_whole:
+        return plan
+    alone = replace(plan.locator, worker=0, workers=1)
+    return replace(plan, make_loader=partial(RowsLoader, plan.make_loader, layout, locator=alone))
+
+
+async def _plan_order(
+    transport: Transport, job: Job, data: DatasetData, index: SampleIndex, sample: ProbeBatch
+) -> TrainingDataPlan:
+    """The plan for a dataset whose order nnlo decides."""
     parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
     pools, samples = zip(*(count_epoch(data, part.samples) for part in parts or [index]), strict=True)
     await run_on_all(transport, partial(_require_full_batch, data, min(pools), "--train-data"))
@@ -145,7 +172,6 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
         sample=sample,
         make_loader=make_loader,
         accuracy_batches=BatchRange(partial(DatasetLoader, data, order), *share),
-        held_out=held_out,
         files_digest=index.digest,
         order=f"{DATASET_ORDER}{stride}",
         locator=locator,

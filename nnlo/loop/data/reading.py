@@ -129,6 +129,14 @@ def is_plain(loader: DataLoader[Any]) -> bool:
     return type(loader).__iter__ is DataLoader.__iter__
 
 
+def find_arrays(loader: DataLoader[Any]) -> DatasetData | None:
+    """What reads the loader's batches as rows of arrays; None if code of the user's has a part in them."""
+    if not is_plain(loader) or loader.batch_sampler is None:
+        return None
+    data = DatasetData(loader.dataset, 1, loader)
+    return data if data.indexes_arrays else None
+
+
 class Feed:
     """The sampler of a copy of the user's loader: it yields the keys that a `BatchReader` asks for."""
 
@@ -160,6 +168,7 @@ class BatchReader:
         original: The user's loader.
         info: What `get_worker_info` tells the dataset for the first batch.
         isolates: Whether the dataset draws random numbers of its own for each batch, also in this process.
+        collates_whole: Whether the samples of a whole batch are read also where the plan has some of its rows.
     """
 
     loader: DataLoader[Any]
@@ -167,15 +176,13 @@ class BatchReader:
     original: DataLoader[Any]
     info: WorkerInfo
     isolates: bool
+    collates_whole: bool = False
 
     def __post_init__(self) -> None:
         self._batches: Iterator[Any] = iter(())
         self._requested: deque[BatchMetadata | None] = deque([None])
         self._start = 0
-        self._arrays: DatasetData | None = None
-        if is_plain(self.original) and self.original.batch_sampler is not None:
-            data = DatasetData(self.original.dataset, 1, self.original)
-            self._arrays = data if data.indexes_arrays else None
+        self._arrays = find_arrays(self.original)
 
     @property
     def depth(self) -> int:
@@ -184,7 +191,7 @@ class BatchReader:
 
     def read(self, plan: list[BatchMetadata], position: int) -> Any:
         """The batch at `position` of the plan; the following batches are likely to be read next."""
-        metadata = plan[position]
+        metadata = self._widen(plan[position])
         if self._arrays is not None:
             return self._arrays.read_batch(metadata.keys)
         coming = self._requested[0] if self._requested else metadata
@@ -210,6 +217,10 @@ class BatchReader:
         self._batches = iter(())
         self._requested = deque([None])
 
+    def _widen(self, metadata: BatchMetadata) -> BatchMetadata:
+        """What has to be read for a batch of the plan."""
+        return metadata._replace(rows=None) if self.collates_whole else metadata
+
     def _restart(self, plan: list[BatchMetadata], position: int) -> None:
         self.close()
         feed = self.feed
@@ -217,7 +228,7 @@ class BatchReader:
         feed.starts += 1
         self._start = feed.starts
         feed.length = len(plan) - position
-        feed.generator.manual_seed(plan[position].seed)
+        feed.generator.manual_seed(self._widen(plan[position]).seed)
         feed.keys = self._request_keys(plan, position, self._requested)
         self._batches = iter(self.loader)
 
@@ -227,7 +238,7 @@ class BatchReader:
         processes = self.loader.num_workers
         position = start
         while position < len(plan):
-            metadata = plan[position]
+            metadata = self._widen(plan[position])
             requested.append(metadata)
             keys = metadata.keys.tolist() if isinstance(metadata.keys, np.ndarray) else metadata.keys
             if processes:

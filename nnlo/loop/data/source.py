@@ -21,11 +21,12 @@ from nnlo.data.datasets.self_sharding import FirstBatches
 from nnlo.data.datasets.wrappers import set_dataset_epoch
 from nnlo.data.loader import mix_seed
 from nnlo.data.partition import DataSplit
+from nnlo.logs import warn_once
 from nnlo.loop.data.orders import LoaderOrders, PassOrder, count_graph_batches, find_batch_sampler, find_rows
 from nnlo.loop.data.queue import FetchedBatch
-from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, is_plain
+from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, find_arrays, is_plain
 from nnlo.loop.data.shards import EndlessShard, GraphShard, PartitionShard, RoundRobinShard, Shard, WorkerRank
-from nnlo.loop.data.split import RowsShard, SplitShard, Splitter
+from nnlo.loop.data.split import CollatedShard, RowsShard, SplitShard, Splitter
 from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard
 from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
@@ -124,6 +125,9 @@ class LoaderSource:
         self._is_like_torchrun = is_like_torchrun and not options.splitter
         self._evaluated: dict[int, tuple[int, int]] = {}  # by the number of the pass
         self._copy: tuple[DataLoader[Any], Feed] | None = None
+        self._collates_whole = False
+        if options.splitter and options.splitter.collates_whole and find_arrays(loader) is None:
+            self._collates_whole = options.splitter.has_collation = True
 
     @property
     def is_stream(self) -> bool:
@@ -296,10 +300,13 @@ class LoaderSource:
             refuse(OWN_SHARDS, fault="the training data shard themselves")
         if splitter and splitter.schedule.is_automatic and not may_seed:  # a thread fetches in no certain round
             splitter = splitter.with_shares((1,) * worker.world_size)
+        if splitter and splitter.collates_whole and self.trains and not worker.rank:
+            self._warn_of_collation(splitter, worker, may_seed)
         evaluations, noise = seeds.evaluated or (0, 0)
         seed = seeds.seed if self.key == FIRST else mix_seed(seeds.seed, *self.key.encode())
         seed = mix_seed(seed, evaluations) if evaluations else seed
         numpy_dtype = dtype if self.key == FIRST else None
+        alone = info._replace(id=0, num_workers=1)
         open_shard: Callable[[WorkerInfo], Shard]
         if self.is_stream:
             loader = copy_loader(self.loader, numpy_dtype)
@@ -307,14 +314,28 @@ class LoaderSource:
         else:
             order = self._draw_order(seeds, seed, noise)
             isolates = may_seed and bool(self.key == FIRST or (splitter and self.trains)) and is_plain(self.loader)
-            read = partial(self._open_reader, numpy_dtype, isolates)
+            collates_whole = bool(splitter and self._collates_whole)
+            isolates |= collates_whole and may_seed and not self.loader.num_workers  # processes get seeds anyway
+            read = partial(self._open_reader, numpy_dtype, isolates, collates_whole)
             if splitter and all(isinstance(keys, list | np.ndarray) for keys in order.batches[:1]):
+                if collates_whole:
+                    return CollatedShard(order, read(alone), worker, splitter, self.batch_size)
                 return SplitShard(order, read(info), worker, splitter, self.batch_size)
             open_shard = partial(self._open_map_shard, order, read, seed)
         if splitter is None:
             return open_shard(info)
         full = self.batch_size or splitter.ready_size or refuse(UNKNOWN_SIZE)
-        return RowsShard(partial(open_shard, info._replace(id=0, num_workers=1)), worker, splitter, full)
+        return RowsShard(partial(open_shard, alone), worker, splitter, full)
+
+    def _warn_of_collation(self, splitter: Splitter, worker: WorkerRank, may_seed: bool) -> None:
+        """The option is not refused, since the script may yet prepare a loader that needs it."""
+        if not splitter.has_collation:
+            warn_once("collate_whole=True has no effect on loaders of a TensorDataset without a collate_fn: drop it")
+        elif self._collates_whole and worker.world_size > 1 and not (may_seed or self.loader.num_workers):
+            warn_once(
+                "collate_whole=True cannot give the workers the same random numbers in a loader that a thread reads: "
+                "if it draws any, give it num_workers=1 or more"
+            )
 
     def _draw_order(self, seeds: PassSeeds, seed: int, noise: int) -> PassOrder:
         generator = None
@@ -325,12 +346,14 @@ class LoaderSource:
             seeds.draws.length = len(order.batches)
         return replace(order, noise=noise)
 
-    def _open_reader(self, dtype: torch.dtype | None, isolates: bool, info: WorkerInfo) -> BatchReader:
+    def _open_reader(
+        self, dtype: torch.dtype | None, isolates: bool, collates_whole: bool, info: WorkerInfo
+    ) -> BatchReader:
         if self._copy is None or not self.loader.persistent_workers:
             feed = Feed(self.loader)
             name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
             self._copy = copy_loader(self.loader, dtype, generator=feed.generator, **{name: feed}), feed
-        return BatchReader(*self._copy, self.loader, info, isolates)
+        return BatchReader(*self._copy, self.loader, info, isolates, collates_whole)
 
     def _open_map_shard(
         self, order: PassOrder, read: Callable[[WorkerInfo], BatchReader], seed: int, info: WorkerInfo

@@ -7,8 +7,9 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from nnlo.data.cut import LEAST_PART, Shares, ShareSchedule, check_first_axis, choose_least_part, cut_batch, take_part
+from nnlo.data.cut import LEAST_PART, Shares, ShareSchedule, choose_least_part, cut_batch
 from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.loader import mix_seed
 from nnlo.errors import DataError
 from nnlo.loop.data.orders import PassOrder, count_keys
@@ -28,11 +29,15 @@ class Splitter:
     Attributes:
         ready_size: The option `batch`, which states the size of batches that a loader does not collate itself.
         schedule: The shares of the workers.
+        collates_whole: The option `collate_whole`.
+        has_collation: Whether code of the user's makes the batches of some prepared loader.
         drawn_size: The largest batch that `Run.split` has got for training.
     """
 
     ready_size: int | None
     schedule: ShareSchedule
+    collates_whole: bool = False
+    has_collation: bool = False
     drawn_size: int = 0
 
     def with_shares(self, shares: Shares) -> Splitter:
@@ -55,9 +60,10 @@ class Splitter:
         )
 
 
-def count_rows(batch: Any) -> int:
-    """The samples of a collated batch, or of a list of indices."""
-    return len(batch) if isinstance(batch, Sequence) and not list_arrays(batch) else count_samples(batch)
+def count_rows(batch: Any, layout: BatchLayout | None = None) -> int:
+    """The samples of a collated batch, or of a list of indices; `layout` is that of its loader."""
+    guess = len(batch) if isinstance(batch, Sequence) and not list_arrays(batch) else count_samples(batch)
+    return (layout or BatchLayout()).count(batch, guess)
 
 
 class SplitShard(MapShard):
@@ -145,6 +151,31 @@ class SplitShard(MapShard):
         self._extend_plan()
 
 
+class CollatedShard(SplitShard):
+    """With `collate_whole`, its reader collates each whole batch, of which the worker keeps its rows."""
+
+    def __init__(
+        self, order: PassOrder, reader: BatchReader, worker: WorkerRank, splitter: Splitter, full: int
+    ) -> None:
+        super().__init__(order, reader, worker, splitter, full)
+        self._layout = BatchLayout()
+
+    def _read_next(self) -> tuple[Any, BatchMetadata]:
+        batch, metadata = super()._read_next()
+        assert metadata.order and metadata.rows
+        samples = count_keys(metadata.order.batches[metadata.number])
+        part = self._layout.take(batch, metadata.rows, samples)
+        self._layout.require_rows(batch, samples)
+        return part, metadata
+
+    def state_dict(self, done: int) -> Tree:
+        return {**super().state_dict(done), "layout": dict(self._layout.lengths)}
+
+    def load_state_dict(self, states: Sequence[Tree], own: Tree | None) -> None:
+        super().load_state_dict(states, own)
+        self._layout.lengths |= states[0].get("layout", {})
+
+
 class RowsShard(Shard):
     """Reads every batch whole, as one process does, and keeps this worker's rows.
 
@@ -152,7 +183,7 @@ class RowsShard(Shard):
         open_whole: Begins the pass of one process.
         worker: This worker.
         splitter: Cuts the batches.
-        full: The size that the first batch has to have, along the first axis of all its arrays.
+        full: The size that the first batch has to have.
     """
 
     is_split = True
@@ -163,6 +194,7 @@ class RowsShard(Shard):
         self._whole = open_whole()
         self._splitter = splitter
         self._full = full
+        self._layout = BatchLayout()
         self._first_batch: list[float] = []
 
     @property
@@ -183,13 +215,13 @@ class RowsShard(Shard):
             return None
         batch = taken[0]
         if not self.position:
-            check_first_axis(batch, self._full)
+            self._layout.learn(batch, self._full)
             self._first_batch = fingerprint(batch)
         self.position += 1
-        samples = count_rows(batch)
+        samples = count_rows(batch, self._layout)
         part = self._splitter.describe_part(samples, self._full, self.worker)
         assert part.rows is not None
-        return take_part(batch, part.rows, samples), part
+        return self._layout.take(batch, part.rows, samples), part
 
     def take_padding(self) -> tuple[Any, BatchMetadata]:
         raise DataError("split_batches=True: the stream is longer on another worker: let all yield the same batches")
@@ -202,10 +234,12 @@ class RowsShard(Shard):
         self.load_state_dict([state], state)
 
     def state_dict(self, done: int) -> Tree:
-        return {"position": done, "whole": self._whole.state_dict(self._whole.position - (self.position - done))}
+        whole = self._whole.state_dict(self._whole.position - (self.position - done))
+        return {"position": done, "whole": whole, "layout": dict(self._layout.lengths)}
 
     def load_state_dict(self, states: Sequence[Tree], own: Tree | None) -> None:
         self.position = states[0]["position"]
+        self._layout.lengths |= states[0].get("layout", {})
         self._whole.load_state_dict([states[0]["whole"]], states[0]["whole"])
 
     def close(self) -> None:

@@ -7,9 +7,8 @@ import os
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
 
 import numpy as np
 import torch
@@ -19,18 +18,18 @@ from nnlo.comm.base import Transport
 from nnlo.compatibility import OWN_SHARDS, refuse
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples
-from nnlo.data.cut import Shares, cut_probe
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.layout import BatchLayout, fits
 from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
-from nnlo.data.loader import Batch, GeneratorLoader, SplitGeneratorLoader, mix_seed, take_samples
+from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoader, join_sides, mix_seed
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import compare_samples, read_first_batch, require_pairs_for_teams
+from nnlo.manager.data_probe import compare_samples, cut_sample, read_first_batch, require_pairs_for_teams
 from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.training.job import Job
@@ -51,6 +50,7 @@ class _GeneratorProbe:
         order: A digest of their order, if that has to be the same on all workers.
         needs_stream: Whether it needs a random stream of its own: it shares torch's with training, or draws an order
             that all workers need.
+        layout: With split batches, where the first batch has its samples.
     """
 
     sample: ProbeBatch | None = None
@@ -58,6 +58,7 @@ class _GeneratorProbe:
     samples: int = 0
     order: int | None = None
     needs_stream: bool = False
+    layout: BatchLayout = field(default_factory=BatchLayout)
 
 
 async def plan_generator(
@@ -146,26 +147,20 @@ async def _plan_split_generator(
     await _require_samples(transport, data, samples)
     workers = job.topology.workers
     shares = job.config.ranks.first_shares(workers)
-    sample = await run_on_all(transport, partial(_cut_sample, probe.sample, min(samples, data.batch_size), shares))
+    size = min(samples, data.batch_size)
+    sample = await run_on_all(transport, lambda: probe.sample and cut_sample(probe.sample, size, shares, probe.layout))
     batches = -(-samples // data.batch_size)
     epoch_seed = partial(mix_seed, derive_seed(job.seed, SeedPurpose.SHUFFLE, 0)) if needs_stream else None
     turn = (worker, workers) if is_worker else (0, 1)
     measured = BatchRange(partial(GeneratorLoader, copy.copy(data), turn=turn, epoch_seed=epoch_seed))
     monitor = BalanceMonitor(type(data).__name__) if checks_balance and worker == 0 else None
     alone = BatchLocator(0, 1, batches)
-    make_loader = partial(SplitGeneratorLoader, data, monitor=monitor, epoch_seed=epoch_seed, locator=alone)
+    make_whole = partial(RewindingGeneratorLoader, data, monitor=monitor, epoch_seed=epoch_seed, locator=alone)
+    make_loader = partial(RowsLoader, make_whole, probe.layout)
     locator = BatchLocator(worker, workers, batches)
     return TrainingDataPlan(
         samples, (UNBOUNDED,), 1, sample, make_loader, measured, locator=locator, generated_batches=batches
     )
-
-
-def _cut_sample(sample: ProbeBatch | None, samples: int, shares: Shares) -> ProbeBatch | None:
-    """A worker's part of the first batch. Raises OptionsError unless the batch's arrays have `samples` rows."""
-    if sample is None:
-        return None
-    part = take_samples(Batch(sample.x, sample.y, samples), cut_probe(samples, shares))
-    return replace(sample, x=part.x, y=part.y, batch=sample.batch and part)
 
 
 async def _require_samples(transport: Transport, data: Data, samples: int) -> None:
@@ -319,13 +314,18 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
     require_pairs_for_teams(job, probe.sample)
     digest = OrderDigest()
 
-    def digest_batches() -> Iterator[tuple[Any, Any]]:
-        for batch in data.checked_batches():
-            digest.update(*batch)
-            yield batch
+    first_batch = probe.sample and join_sides(probe.sample.x, probe.sample.y)
+    if job.splits_batches and fits(first_batch, data.batch_size):  # else it may be the only batch, and short
+        probe.layout.learn(first_batch, data.batch_size)
+
+    def measure_batches() -> Iterator[int]:
+        for x, y in data.checked_batches():
+            digest.update(x, y)
+            samples = count_batch(x, y)
+            yield probe.layout.count(join_sides(x, y), samples) if job.splits_batches else samples
 
     if compares_order and type(data).count_data is Data.count_data:
-        probe.samples = count_epoch_samples(digest_batches())
+        probe.samples = count_epoch_samples(measure_batches())
     else:
         if compares_order and probe.sample:
             digest.update(probe.sample.x, probe.sample.y)

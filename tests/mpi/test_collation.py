@@ -1,0 +1,7 @@
+"""`collate_whole` on real ranks."""
+
+from __future__ import annotations
+
+from tests.mpi.bodies import bodies_test
+
+test_collate_whole = bodies_test("bodies_collate_whole.py", ranks=(3,), seconds=90.0, others=())
