@@ -37,6 +37,8 @@ BATCH_CLAIMS = 53
 SCRIPT_CALLS = 54
 #: The step at which the first worker's script waits for the others.
 WAITING_STEP = 55
+#: That a worker has waited for long within a step, to the first worker.
+LONG_WAITS = 56
 #: Added to the tag of a channel to a coordinator that runs in the first worker's process.
 COORDINATOR_OFFSET = 1 << 10
 #: The messages of the fault-tolerant all-gather; channels use lower tags.

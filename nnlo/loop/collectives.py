@@ -1,4 +1,4 @@
-"""Joins the values of the workers' scripts: logs, means and gathered rows."""
+"""Joins the values of the workers' scripts: logs, means and sums."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from nnlo.compatibility import MEETING_IN_STEP, NO_SPLIT, UNEVEN_MEETING, refuse
 from nnlo.data.cut import take_part
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.logs import announce
+from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.data.queue import BatchQueue
 from nnlo.loop.data.split import count_rows
 from nnlo.loop.diagnostics.steps import StepWarnings
 from nnlo.loop.distributed.models import load_on_device
-from nnlo.loop.gathered_rows import GatheredRows, interleave_samples, join_rows
 from nnlo.loop.group import Answer
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import Fetcher
@@ -49,15 +49,31 @@ class Collectives:
         self._handover = self.driver.handover
         self._published: dict[str, float] = {}
         self._has_late_logs = False
+        self._split_evaluation: tuple[object, ...] | None = None  # the `_moment` of the last `split` without gradients
+
+    @property
+    def _moment(self) -> tuple[object, ...]:
+        """Changes when the script trains, or begins to read a prepared loader."""
+        state = self.state
+        return state.step, state.epoch, state.iterators.drawn.fetched, state.iterators.latest
+
+    @property
+    def has_split_evaluation(self) -> bool:
+        """Whether the script's last batch is a part that `split` has returned without gradients."""
+        return self._split_evaluation == self._moment
 
     def exchange(self, call: str, value: Tree = None) -> list[Answer]:
         """The answers of all workers to a call."""
+        return self.rendezvous.exchange(call, value, self.begin_call(call))
+
+    def begin_call(self, call: str) -> LoaderIterator | None:
+        """The script is about to make a call of all workers; returns the iterator whose batch it has."""
         self.progress.settle()
         self.check_call(call)
         iterator = self.fetcher.find_reading()
         if iterator is not None and not iterator.is_trained:
             iterator.pad_every_step()
-        return self.rendezvous.exchange(call, value, iterator)
+        return iterator
 
     def check_call(self, call: str) -> None:
         """Outside `allreduce`, a call brings about a sync point. Raises OptionsError where that cannot work."""
@@ -74,7 +90,8 @@ class Collectives:
             refuse(MEETING_IN_STEP, call=call, mode=self.options["mode"])
         self.warnings.check_sync_point(call)
 
-    def _join(self, call: str, value: Tree) -> list[Answer]:
+    def join(self, call: str, value: Tree) -> list[Answer]:
+        """As `exchange`, for a call that combines the results of the workers' batches."""
         answers = self.exchange(call, value)
         joined = self.fetcher.find_reading() or self.state.iterators.unjoined
         if joined and not joined.source.trains and joined.shard.worker.world_size > self.driver.worker.world_size:
@@ -122,6 +139,7 @@ class Collectives:
             splitter.drawn_size = max(splitter.drawn_size, splitter.ready_size or samples)
             metadata = splitter.describe_part(samples, splitter.drawn_size, worker)
             assert metadata.rows is not None
+            self.progress.warnings.check_part(metadata.share, splitter.schedule.current)
             part = take_part(batch, metadata.rows, samples)
             iterators.drawn.is_advanced = True
             iterators.append(iterators.drawn, part, metadata)
@@ -130,6 +148,7 @@ class Collectives:
             part = take_part(batch, splitter.cut(samples, full, worker)[worker.rank], samples)
             queue = BatchQueue() if splitter.drawn_size else iterators.drawn  # a script may draw all batches this way
             queue.take(iterators.append(queue, part, splitter.describe_part(samples, full, worker)))
+            self._split_evaluation = self._moment
         return part
 
     def run_together(self, call: str, work: Callable[[], None]) -> None:
@@ -159,53 +178,29 @@ class Collectives:
 
     def _add(self, call: str, own: Tensor, weight: float) -> tuple[Tensor, float]:
         """The sums of the tensors and of the weights, without workers that have a padding batch or the weight 0."""
-        group = self.driver.group
-        if group and own.numel() > _MOST_GATHERED_NUMBERS and self.driver.worker.world_size > 2:
+        if own.numel() > _MOST_GATHERED_NUMBERS and self.driver.worker.world_size > 2:
             call = f"{call} with the shape {tuple(own.shape)} and {own.dtype}"
-            weights = [answer.value if answer.samples else 0.0 for answer in self._join(call, weight)]
-            if len(weights) == group.transport.size:  # only an all-gather bears the loss of a worker
-                total = torch.zeros(own.shape, dtype=torch.float64)
-                if weights[group.transport.rank]:
-                    total.copy_(own)
-                has_sum = self.driver.ask(partial(group.add_up, total.view(-1)))
-                if [answer.value for answer in self.exchange(call, has_sum)] == [True] * len(weights):
-                    return total.to(own.dtype), sum(weights)
-        counted = [answer.value for answer in self._join(call, [own, weight]) if answer.samples and answer.value[1]]
+            answers = self.join(call, weight)
+            weights = [answer.value if answer.samples else 0.0 for answer in answers]
+            is_counted = len(answers) > 1 and weights[self.driver.worker.rank]
+            total = self.all_reduce(call, own if is_counted else torch.zeros_like(own), len(answers))
+            if total is not None:
+                return total.to(own.dtype), sum(weights)
+        counted = [answer.value for answer in self.join(call, [own, weight]) if answer.samples and answer.value[1]]
         return sum((part for part, _ in counted), torch.zeros_like(own)), sum(weight for _, weight in counted)
 
-    def gather(self, tensor: object) -> Tensor:
-        """See `Run.gather`."""
-        if not isinstance(tensor, Tensor):
-            raise OptionsError(
-                f"run.gather() takes tensors, not a {type(tensor).__name__}: give torch.as_tensor() of it"
-            )
-        tensor = tensor if tensor.dim() else tensor[None]
-        answers = self._join("calls run.gather()", tensor.detach())
-        if len(answers) == 1:
-            return tensor
-        assert self.driver.group is not None
-        index = [answer.peer for answer in answers].index(self.driver.group.transport.id)
-        parts = [answer.value for answer in answers]
-        counts = [answer.samples > 0 for answer in answers]
-        iterator = self.fetcher.find_reading()
-        needs_gradient = tensor.requires_grad and torch.is_grad_enabled()
-        may_train = needs_gradient and iterator and iterator.source.trains and iterator.queue.fetched == 1
-        if iterator is not None and not (iterator.is_trained or may_train):
-            parts = [part if is_counted else part[:0] for part, is_counted in zip(parts, counts, strict=True)]
-        if needs_gradient:
-            self.state.has_gathered = True
-            rows: Tensor = GatheredRows.apply(tensor, parts, index, counts, self._add_up)  # type: ignore[no-untyped-call]
-        else:
-            rows = join_rows(parts, index, counts).to(tensor.device)
-        if iterator and iterator.source.kept_sampler is not None:
-            return interleave_samples(rows, list(map(len, parts)), [answer.samples for answer in answers])
-        return rows
+    def all_reduce(self, call: str, own: Tensor, workers: int) -> Tensor | None:
+        """After so many `workers` have answered a call, the sum of their tensors in float64.
 
-    def _add_up(self, vector: Tensor) -> None:
-        worker = self.driver.allreduce
-        if worker is None:
-            refuse(MEETING_IN_STEP, call="differentiates the result of run.gather()", mode=self.options["mode"])
-        self.driver.ask(partial(worker.mean.sum, vector))
+        Returns:
+            None on all workers if one is lost, which only an all-gather bears.
+        """
+        group = self.driver.group
+        if group is None or workers != group.transport.size:
+            return None
+        total = own.to(torch.float64, memory_format=torch.contiguous_format, copy=True)
+        has_sum = self.driver.ask(partial(group.add_up, total.view(-1)))
+        return total if [answer.value for answer in self.exchange(call, has_sum)] == [True] * workers else None
 
     # Logs.
 

@@ -15,7 +15,7 @@ from torch import nn
 
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, World
-from nnlo.comm.torch_group import count_group_ranks
+from nnlo.comm.torch_group import TorchGroup, count_group_ranks, default_backend, has_place_in_group
 from nnlo.errors import Finished, NnloError, Preempted, TrainingError
 from nnlo.logs import LOG
 from nnlo.loop.data.shards import WorkerRank
@@ -133,9 +133,25 @@ class RoleDriver:
         return WorkerRank(self.group.index, len(self.group.peers))
 
     @property
+    def has_asked_for_group(self) -> bool:
+        """Whether the script has given `process_group`."""
+        return self._process_group is not None
+
+    @property
+    def device_group(self) -> TorchGroup | None:
+        """The group by which tensors go between the workers' devices: that of the gradients, or else the script's."""
+        if self.device.type == "cpu":
+            return None
+        if self.handover.is_training and self.roles.allreduce:
+            return self.roles.allreduce.torch_group
+        if self.has_asked_for_group and has_place_in_group(*self.worker, str(default_backend(self.device.type))):
+            return TorchGroup(self.device, is_borrowed=True)
+        return None
+
+    @property
     def is_like_torchrun(self) -> bool:
         """Whether the script has asked for a process group, or has prepared a model that torch distributes."""
-        return self._process_group is not None or bool(self._objects.distributed.roots)
+        return self.has_asked_for_group or bool(self._objects.distributed.roots)
 
     @property
     def has_scripts_group(self) -> bool:

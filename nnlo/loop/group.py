@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm import tags
-from nnlo.comm.base import CollectiveTransport, Transport
+from nnlo.comm.base import CollectiveTransport, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.loop.distributed.models import DistributedModels
@@ -111,6 +111,10 @@ class WorkerGroup:
         except PeerLost:
             return False
         return True
+
+    async def wait(self, source: Waitable) -> None:
+        """Wait for a collective that all workers have started."""
+        await self.transport.wait([source])
 
     async def _gather(self, data: bytes) -> list[bytes]:
         lost: set[int] = set()

@@ -49,12 +49,18 @@ class MicroStep:
         weight: What its gradient counts with in means.
         loss: The sum of the losses that were differentiated; None if the script has skipped the batch.
         steps: The optimizer of each step.
+        total_weight: In `allreduce` on several workers, the sum of their `weight`.
     """
 
     samples: int
     weight: float = 0.0
     loss: Tensor | None = None
     steps: list[Any] = field(default_factory=list)
+    total_weight: float = 0.0
+
+    def scale_summand(self, loss: Any) -> Any:
+        """Scale this worker's loss so that the workers' mean by `weight` is the sum of their losses."""
+        return loss * (self.total_weight / self.weight) if self.weight and self.total_weight else loss
 
 
 @dataclass

@@ -92,6 +92,15 @@ class _SizedIterator:
         return len(self._loader)
 
 
+def _may_be_awaited(iterator: LoaderIterator) -> bool:
+    """At the end of its shard, whether a worker has to ask if the others make a call with a further batch."""
+    shard = iterator.shard
+    has_used_no_batch = iterator.queue.fetched <= (iterator.source.prefetch_depth or 0) > 0
+    if has_used_no_batch and shard.steps is not None and not count_group_ranks():
+        return shard.position < shard.steps  # the others have to go on to their first call
+    return shard.is_short or (iterator.padding is Padding.IF_AWAITED and not shard.has_equal_counts)
+
+
 class Fetcher:
     """Gives the script its batches. A fetch ends the micro-step of the batch before, if the script has trained on it.
 
@@ -227,7 +236,7 @@ class Fetcher:
             self._resume(iterator, saved)
             return
         stage = self._handover.stage
-        evaluates = not (source.trains and torch.is_grad_enabled()) or stage is Stage.DONE
+        iterator.evaluates = evaluates = not (source.trains and torch.is_grad_enabled()) or stage is Stage.DONE
         can_meet = (self._driver.allreduce or stage is Stage.SYNC_POINT) and source.trains and not iterator.is_threaded
         gather = self._gather_states if can_meet else lambda own: [own]
         number = max(source.passes, iterator.epoch or 0) + partners
@@ -331,6 +340,8 @@ class Fetcher:
             self._iterators.advance(iterator)
             if taken is not None:
                 batch, metadata = taken
+                if self.splitter and iterator.shard.is_split:
+                    self._warnings.check_part(metadata.share, self.splitter.schedule.current)
                 batch = batch if self._driver.device.type == "cpu" else to_device(batch, self._driver.device)
                 iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
                 if iterator.use is Use.READING and iterator.shard.ends_within(iterator.queue.fetched):
@@ -380,8 +391,8 @@ class Fetcher:
         if iterator.padding is Padding.ALWAYS and shard.steps is not None:
             is_needed = shard.position < shard.steps
         else:
-            may_be_awaited = shard.is_short or (iterator.padding is Padding.IF_AWAITED and not shard.has_equal_counts)
-            is_unknown = iterator.padding is Padding.ALWAYS or (may_be_awaited and iterator.use is Use.READING)
+            may_be_awaited = iterator.use is Use.READING and _may_be_awaited(iterator)
+            is_unknown = iterator.padding is Padding.ALWAYS or may_be_awaited
             is_needed = is_unknown and not iterator.is_threaded and self._rendezvous.is_followed(iterator)
         if not is_needed:
             return None

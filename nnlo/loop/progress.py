@@ -16,6 +16,7 @@ from nnlo.loop.rendezvous import END_EPOCH, END_PASS, END_PHASE, FINISH, PAUSE, 
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.seeding import Seeding
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.torch_compat import is_in_backward_pass
 from nnlo.training.seeds import keep_random_state
 
 #: A checkpoint waits for the step that ends an accumulation of gradients, but at most this many batches.
@@ -175,7 +176,8 @@ class Progress:
     def begin_micro_step(self, samples: int, iterator: LoaderIterator | None) -> MicroStep | None:
         """The script trains on a new batch, which may be from `iterator`; returns None if nothing is trained."""
         state = self.state
-        self.rendezvous.end_micro_step()
+        if self._handover.micro_step is not None:  # a worker that was lost in this batch's forward pass aborts its step
+            self.rendezvous.end_micro_step()
         self.settle()
         if iterator is not None:
             state.count_step()
@@ -221,6 +223,8 @@ class Progress:
 
     def settle(self) -> None:
         """End the leading pass if the script has left it, as by `break`, or has stepped for its last queued batch."""
+        if is_in_backward_pass():  # which has taken its batch from the queue, but has left no gradients yet
+            return
         lead = self.state.iterators.lead
         micro_step = self._handover.micro_step
         awaits_step = micro_step is not None and not micro_step.steps and self.state.has_pending_gradients

@@ -11,6 +11,7 @@ import zlib
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from nnlo.comm.base import Waitable
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.diagnostics.batches import BatchWarnings
@@ -171,12 +172,20 @@ class Rendezvous:
             return answers
         micro_step = self.driver.handover.micro_step
         is_within_micro_step = micro_step is not None and not (micro_step.steps and worker.rendezvous.lost)
-        if is_within_micro_step or (iterator is not None and iterator.source.trains):
+        has_drawn_part = worker.rendezvous.lost is not None and bool(self.state.iterators.drawn.waiting)
+        if is_within_micro_step or has_drawn_part or (iterator is not None and iterator.source.trains):
             return [own]
         if worker.rendezvous.is_cut_short:
             return self.meet(call, value, iterator=iterator)
         self.end_micro_step()
         return self.exchange(call, value, iterator)
+
+    def wait(self, source: Waitable) -> None:
+        """Wait for a collective that all workers have started after an `exchange`."""
+        if worker := self.driver.allreduce:
+            self.driver.ask(partial(worker.rendezvous.wait, [source]))
+        elif group := self.driver.group:
+            self.driver.ask(partial(group.wait, source))
 
     def announce_evaluation(self, number: int) -> None:
         """Wait until all workers run the forward pass of this root of `DistributedModels`, by themselves or not."""

@@ -5,14 +5,15 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Literal, Self, TypeVar, cast, overload
 from weakref import WeakSet
 
+import torch
 from torch import Tensor, nn
 
 from nnlo.algos import MODES, Algorithm, Pattern
@@ -27,6 +28,7 @@ from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.distributed.process_group import GroupOptions
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
+from nnlo.loop.gather.whole_batch import WholeBatch
 from nnlo.loop.handover import OPEN_END
 from nnlo.loop.job import build_loop_manager
 from nnlo.loop.loaders import Fetcher
@@ -45,12 +47,12 @@ from nnlo.loop.weight_files import read_weights, save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
+from nnlo.model.step_group import LOOP_GATHERS
 from nnlo.options import build_options
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
 from nnlo.runtime.launcher import launched_rank
-from nnlo.tensors.structure import map_leaves
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
@@ -199,6 +201,9 @@ class Run:
         self._collectives = Collectives(self._progress, self._fetcher, options)
         self._stepping = stepping(self._collectives)
         self._preparation = Preparation(self._collectives, self._stepping)
+        self._whole_batch = WholeBatch(self._collectives)
+        LOOP_GATHERS.append(self._whole_batch.gather_part)
+        driver.at_close.callback(LOOP_GATHERS.remove, self._whole_batch.gather_part)
         self._left_loops: WeakSet[Generator[int, None, None]] = WeakSet()
         if self._world.outlives_errors:  # the function of a trial may join its results by trial.comm
             comm.call.on_join.append(self._collectives.note_join)
@@ -334,23 +339,36 @@ class Run:
 
     @name_keywords_in_errors(training_options)
     def backward(
-        self, loss: Tensor, samples: float | Tensor | None = None, *, batch: Any = None, **keywords: Any
+        self,
+        loss: Tensor,
+        samples: float | Tensor | None = None,
+        *,
+        batch: Any = None,
+        reduction: Literal["mean", "sum"] = "mean",
+        **keywords: Any,
     ) -> None:
         """Call this in the place of `loss.backward()`. It adds to `.grad`: in `allreduce`, the mean of all workers.
 
+        A loss of the rows that `gather` has returned is that of the global batch, and needs no further argument.
+
         Args:
-            loss: The mean loss of this worker's batch.
-            samples: The number of items, such as tokens, that the loss is the mean of. It weights this worker's
-                gradient, and with 0 the batch is left out. By default, it is the samples of the current batch of a
-                prepared loader, or 1.
+            loss: The loss of the gathered rows, or of this worker's batch.
+            samples: The number of items, such as tokens, that this worker's loss is the mean of. It weights this
+                worker's gradient, and with 0 the batch is left out. By default, it is the samples of the current batch
+                of a prepared loader, or 1.
             batch: The batch of the loss, if the loop holds several: the object that a prepared loader has yielded, or
                 any tensor of it. By default, it is the batch that was fetched last, or `ahead` batches earlier.
+            reduction: "sum" adds the workers' losses instead of averaging them, in `allreduce`. It is for a loss that
+                is a sum over this worker's own rows, not over gathered rows. A padding batch adds nothing.
             **keywords: The keywords of `Tensor.backward`, such as `retain_graph`.
 
         Raises:
             OptionsError: If the script has ended the training.
+
+        Example:
+            >>> run.backward(token_losses.sum() / run.sum(mask.sum()), reduction="sum")
         """
-        self._stepping.backward(loss, None if samples is None else float(samples), batch, keywords)
+        self._stepping.backward(loss, None if samples is None else float(samples), batch, reduction, keywords)
 
     @name_keywords_in_errors(training_options)
     def split(self, batch: T) -> T:
@@ -443,19 +461,28 @@ class Run:
         return total
 
     def gather(self, tensor: T) -> T:
-        """The tensors of all workers, concatenated along axis 0 in worker order; all workers have to call this.
+        """The rows of the global batch: the workers' tensors, concatenated along axis 0. All workers have to call this.
 
-        The tensors may differ in length, and a scalar counts as one row. Tuples, lists and dicts of tensors are
-        gathered tensor by tensor. Called for each batch of a prepared loader, this gives every sample once, in the
-        loader's order. In `allreduce`, gradients flow back to each worker's own rows, as a contrastive loss needs.
+        Code after this call sees the batch of one process, so any loss or metric stays as it is. In `allreduce`,
+        gradients flow back to each worker's own rows. Called for each batch of a prepared loader, this gives every
+        sample once, in the loader's order. Outputs and labels that are the same on all workers, as on an unprepared
+        loader, come back as they are if they are gathered together.
+
+        Args:
+            tensor: A tensor, or tuples, lists, dicts and dataclasses of tensors and None, which cost no more
+                collectives than one tensor. The workers' tensors may differ in length, and a scalar counts as one row.
+
+        Raises:
+            DataError: If the workers' tensors differ in another axis than the first.
 
         Example:
-            >>> logits = queries @ run.gather(keys).T
+            >>> output, y = run.gather((model(x), y))
+            >>> run.backward(dice_loss(output, y))
         """
-        gathered: T = map_leaves(
-            tensor, lambda part: not isinstance(part, tuple | list | Mapping), self._collectives.gather
-        )
-        return gathered
+        gather = self._whole_batch.gather
+        if torch.compiler.is_compiling():  # as a decorator, `disable` would import the compiler in every run
+            gather = torch.compiler.disable(gather)  # type: ignore[no-untyped-call]
+        return cast(T, gather(tensor))
 
     def broadcast(self, value: T) -> T:
         """The first worker's value, which may be anything that can be pickled; all workers have to call this.

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import torch
 from torch import Tensor
 
+from nnlo.errors import TrainingError
 from nnlo.loop.collectives import Collectives
+from nnlo.loop.rendezvous import name_loader
+from nnlo.loop.roles.step_rendezvous import RECORD, Call, Rows
 
 
 class LoopStepGroup:
@@ -29,9 +34,42 @@ class LoopStepGroup:
         return not self._state.iterators.is_padding(self._fetcher.find_reading() or self._fetcher.find_training())
 
     def add_up(self, layer: int, vector: Tensor) -> Tensor:
-        self._state.has_gathered = True
-        answers = self._collectives.exchange("runs a SyncBatchNorm", vector)
-        return torch.stack([answer.value for answer in answers]).sum(0)
+        return self._add_up(layer, vector)
 
     def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
-        return self.add_up(layer, vector)
+        return self._add_up(-layer, vector)
+
+    def _add_up(self, place: int, vector: Tensor) -> Tensor:
+        """The workers compare their `place`, which is the layer, or its negative in a backward pass, and then add."""
+        collectives = self._collectives
+        driver = collectives.driver
+        if driver.worker.world_size == 1:
+            return vector
+        self._state.has_gathered = True
+        call = _describe(place, len(vector))
+        iterator = collectives.begin_call(call)
+        if worker := driver.allreduce:
+            worker.rendezvous.loader = name_loader(iterator)
+            rows = driver.ask(partial(worker.rendezvous.call, Call.NORM, record=[place, len(vector)]))
+            if rows is not None:
+                _check_places(rows[:, RECORD : RECORD + 2])
+                total: Tensor | None = driver.ask(partial(worker.rendezvous.add_up, vector))
+                return vector if total is None else total
+        elif (total := collectives.all_reduce(call, vector, len(collectives.exchange(call)))) is not None:
+            return total
+        # A worker is lost or has left its loop: those that remain, if they go on with this batch, gather their vectors.
+        return torch.stack([answer.value for answer in collectives.exchange(call, vector)]).sum(0)
+
+
+def _describe(place: int, length: int) -> str:
+    return f"{'runs' if place > 0 else 'differentiates'} synchronised BatchNorm layer {abs(place)} ({length} sums)"
+
+
+def _check_places(records: Rows) -> None:
+    """Raises TrainingError unless all workers have the same place and the same length of their vector."""
+    for other in (records != records[0]).any(1).nonzero()[0][:1]:
+        first, second = (_describe(*records[worker].astype(int).tolist()) for worker in (0, other))
+        raise TrainingError(
+            f"worker 0 {first} where worker {other} {second}: run the same layers in the same order on all workers, "
+            "or give sync_batchnorm=False"
+        )

@@ -68,6 +68,7 @@ class Watchdog:
     Training batches are timed by `begin` and `end`, all other work by `watched`.
 
     Attributes:
+        seconds: The time limit of a training batch.
         name: The rank in words, for the message.
         work: What `watched` is timing.
         ends_job: Whether the job cannot go on without this rank.
@@ -86,7 +87,7 @@ class Watchdog:
             self._flag = "--trial-timeout"
         self._may_interrupt = self.trial_limit is not None and threading.current_thread() is threading.main_thread()
         self._interrupted_at = -math.inf
-        self._seconds = seconds
+        self.seconds = seconds
         self._other_seconds = max(seconds, MIN_SECONDS)
         self.name = name
         self.ends_job = True
@@ -101,7 +102,7 @@ class Watchdog:
 
     def start(self) -> None:
         """Start the thread that checks the time."""
-        if self._seconds:
+        if self.seconds:
             self._outer = Watchdog.current
             Watchdog.current = self
             self._at_stop.enter_context(alarm_scope())
@@ -116,6 +117,11 @@ class Watchdog:
             Watchdog.current = self._outer
             self._thread.join()
         self._at_stop.close()
+
+    @property
+    def is_timing(self) -> bool:
+        """Whether a training batch is being timed."""
+        return self._since is not None
 
     def begin(self) -> None:
         """Start to time a training batch."""
@@ -138,7 +144,7 @@ class Watchdog:
                 work.since = running_time()
 
     def _monitor(self) -> None:
-        interval = min(self._seconds, MIN_SECONDS) / CHECKS
+        interval = min(self.seconds, MIN_SECONDS) / CHECKS
         while not self._stopped.wait(interval):
             self._set_alarm()
             now = running_time()
@@ -147,8 +153,8 @@ class Watchdog:
 
     def _check(self, now: float) -> None:
         since = self._since
-        if since is not None and now - since > self._seconds:
-            self._end_hang(f"it has read or computed one batch for {self._seconds:g} s", is_on_main_thread=True)
+        if since is not None and now - since > self.seconds:
+            self.end_hang(f"it has read or computed one batch for {self.seconds:g} s")
             return
         for work in list(self.work):
             if work.activity == SET_UP:
@@ -157,16 +163,17 @@ class Watchdog:
                     work.since = now
                 work.bytes_read = total
             if now - work.since > self._other_seconds:
-                self._end_hang(f"it has been in {work.activity} for {self._other_seconds:g} s", work.is_on_main_thread)
+                self.end_hang(f"it has been in {work.activity} for {self._other_seconds:g} s", work.is_on_main_thread)
                 return
             if on_check := self.on_check:
                 on_check(work.activity, now - work.since)
 
     def _set_alarm(self) -> None:
-        seconds = self._seconds if self._trains else self._other_seconds
+        seconds = self.seconds if self._trains else self._other_seconds
         set_alarm(ALARM_FACTOR * seconds)
 
-    def _end_hang(self, symptom: str, is_on_main_thread: bool) -> None:
+    def end_hang(self, symptom: str, is_on_main_thread: bool = True) -> None:
+        """End the process with a message that names the `symptom`, or first try to interrupt its main thread."""
         if self._may_interrupt and is_on_main_thread:
             self._may_interrupt = False
             self._interrupted_at = running_time()

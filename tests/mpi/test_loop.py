@@ -15,6 +15,7 @@ SCRIPT = Path(__file__).parent / "scripts" / "failing_loop.py"
 test_loop = bodies_test("bodies_loop.py", ranks=(3,), seconds=120.0, sampled=True)
 test_steps = bodies_test("bodies_loop_steps.py", ranks=(3,), seconds=60.0, sampled=True)
 test_basics = bodies_test("bodies_loop_basics.py", ranks=(2,), seconds=60.0, others=())
+test_gather = bodies_test("bodies_loop_gather.py", ranks=(3,), seconds=60.0, others=())
 # In one job, since each of its ranks imports the libraries of the models.
 test_models = pytest.mark.sampled(mpi="mpich")(bodies_test("bodies_loop_models.py", ranks=(3,), seconds=120.0))
 
@@ -32,6 +33,8 @@ def read_result(folder):
     [
         ("raise", "a fault of the script"),
         ("mean", "on all workers"),
+        ("other layer", "layer 1 (7 sums) where worker 1 runs synchronised BatchNorm layer 2"),
+        ("last layer", "worker 0 runs a synchronised BatchNorm layer where worker 1 calls run.backward()"),
         ("shape", "the model differs from the model of rank 0"),
         ("break", "where worker 1 has left its loop"),
         ("diverge", "workers 0 and 1 have different weights, first in '0.bias'"),
@@ -81,7 +84,7 @@ def test_the_loss_of_rank_zero_ends_the_job(tmp_path):
 
 
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
-@pytest.mark.parametrize("kind", ["dataset", "stream", "drawn", "dataset unequal"])
+@pytest.mark.parametrize("kind", ["dataset", "stream", "drawn", "dataset unequal", "dataset whole", "drawn whole"])
 def test_split_batches_stay_the_same_training_without_a_lost_worker(kind):
     result = launch(
         3, [str(SCRIPT.with_name("split_loop.py")), *kind.split()], mpi="openmpi", flags=("--with-ft", "ulfm")

@@ -3,6 +3,7 @@
 import sys
 
 import torch
+import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -57,6 +58,30 @@ def check_sync_batch_norm(comm, device, count, **options):
     assert waits == usual_waits + 2, (waits, usual_waits)
 
 
+def check_gather(comm, device, count, **options):
+    """With a group on the devices, no row reaches the host, in the training or after it."""
+
+    def script(run, size):
+        copied = []
+
+        def loss(model, batch):
+            before = count["to host"]
+            output, y, wide = run.gather((model(batch[0]), batch[1], batch[0].repeat(1, 1000).half()))
+            copied.append(count["to host"] - before)
+            return F.cross_entropy(output, y) * output.square().sum().sqrt() * wide.float().abs().mean()
+
+        model = loops.network()
+        state = loops.train(run, model, loops.batches(size, 38), loss=loss)
+        loss(model, [part[run.worker :].to(run.device) for part in loops.dataset(4).tensors])
+        return state, copied
+
+    expected, _ = script(loops.Alone(), 12)
+    with running(comm, device=device, split_batches=True, **options) as run:
+        state, copied = script(run, 12)
+    torch.testing.assert_close(state, expected, check_device=False, atol=1e-4, rtol=1e-4)
+    assert (max(copied) < 1000) == options["process_group"], copied
+
+
 def main(device):
     if device == "standin":
         from tests.support.standin import COUNT
@@ -66,6 +91,8 @@ def main(device):
     if device == "standin":
         check_sync_batch_norm(comm, device, COUNT, process_group=True)
         check_sync_batch_norm(comm, device, COUNT, process_group=False, collective_backend="mpi")
+        check_gather(comm, device, COUNT, process_group=True)
+        check_gather(comm, device, COUNT, process_group=False, collective_backend="mpi")
     check_fully_shard(comm, device, offloads=False)
     check_fully_shard(comm, device, offloads=True)
     check_equal_shards(comm, device)

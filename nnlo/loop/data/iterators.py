@@ -59,6 +59,7 @@ class LoaderIterator:
         seeds: Decide the order and the dataset's random numbers.
         queue: The batches that the script has fetched.
         is_threaded: Whether another thread than the script's fetches.
+        evaluates: Whether the pass has begun without gradients, or on a loader that is not known to be trained on.
         earlier_reads: The passes over the same loader that have begun before this pass in its epoch.
         depth_at_join: The prefetch depth when the script first joined or logged a result; None before that.
         stepped: The shard's position after the batches of the last optimizer step.
@@ -74,6 +75,7 @@ class LoaderIterator:
     use: Use = Use.READING
     padding: Padding = Padding.IF_EMPTY
     is_threaded: bool = False
+    evaluates: bool = False
     earlier_reads: int = 0
     depth_at_join: int | None = None
     stepped: int = 0
@@ -155,6 +157,7 @@ class LossBatches(NamedTuple):
         samples: What the history counts.
         weight: What the loss counts with, in means over the workers.
         is_known: Whether the batches are from a prepared loader or from `Run.split`.
+        is_summed: Whether the workers' losses are added, instead of averaged by `weight`.
     """
 
     new: dict[LoaderIterator, FetchedBatch]
@@ -162,6 +165,7 @@ class LossBatches(NamedTuple):
     samples: int
     weight: float
     is_known: bool = True
+    is_summed: bool = False
 
 
 class Iterators:

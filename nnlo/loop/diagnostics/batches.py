@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nnlo.data.cut import Shares
 from nnlo.logs import LOG
 from nnlo.loop.data.contents import find_differences
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches
@@ -92,6 +93,15 @@ class BatchWarnings:
             self.warn(
                 "the stream shards itself, which only its first batch has shown, so len(loader) was divided by the "
                 "workers until now: if len(dataset) is the length of one shard, use len(loader.loader)"
+            )
+
+    def check_part(self, share: float, shares: Shares) -> None:
+        """The script gets its part of a batch that is cut by `shares`; `share` is its size relative to the mean."""
+        if self._driver.has_asked_for_group and (share != 1 or min(shares) != max(shares)):
+            self.warn(
+                "the workers' parts of a batch differ in size, so collectives of your own that assume equal parts, "
+                "such as an all_reduce divided by the world size, give wrong results or hang: replace them by "
+                "run.gather(), run.sum() or run.mean()"
             )
 
     def check_loss(self, batches: LossBatches, has_weight: bool) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Sequence
-from functools import partial, reduce
+from functools import reduce
 from itertools import compress
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -29,6 +30,8 @@ from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 _SHARED_BUCKET_BYTES = 2 << 20
 #: MPI takes a buffer of its own for each sum that is under way.
 _MOST_OPEN_SUMS = 8
+#: A number of a row holds so many flags exactly. Further flags share these bits.
+_FLAG_BITS = 52
 
 
 class GradientMean(Exchange):
@@ -45,6 +48,7 @@ class GradientMean(Exchange):
     Attributes:
         parameters: Those whose gradients are averaged.
         is_needed: Whether averaging changes anything.
+        total_weight: The sum of the weights of the workers' losses, as of the last `weigh` or `begin`.
     """
 
     def __init__(
@@ -66,6 +70,7 @@ class GradientMean(Exchange):
         self._extra_scale: Tensor | float | None = None
         self.parameters: dict[nn.Parameter, None] = {}
         self.is_needed = transport.size > 1 or codec is not None
+        self.total_weight = 0.0
         self.bytes_up = self.bytes_down = 0
 
     def add_parameters(self, added: Sequence[nn.Parameter]) -> None:
@@ -126,15 +131,19 @@ class GradientMean(Exchange):
         rows = await self._rendezvous.call(Call.WEIGH, record=[weight])
         if rows is None:
             return 1.0
-        total: float = sum(rows[:, RECORD].tolist())
+        total = self.total_weight = float(sum(rows[:, RECORD].tolist()))
         return weight * len(rows) / total if total else None
 
-    async def begin(self, weight: float, loss: Tensor | None = None) -> None:
-        """Begin the mean by each worker's `weight`: before the backward pass of `loss`, or without one after it."""
-        rows = await self._rendezvous.call(Call.AVERAGE, weight)
+    async def begin(self, share: float, weight: float, loss: Tensor | None = None) -> None:
+        """Begin the mean by each worker's `share`: before the backward pass of `loss`, or without one after it.
+
+        `weight` is that of the loss, which is also the share unless the gradient has been weighted already.
+        """
+        rows = await self._rendezvous.call(Call.AVERAGE, share, record=[weight])
+        self.total_weight = weight if rows is None else float(rows[:, RECORD].sum())
         self._weights = [] if rows is None else rows[:, WEIGHT].tolist()
         self._queue.started = 0
-        if self._tracker and loss is not None and self._weights and weight:
+        if self._tracker and loss is not None and self._weights and share:
             self._tracker.begin()
             self._tracker.skip_unused(loss)
             self._is_tracking = True
@@ -147,18 +156,22 @@ class GradientMean(Exchange):
         if any(self._weights) and self._buckets:
             await self._rendezvous.attempt(self._reduce)
 
-    async def average(self, weight: float) -> None:
-        """Replace `.grad` by its mean over the workers, by their `weight`."""
-        await self.begin(weight)
+    async def average(self, share: float, weight: float = 0.0) -> None:
+        """Replace `.grad` by its mean over the workers; the arguments are those of `begin`."""
+        await self.begin(share, weight)
         await self.finish()
 
-    async def sum(self, vector: Tensor) -> None:
-        """Replace `vector`, which is contiguous, by its sum over the workers."""
-        await self._rendezvous.call(Call.SUM)
-        await self._rendezvous.attempt(partial(self.add_up, vector))
+    async def begin_sum(self, flags: list[bool]) -> list[bool]:
+        """Find out that all workers are about to call `add_up`; returns which `flags` are true on any worker."""
+        bits = [1 << number % _FLAG_BITS for number in range(len(flags))]
+        rows = await self._rendezvous.call(Call.SUM, record=[sum(set(compress(bits, flags)))])
+        if rows is None:
+            return flags
+        union = int(np.bitwise_or.reduce(rows[:, RECORD].astype(np.int64)))
+        return [bool(union & bit) for bit in bits]
 
     async def add_up(self, vector: Tensor) -> None:
-        """As `sum`, where all workers are known to make this call. Raises PeerLost."""
+        """Replace `vector`, which is contiguous, by its sum; all workers are known to call this. Raises PeerLost."""
         self._start_sum(vector)
         await self._finish_sums()
 

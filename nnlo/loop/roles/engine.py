@@ -186,11 +186,12 @@ class LoopEngine(GradientEngine):
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """A context for time within a micro-step that is spent on waiting for other workers."""
+        was_timed = self._watchdog.is_timing
         self._watchdog.end()
         began = self._work_clock.now()
         yield
         self._team_wait_seconds += self._work_clock.now() - began
-        if self.activity is Activity.TRAINING:
+        if was_timed or self.activity is Activity.TRAINING:
             self._watchdog.begin()
 
     @contextmanager

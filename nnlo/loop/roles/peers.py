@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.agreement import all_gather_object
-from nnlo.comm.torch_group import count_group_ranks
+from nnlo.comm.torch_group import TorchGroup, count_group_ranks
 from nnlo.data.cut import ShareSchedule
 from nnlo.data.scheduler import BatchSpan
 from nnlo.loop.data.shards import WorkerRank
@@ -174,12 +174,17 @@ class AllreduceWorker(LoopCollectiveWorker):
         self._handover = handover
         self.schedule = ShareSchedule(self.share_policy.shares)
 
+    @property
+    def torch_group(self) -> TorchGroup | None:
+        """The group by which the gradients go from device to device, if there is one."""
+        return self._context.torch_group
+
     def _make_exchange(self) -> Exchange:
         codec = self._make_reducer() if self._job.algorithm.codec else None
         self._buffer_sum = None
         distributed = self._state.objects.distributed
         record_size = row_size(len(self._job.sum_names)) + 2
-        self.rendezvous = StepRendezvous(self._workers, self._engine, record_size, distributed)
+        self.rendezvous = StepRendezvous(self._workers, self._engine, self._context.watchdog, record_size, distributed)
         self.mean = GradientMean(self.rendezvous, self._link, codec, self._bucket_bytes)
         slots = self._context.optimized.layout.parameters
         parameters = [find_parameter(self._context.module, slot.name) for slot in slots]

@@ -13,11 +13,14 @@ from typing import TypeVar
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Waitable
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.loop.distributed.models import DistributedModels
+from nnlo.loop.roles.deadlock import DeadlockWatch
 from nnlo.loop.roles.engine import LoopEngine
+from nnlo.runtime.watchdog import Watchdog
 from nnlo.tensors.gradients import GradientVector
 
 T = TypeVar("T")
@@ -36,19 +39,21 @@ class Call(IntEnum):
     AVERAGE = 2
     EXCHANGE = 3
     SUM = 4
-    FORWARD = 5  # run a model that torch distributes
-    EVALUATE = 6  # the same without gradients, which the others can follow
-    STATE_DICT = 7
-    NEXT_STEP = 8
-    END = 9  # end its micro-step
-    IDLE = 10  # wait for a sync point
+    NORM = 5  # add up the statistics of a BatchNorm layer, or their gradients
+    FORWARD = 6  # run a model that torch distributes
+    EVALUATE = 7  # the same without gradients, which the others can follow
+    STATE_DICT = 8
+    NEXT_STEP = 9
+    END = 10  # end its micro-step
+    IDLE = 11  # wait for a sync point
 
 
 _DESCRIPTIONS = {
     Call.WEIGH: "calls run.backward() within no_sync(), after gather() or for a model that torch distributes",
     Call.AVERAGE: "calls run.backward()",
-    Call.EXCHANGE: "makes a collective call, such as run.mean(), run.prepare() or run.save(), or runs a SyncBatchNorm",
+    Call.EXCHANGE: "makes a collective call, such as run.mean(), run.gather(), run.prepare() or run.save(),",
     Call.SUM: "differentiates the result of run.gather()",
+    Call.NORM: "runs a synchronised BatchNorm layer",
     Call.FORWARD: "runs a model that torch distributes, outside torch.no_grad(),",
     Call.STATE_DICT: "calls state_dict() of a sharded model, in the place of run.save(),",
     Call.IDLE: "has left its loop",
@@ -63,6 +68,7 @@ class StepRendezvous:
     Args:
         transport: The group of workers.
         engine: This worker's engine.
+        watchdog: This worker's watchdog.
         record_size: The most numbers that `meet` is given.
         distributed: The models that torch distributes. With any, no micro-step can be aborted.
 
@@ -77,11 +83,17 @@ class StepRendezvous:
     """
 
     def __init__(
-        self, transport: CollectiveTransport, engine: LoopEngine, record_size: int, distributed: DistributedModels
+        self,
+        transport: CollectiveTransport,
+        engine: LoopEngine,
+        watchdog: Watchdog,
+        record_size: int,
+        distributed: DistributedModels,
     ) -> None:
         self._distributed = distributed
         self.transport = transport
         self.waiting = engine.waiting
+        self._deadlock_watch = DeadlockWatch(transport, watchdog)
         self._padding = [0.0] * record_size
         self._row = torch.zeros(RECORD + record_size, dtype=torch.float64)
         self.table = torch.zeros(transport.size, len(self._row), dtype=torch.float64)
@@ -97,10 +109,9 @@ class StepRendezvous:
         return self.is_cut_short or self.lost is not None
 
     async def wait(self, sources: Iterable[Waitable]) -> None:
-        """Wait for other workers, which the watchdog does not time."""
+        """Wait for other workers, which is timed only if they all wait."""
         with self.waiting():
-            while sources := [source for source in sources if not source.ready]:
-                await self.transport.wait(sources)
+            await self._deadlock_watch.wait(sources)
 
     async def run_deferred(self) -> None:
         if deferred := self.deferred:
@@ -162,6 +173,16 @@ class StepRendezvous:
     async def call(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> Rows | None:
         """The rows of `meet`; None if the micro-step is aborted."""
         return await self.attempt(lambda: self.meet(call, weight, record))
+
+    async def add_up(self, vector: Tensor) -> Tensor | None:
+        """After a `call`, the sum of the workers' vectors on the CPU; None if the micro-step is aborted."""
+
+        async def add() -> Tensor:
+            total = vector.clone(memory_format=torch.contiguous_format)
+            await self.wait([self.transport.all_reduce(total.view(-1))])
+            return total
+
+        return await self.attempt(add)
 
     async def exchange(self, data: bytes) -> list[bytes] | None:
         """The `data` of all workers; None if the micro-step is aborted."""

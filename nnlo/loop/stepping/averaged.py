@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from nnlo.compatibility import CONSTANT_LOSS, LATE_PARAMETERS, OWN_BACKWARD, STEP_IN_BACKWARD, UNSYNCED_STEP, refuse
 from nnlo.loop.data.iterators import LossBatches
-from nnlo.loop.gathered_rows import stop_nan
+from nnlo.loop.gather.rows import stop_nan
 from nnlo.loop.handover import MicroStep
 from nnlo.loop.objects import list_parameters
 from nnlo.loop.rendezvous import name_loader
@@ -29,6 +29,7 @@ class AveragedStepping(Stepping):
     roles = AllreduceRoles
     is_lockstep = True
     _syncs = True
+    _is_summed = False  # the last loss
     _stepped_in_backward: tuple[Optimizer, ...] = ()
 
     def adopt(self, optimizer: Optimizer) -> None:
@@ -62,10 +63,13 @@ class AveragedStepping(Stepping):
         if self.state.objects.distributed.holds_gradients and is_sharded(parameter):
             self.state.objects.distributed.holds_gradients = False
 
-    def backward(self, loss: Tensor, samples: float | None, batch: Any, keywords: dict[str, Any]) -> None:
+    def backward(
+        self, loss: Tensor, samples: float | None, batch: Any, reduction: str, keywords: dict[str, Any]
+    ) -> None:
         """Also ends a step that hooks have taken within the backward pass, or that a script takes by hand."""
         self._stepped_in_backward = ()
-        super().backward(loss, samples, batch, keywords)
+        self._is_summed = reduction == "sum"
+        super().backward(loss, samples, batch, reduction, keywords)
         if self.handover.micro_step is None or self._progress.is_halted:
             return
         if self._stepped_in_backward:
@@ -87,7 +91,9 @@ class AveragedStepping(Stepping):
         if worker.mean.is_needed:
             worker.rendezvous.loader = name_loader(next(iter(self.state.iterators.of_last_loss), None))
             self._follow_script(worker.mean)
-            self._average_backward(worker.mean, loss, batches.weight, keywords, held_gradients)
+            self._average_backward(worker.mean, loss, batches, keywords, held_gradients)
+            if micro_step.loss is None:
+                micro_step.total_weight = worker.mean.total_weight
         elif batches.weight:
             self._call(Within.BACKWARD, loss.backward, **keywords)
         if self._syncs and worker.has_buffers and not worker.rendezvous.is_aborted:
@@ -111,7 +117,7 @@ class AveragedStepping(Stepping):
             mean.follow_loss_scale(objects.read_loss_scale(self._driver.device))
 
     def _average_backward(
-        self, mean: GradientMean, loss: Tensor, weight: float, keywords: dict[str, Any], held_gradients: bool
+        self, mean: GradientMean, loss: Tensor, batches: LossBatches, keywords: dict[str, Any], held_gradients: bool
     ) -> None:
         """Gradients that are mixed before they are averaged, over batches or workers, have to be weighted first."""
         ask = self._driver.ask
@@ -119,17 +125,22 @@ class AveragedStepping(Stepping):
         if objects.distributed.roots and loss.grad_fn is None:
             refuse(CONSTANT_LOSS)
         needs_all = self.state.has_gathered or bool(objects.distributed.roots)  # the backward pass itself communicates
-        share = weight
+        weight = share = batches.weight
         untouched = []
+        factor = None
         if not self._syncs or self.state.gradients is Gradients.LOCAL or needs_all:
             factor = ask(partial(mean.weigh, weight))
-            keywords = keywords | {"gradient": (factor or 0.0) * keywords.get("gradient", torch.ones_like(loss))}
-            share = 1.0
             if factor is None and not held_gradients:  # a gradient of zero would still move weights by their momentum
                 untouched = [parameter for parameter in objects.list_optimized() if parameter.grad is None]
+            factor = factor or 0.0
+        if batches.is_summed:
+            factor = self._driver.worker.world_size if weight else 0.0
+        if factor is not None:
+            keywords = keywords | {"gradient": factor * keywords.get("gradient", torch.ones_like(loss))}
+            share = 1.0
         overlaps = mean.overlaps and self._syncs and not needs_all
         if overlaps:
-            ask(partial(mean.begin, share, loss if weight else None))
+            ask(partial(mean.begin, share, weight, loss if weight else None))
         if needs_all:
             if not weight and not loss.isfinite().all():
                 stop_nan(loss)
@@ -140,7 +151,7 @@ class AveragedStepping(Stepping):
         for parameter in untouched:
             parameter.grad = None
         if self._syncs and mean.parameters:
-            ask(mean.finish if overlaps else partial(mean.average, share))
+            ask(mean.finish if overlaps else partial(mean.average, share, weight))
 
     def _take_step(self, optimizer: Optimizer, step: partial[Any], closure: Any) -> Any:
         if Within.BACKWARD in self._within:  # by a hook of a parameter
@@ -163,7 +174,9 @@ class AveragedStepping(Stepping):
         if self._has_foreign_gradients:
             refuse(OWN_BACKWARD)
         micro_step = self.handover.micro_step
-        return loss if loss is None or micro_step is None else self._collectives.mean(loss, micro_step.weight)
+        if loss is None or micro_step is None:
+            return loss
+        return self._collectives.mean(micro_step.scale_summand(loss) if self._is_summed else loss, micro_step.weight)
 
     def _end_step(self, optimizer: Optimizer | None) -> None:
         self.handover.has_stepped |= self.state.has_pending_gradients

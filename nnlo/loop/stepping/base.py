@@ -111,28 +111,43 @@ class Stepping(ABC):
 
     # The backward pass.
 
-    def backward(self, loss: Tensor, samples: float | None, batch: Any, keywords: dict[str, Any]) -> None:
+    def backward(
+        self, loss: Tensor, samples: float | None, batch: Any, reduction: str, keywords: dict[str, Any]
+    ) -> None:
         """See `Run.backward`."""
         if self._progress.is_finished:
             refuse(ENDED, call="run.backward()")
         self._driver.repeat_swallowed_error()
         if samples is not None and not samples >= 0:
             raise OptionsError(f"run.backward(): samples must be 0 or more, not {samples}")
+        self._check_reduction(reduction)
         self._collectives.warnings.check_backward()
-        batches = self.state.iterators.select(batch, samples)
+        batches = self.state.iterators.select(batch, samples)._replace(is_summed=reduction == "sum")
         is_evaluated_again = Within.STEP in self._within and self.state.has_pending_gradients  # by a closure
         micro_step = self._add_gradient(loss, batches, keywords)
         if micro_step is None or self._progress.is_halted:
             self._drop_step()
             return
-        self._progress.warnings.check_loss(batches, has_weight=samples is not None or batch is not None)
+        has_weight = samples is not None or batch is not None or batches.is_summed
+        self._progress.warnings.check_loss(batches, has_weight)
         self._progress.warnings.check_joined()
         self._has_foreign_gradients = False
-        if micro_step.loss is None:
-            micro_step.loss = self._unscale(loss.detach())
+        is_first = micro_step.loss is None
+        if is_first:
             micro_step.weight = batches.weight
-        elif batches.weight and not is_evaluated_again:
-            micro_step.loss = micro_step.loss + self._unscale(loss.detach())
+        if is_first or (batches.weight and not is_evaluated_again):
+            recorded = self._unscale(loss.detach())
+            recorded = micro_step.scale_summand(recorded) if batches.is_summed else recorded
+            micro_step.loss = recorded if micro_step.loss is None else micro_step.loss + recorded
+
+    def _check_reduction(self, reduction: str) -> None:
+        if reduction not in ("mean", "sum"):
+            raise OptionsError(f"run.backward(): reduction must be 'mean' or 'sum', not {reduction!r}")
+        if reduction == "sum" and not self.is_lockstep:
+            raise OptionsError(
+                f"run.backward(): reduction='sum' adds the workers' losses, but in mode='{self._mode}' each worker has "
+                "a loss of its own: drop reduction=, or choose allreduce"
+            )
 
     @abstractmethod
     def _add_gradient(self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any]) -> MicroStep | None:

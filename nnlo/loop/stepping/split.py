@@ -33,8 +33,10 @@ class SplitStepping(AveragedStepping):
             worker.schedule = self._collectives.fetcher.splitter.schedule
             worker.schedule.change(worker.share_policy.shares)
 
-    def backward(self, loss: Tensor, samples: float | None, batch: Any, keywords: dict[str, Any]) -> None:
-        super().backward(loss, samples, batch, keywords)
+    def backward(
+        self, loss: Tensor, samples: float | None, batch: Any, reduction: str, keywords: dict[str, Any]
+    ) -> None:
+        super().backward(loss, samples, batch, reduction, keywords)
         if self._is_aborted and self._before_abort is None:
             self._before_abort = copy.deepcopy(self.state.objects.state_dict()), self.state.step
         if self.state.iterators.drawn.fetched and not self.state.iterators.trained:

@@ -18,6 +18,8 @@ loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x, x[:, :3].
 model = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 3))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 
+if event.endswith("layer"):
+    model.extend([torch.nn.SyncBatchNorm(3), torch.nn.SyncBatchNorm(3)])
 is_wrapped = event == "break"
 run = nnlo.init(mode=mode, checkpoint=f"{folder}/checkpoints", restore="auto", verbose=False, process_group=is_wrapped)
 if event == "shape" and run.worker == int(worker):
@@ -38,6 +40,8 @@ for epoch in run.epochs(3):
             break
         if is_chosen and steps == 4 and event == "mean":
             run.mean(1.0)
+        if is_chosen and steps == 4 and event.endswith("layer"):
+            model[-2 if event == "other layer" else -1].eval()
         if is_chosen and steps == 4 and event == "diverge":
             model[0].bias.data += 0.01
         if is_chosen and steps == 4 and event.startswith("SIG"):

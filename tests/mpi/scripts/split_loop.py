@@ -1,4 +1,7 @@
-"""A loop with split batches and a scheduler, whose second worker dies within a step: split_loop.py KIND [unequal]."""
+"""A loop with split batches and a scheduler, whose second worker dies within a step: split_loop.py KIND [VARIANT].
+
+The variant "unequal" has shares, and "whole" has a SyncBatchNorm and a gathered loss.
+"""
 
 import os
 import signal
@@ -21,7 +24,9 @@ class Stream(IterableDataset):
 
 def train(comm):
     torch.manual_seed(0)
-    model = torch.nn.Linear(4, 1).double()
+    sees_whole = "whole" in sys.argv
+    layers = [torch.nn.SyncBatchNorm(4)] if sees_whole else []
+    model = torch.nn.Sequential(*layers, torch.nn.Linear(4, 1)).double()
     optimizer = torch.optim.Adam(model.parameters(), 0.1)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     shares = [3, 2, 1][: comm.size] if "unequal" in sys.argv else None
@@ -34,7 +39,7 @@ def train(comm):
         if shares and run.num_workers == 2:
             assert len(batch) in ((6, 2), (2,))[run.worker]  # of a full batch and of the last
         with run.no_sync(not is_last):
-            run.backward(model(batch).square().mean())
+            run.backward(run.gather(model(batch)).var() if sees_whole else model(batch).square().mean())
         if is_last:
             optimizer.step()
             optimizer.zero_grad()
@@ -48,7 +53,7 @@ def train(comm):
         for _ in run.epochs(2):
             for batch in loader:
                 train_on(batch, run.batch_index % 2 == 1)
-    return run, model.weight
+    return run, model[-1].weight
 
 
 world = world_comm()
