@@ -26,6 +26,7 @@ from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.label_weights import BALANCED, Weighting
 from nnlo.model.metrics import ClassificationMetric, CustomMetric, ObjectMetric
+from nnlo.model.reductions import Reduction, combine_reductions, find_reduction
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode
 from nnlo.optim.spec import MODEL_OPTIMIZER
@@ -70,6 +71,8 @@ def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: boo
     averages_gradients = job.step_batches > 1 or job.batch_parts > 1
     counts_terms = step.is_compiled and averages_gradients and not _overrides(model, "compute_loss")
     step = replace(step, counts_terms=counts_terms, link=link, moves_classes=moves_classes, is_compiled=is_compiled)
+    if step.is_compiled and model.loss is not None and not _overrides(model, "compute_loss"):
+        step = replace(step, reduction=_find_compiled_reduction(model))
     if job.has_default_metrics and not has_step and (is_compiled or not step.weighting.flags):
         tracker = KerasMetrics(module, accuracy)
         unused = [] if is_compiled else getattr(model._compile_loss, "metrics", [])
@@ -151,7 +154,9 @@ def _uses_added_loss(job: Job, module: KerasModule, step: KerasStep, sample: Pro
 def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     """A loss that tells nnlo's metrics how the first output stands for classes; and Keras' accuracy, if it does."""
     keras = import_keras()
-    is_summed = any(getattr(loss, "reduction", "") in ("sum", "none", None) for loss in keras.tree.flatten(model.loss))
+    may_gather = job.splits_batches and not _overrides(model, "compute_loss")
+    unaveraged = ("none", None) if may_gather else ("sum", "none", None)
+    is_summed = any(getattr(loss, "reduction", "") in unaveraged for loss in keras.tree.flatten(model.loss))
     if is_summed and (job.round_batches > 1 or job.batch_parts > 1):
         raise OptionsError("the compiled loss is not a mean, and gradients are averaged: drop its reduction")
     first = model.loss.get(name_outputs(model)[0]) if isinstance(model.loss, Mapping) else model.loss
@@ -163,6 +168,17 @@ def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     if not known or find_ignored_class(first) is not None:
         return loss, None
     return loss, keras.metrics.MeanMetricWrapper(_accuracy, threshold=0.0 if getattr(first, "from_logits", 0) else 0.5)
+
+
+def _find_compiled_reduction(model: Any) -> Reduction:
+    keras = import_keras()
+    losses = [loss for loss in keras.tree.flatten(model.loss) if loss is not None]
+    return combine_reductions(find_reduction(_resolve_loss(loss)) for loss in losses)
+
+
+def _resolve_loss(loss: Any) -> Any:
+    """The function or object for a loss of `compile()`. Keras chooses among its cross entropies for these two names."""
+    return import_keras().losses.get("categorical_crossentropy" if loss in ("crossentropy", "ce") else loss)
 
 
 def _accuracy(labels: Tensor, output: Tensor, threshold: float) -> Any:

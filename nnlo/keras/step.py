@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -15,7 +16,7 @@ from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras
 from nnlo.keras.metrics import KerasMetrics
 from nnlo.keras.module import KerasModule, call_model, name_outputs
-from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
+from nnlo.model.batch_step import BatchStep, BatchWeight, Criterion, StepResult
 from nnlo.model.inputs import split_labels
 from nnlo.model.label_weights import Weighting
 
@@ -68,6 +69,11 @@ class KerasStep(BatchStep):
             result = self._score(model, x, y, output, weights, validates, module.training)
         if state:
             result = result._replace(state=torch.cat([part.flatten() for part in state]))
+        if self._defers(validates):
+            masks = [getattr(tensor, "_keras_mask", None) for tensor in _flatten(output)]
+            assert result.criterion is not None
+            function = partial(self._compute_deferred, module, constrained, result.state, len(_flatten(output)[0]))
+            result = result._replace(criterion=Criterion(function, (*result.criterion.arguments, masks)))
         if self.link:
             output, y = self._as_logits(_flatten(output), _flatten(result.labels), _probability_outputs[module])
         elif self.takes_logits:  # a loss by name, which takes lists
@@ -75,6 +81,24 @@ class KerasStep(BatchStep):
         else:
             return result
         return result._replace(output=output, labels=y)
+
+    def _defers(self, validates: bool) -> bool:
+        return self.defers_loss and self.reduction is not None and not validates
+
+    def _compute_deferred(
+        self, module: KerasModule, constrained: Any, state: Tensor | None, own_rows: int, *arguments: Any
+    ) -> Tensor:
+        """The compiled loss of any rows. What Keras tracks of it is added to `state`, at the share of `own_rows`."""
+        y, output, weights, masks = arguments
+        for tensor, mask in zip(_flatten(output), masks, strict=True):
+            if mask is not None:
+                tensor._keras_mask = mask  # type: ignore[attr-defined]
+        recording: Any = self.tracker.record_batch() if self.tracker else nullcontext([])
+        with module.bound(constrained) as model, recording as added:
+            loss: Tensor = model._compile_loss(y, output, weights)
+        if state is not None:
+            state.add_(torch.cat([part.flatten() for part in added]), alpha=own_rows / len(_flatten(output)[0]))
+        return loss
 
     def adapted_to(self, module: nn.Module, result: StepResult, samples: int) -> BatchStep:
         if self.training:
@@ -112,9 +136,12 @@ class KerasStep(BatchStep):
             pairs = zip(_flatten(output), _flatten(labels), strict=True)
             by_output = [_weigh_classes(self.weighting, *pair, weights) for pair in pairs]
             weights = import_keras().tree.pack_sequence_as(output, by_output)
-        terms = [] if self.is_compiled else [term.sum().float() for term in model.losses]
+        is_deferred = self._defers(validates)
+        terms = [] if self.is_compiled and not is_deferred else [_add_up(term) for term in model.losses]
         result = StepResult(output, labels, penalty=torch.stack(terms).sum() if terms else None)
-        if self.is_compiled or (y is None and terms):
+        if is_deferred:
+            result = result._replace(criterion=Criterion(model._compile_loss, (y, output, weights)))
+        elif self.is_compiled or (y is None and terms):
             result = StepResult(output, labels, model._compute_loss(x, y, output, weights, training=training))
         elif y is None:
             raise OptionsError("the batch has no labels to compute the loss from: give some, or a step(model, batch)")
@@ -142,6 +169,10 @@ class KerasStep(BatchStep):
                 output = output.movedim(-1, 1)
             outputs[position] = output
         return _unwrap(outputs), _unwrap(labels)
+
+
+def _add_up(term: Tensor) -> Tensor:
+    return term.sum().to(torch.promote_types(term.dtype, torch.float32))
 
 
 def _weigh_classes(weighting: Weighting, output: Tensor, labels: Tensor, weights: Tensor | None) -> Tensor:

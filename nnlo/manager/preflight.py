@@ -14,7 +14,7 @@ from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.virtual.local import LocalTransport
-from nnlo.compatibility import AVERAGING, GPU, GROUPS, SHARED_MEMORY, SUMMED_LOSS, TORCH_OPTIMIZER
+from nnlo.compatibility import GPU, GROUPS, SHARED_MEMORY, TORCH_OPTIMIZER
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import announce_if_slow
@@ -24,7 +24,7 @@ from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.setup.agree import Agreement, agree
 from nnlo.manager.setup.constants import warn_of_different_constants
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
-from nnlo.manager.setup.loss_mean import warn_if_loss_is_no_mean
+from nnlo.manager.setup.loss_rule import choose_loss_rule, count_global_batch, plan_gathers, with_one_batch
 from nnlo.manager.setup.norms import plan_norms
 from nnlo.manager.setup.own_model import borrow_model, forbid_old_views, forbid_original, shape_and_place
 from nnlo.manager.setup.probe import (
@@ -34,6 +34,7 @@ from nnlo.manager.setup.probe import (
     probe_training,
     probe_validation,
     refuse_unused_methods,
+    repeat_samples,
 )
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers
@@ -86,12 +87,9 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         await run_on_all(transport, partial(_check_mixed_devices, job))
     report_if_slow = partial(announce_if_slow, rank=transport.rank, verbose=job.config.verbose)
     with report_if_slow("inspecting the data"):
-        train_data = await (job.loop.plan_data if job.loop else plan_training_data)(transport, job)
-        if job.validate_every == 0:
-            job = replace(job, validate_every=None)
-            val_data = None
-        else:
-            val_data = await plan_validation_data(transport, job, train_data.held_out, train_data.sample)
+        validates = job.validate_every != 0
+        job = job if validates else replace(job, validate_every=None)
+        train_data, val_data = await _plan_data(transport, job, validates)
     with report_if_slow("building the model, and moving it to its device"):
         module = await borrow_model(transport, job, loan)
         if job.loop is None:
@@ -117,7 +115,11 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         agreement = await agree(transport, job, plan, module, facts)
         if job.loop is None:
             await warn_of_different_constants(transport, agreement.job, module, train_data.sample)
-            await warn_if_loss_is_no_mean(transport, agreement.job, module, train_data, facts.training)
+            job = await choose_loss_rule(transport, agreement.job, module, train_data, facts.training)
+            if job.needs_all_samples:
+                job = with_one_batch(job, max(train_data.samples, (val_data and val_data.samples) or 0))
+                train_data, val_data = await _plan_data(transport, job, validates)
+            agreement = replace(agreement, job=job)
     with report_if_slow("trying the optimizer, and connecting the ranks"):
         job, context = await build_rank(transport, agreement, module, train_data, val_data, place)
     for trainer in list_stand_ins(module):
@@ -138,6 +140,13 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     return job, await _with_shared_store(context, job)
 
 
+async def _plan_data(
+    transport: Transport, job: Job, validates: bool
+) -> tuple[TrainingDataPlan, ValidationDataPlan | None]:
+    train = await (job.loop.plan_data if job.loop else plan_training_data)(transport, job)
+    return train, await plan_validation_data(transport, job, train.held_out, train.sample) if validates else None
+
+
 def _adapt_to_keras(job: Job, module: nn.Module, sample: ProbeBatch | None, warns: bool) -> Job:
     """Adapt the job to a Keras model. That needs a batch on every rank, so those that have none read one."""
     sample = sample or read_first_batch(unsharded_copy(job))
@@ -155,7 +164,7 @@ async def _probe(
         if not is_worker or train.sample is None:
             return NO_FACTS
         with forbid_original(job, transport.rank), forbid_old_views(module):
-            return probe_training(job, module, train.sample, _needs_unused_parameters(job))
+            return _probe_part_or_batch(job, module, train)
 
     def try_validation() -> StepFacts | None:
         if val is None and not job.config.training.model_accuracy:
@@ -173,6 +182,24 @@ async def _probe(
 
     facts = await run_on_all(transport, try_training)
     return replace(facts, validation=await run_on_all(transport, try_validation))
+
+
+def _probe_part_or_batch(job: Job, module: nn.Module, train: TrainingDataPlan) -> ModelFacts:
+    """Try the training step on a worker's part. A loss that will get the global batch may need that many samples."""
+    assert train.sample is not None
+    finds_unused = _needs_unused_parameters(job)
+    try:
+        return probe_training(job, module, train.sample, finds_unused)
+    except OptionsError as error:
+        whole = repeat_samples(train.sample, module, count_global_batch(job, train)) if job.splits_batches else None
+        if whole is None:
+            raise
+        try:
+            facts = probe_training(job, module, whole, finds_unused)
+        except OptionsError:
+            raise error from None
+        assert facts.training is not None
+        return replace(facts, training=replace(facts.training, failure_on_part=str(error)))
 
 
 async def build_rank(
@@ -195,6 +222,7 @@ async def build_rank(
     release_freed_memory(layout.numel * layout.dtype.itemsize)  # that of the trials
     job, plan = await run_on_all(transport, partial(plan_steps, job, agreement.plan, model, module, train_data, node))
     plan = await run_on_all(transport, partial(plan_norms, job, plan, module, warns=transport.rank == 0))
+    plan = await run_on_all(transport, partial(plan_gathers, job, plan, module))
     plan = replace(plan, may_pace=_may_pace(job, train_data) and not transport.is_one_process)
     plan = replace(plan, idles_at_sync_points=job.loop is not None)
     leader = transport.peers[node.team[0]] if node.team else transport.id
@@ -215,9 +243,7 @@ async def build_rank(
 
 def _plan_exchange(job: Job, uses_devices: bool) -> ExchangePlan:
     job.algorithm.check(job.topology.workers, job.epochs)
-    is_summed = getattr(job.loss.function, "reduction", None) == "sum" and ":" not in job.loss.name
-    averages = job.round_batches > 1 or job.batch_parts > 1
-    check_facts(job, {GPU: uses_devices, SUMMED_LOSS: is_summed, AVERAGING: averages, "loss": job.loss.name})
+    check_facts(job, {GPU: uses_devices})
     return ExchangePlan.of(job.algorithm, job.topology.workers)
 
 

@@ -55,6 +55,7 @@ from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
+from nnlo.training.checkpoint_contents import MAY_GATHER_LOSS
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
 from nnlo.training.replay import flatten_settings
@@ -313,7 +314,7 @@ class Session:
         steps = job.loop.describe_length() if job.loop else describe_epoch_steps(job, context.train_data)
         batch = describe_global_batch(job, context.train_data)
         name = adapter_of(context.module).display_name(job.builder.name)
-        summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, batch, steps]))
+        summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, batch, job.loss_rule.summary, steps]))
         announce(summary, job.config.verbose and bool(job.scheduler or job.loop or job.counts_batches or batch))
         LOG.info("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
@@ -366,6 +367,7 @@ async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack
     earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
+    job = replace(job, keeps_local_loss=earlier is not None and MAY_GATHER_LOSS not in earlier)
     job = await align_generators(transport, job, earlier, cleanup)
     return await run_on_all(transport, partial(job.scaled, earlier))
 

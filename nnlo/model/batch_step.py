@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from nnlo.errors import OptionsError
 from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.inputs import forward, split_labels
+from nnlo.model.reductions import Reduction
 from nnlo.model.tracker import MetricTracker
 from nnlo.tensors.placement import read_on_host
 from nnlo.tensors.structure import get_entry
@@ -38,6 +39,13 @@ class BatchWeight(StrEnum):
     NEXT_TOKENS = "next tokens"  # those of a causal language model, which does not predict the first
 
 
+class Criterion(NamedTuple):
+    """A loss that a step has left to be computed, as `function(*arguments)`."""
+
+    function: Callable[..., Tensor]
+    arguments: tuple[Any, ...]
+
+
 class StepResult(NamedTuple):
     """What a step has computed from a batch.
 
@@ -50,6 +58,7 @@ class StepResult(NamedTuple):
         penalty: What the model adds to the loss, such as the regularisers of Keras.
         state: What a training batch adds to the metrics of the step's `tracker`.
         squeezed: The output as the model gave it, for a user's loss function, if `output` has got an axis back.
+        criterion: Gives the loss, if the step has deferred a loss of its own.
     """
 
     output: Any
@@ -60,6 +69,7 @@ class StepResult(NamedTuple):
     penalty: Tensor | None = None
     state: Tensor | None = None
     squeezed: Any = None
+    criterion: Criterion | None = None
 
     @property
     def loss_input(self) -> Any:
@@ -85,6 +95,8 @@ class BatchStep:
         classes: The number of classes, if the loss is that of a classifier; else 0.
         tracker: Reads the metrics that the model keeps itself, if it has any.
         loss_scale: The first factor for the loss, if the model computes in float16 by itself.
+        reduction: That of a loss which the step computes and can defer, as the compiled loss of Keras; else None.
+        defers_loss: In training, such a loss is returned as a `Criterion`.
     """
 
     training: StepFunction | None = None
@@ -99,6 +111,8 @@ class BatchStep:
     classes: int = 0
     tracker: MetricTracker | None = None
     loss_scale: float | None = None
+    reduction: Reduction | None = None
+    defers_loss: bool = False
 
     def __post_init__(self) -> None:
         for name, function in (("step", self.training), ("validation_step", self.validation)):

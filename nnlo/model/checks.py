@@ -195,18 +195,21 @@ def _check_broadcasting(subject: str, function: Callable[..., Tensor], output: T
     """Raises OptionsError if a user's function compares each output with the labels of all samples.
 
     torch broadcasts an output (N, 1) and labels (N,) to (N, N). Functions that mean to take such shapes give another
-    value for tensors that really are (N, N), or the mean over the samples.
+    value for tensors that really are (N, N), or for outputs in another order, or else the mean over the samples.
     """
     if not (isinstance(output, Tensor) and isinstance(y, Tensor)) or output.shape == y.shape or len(y) < 2:
         return
     if squeezed_shape(output) != squeezed_shape(y):
         return
     probe = torch.rand(output.shape, generator=torch.Generator().manual_seed(0)).to(output)
+    if bool((y == y[:1]).all()):  # equal labels hide which output they are compared with
+        y = (torch.arange(len(y)) % 2).to(y).view(-1, *[1] * (y.dim() - 1)).expand_as(y)
     broadcast_shape = (len(y), *y.shape)
     try:
         value = function(probe, y)
         per_sample = [function(probe[i : i + 1], y[i : i + 1]) for i in range(len(y))]
         broadcasts = torch.allclose(value, function(probe.expand(broadcast_shape), y.expand(broadcast_shape)))
+        broadcasts &= torch.allclose(value, function(probe.roll(1, 0), y))
     except Exception:  # `_check_call` reports a function that fails on what it really gets
         return
     if broadcasts and not torch.allclose(value, torch.stack(per_sample).mean()):

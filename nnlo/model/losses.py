@@ -31,6 +31,7 @@ from nnlo.model.labels import (
     pair_outputs,
 )
 from nnlo.model.metric_sums import weighted_sum_names
+from nnlo.model.reductions import Reduction, find_reduction
 from nnlo.model.user_code import load_function, user_code
 from nnlo.registry import Registry, closest_names
 
@@ -88,9 +89,23 @@ class Loss:
         """Whether the gradient of a batch counts with the weight of its loss in the sums, not with its samples."""
         return self.step.weight is not BatchWeight.SAMPLES
 
+    @property
+    def reduction(self) -> Reduction:
+        """What is known of how the function, or a loss that the step can defer, combines the samples."""
+        if self.step.reduction:
+            return self.step.reduction
+        if self.labels is not None:
+            return Reduction.MEAN
+        return find_reduction(self.function.function if isinstance(self.function, _KerasLoss) else self.function)
+
     def of(self, result: StepResult) -> Tensor:
         """The loss of a batch that the step was run on."""
-        value = self(result.loss_input, result.labels) if result.loss is None else result.loss
+        if result.loss is not None:
+            value = result.loss
+        elif result.criterion:
+            value = result.criterion.function(*result.criterion.arguments)
+        else:
+            value = self(result.loss_input, result.labels)
         return value if result.penalty is None else value + result.penalty
 
     def with_step(self, step: BatchStep) -> Self:
@@ -344,10 +359,6 @@ class _KerasLoss:
     """A loss of Keras, which takes the labels first, and as a function gives a value for each sample."""
 
     function: Callable[..., Tensor]
-
-    @property
-    def reduction(self) -> str | None:
-        return getattr(self.function, "reduction", None)
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         return torch.stack([self.function(labels, one).mean() for one, labels in pair_outputs(output, target)]).sum()

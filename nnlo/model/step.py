@@ -34,6 +34,10 @@ class GradientStep:
         metrics: the metrics that are summed along with it.
         amp: the 16-bit type for mixed precision; the loss is computed in full precision even then.
         differentiate: runs the backward pass of a loss.
+
+    Attributes:
+        complete: makes the final result of a forward pass, as with the rows of other workers.
+        weigh: gets the loss of a batch, once `batch_weight` is known, and returns what is to be differentiated.
     """
 
     def __init__(
@@ -52,6 +56,9 @@ class GradientStep:
         self._device = next(module.parameters()).device.type
         self._weight: float | None = None
         self._weighted_sums: Tensor | None = None
+        self._started: StepResult | None = None
+        self.complete: Callable[[StepResult], StepResult] | None = None
+        self.weigh: Callable[[Tensor], Tensor] | None = None
 
     @property
     def batch_weight(self) -> float | None:
@@ -63,6 +70,13 @@ class GradientStep:
             self._weight = float(self._weighted_sums[len(self._weighted_sums) // 2])
         return self._weight
 
+    def start(self, x: Any, y: Any) -> StepResult:
+        """Run the forward pass of a batch ahead; the next call goes on from its result."""
+        if not self.module.training:
+            self.module.train()
+        self._started = self._forward(x, y)
+        return self._started
+
     def __call__(
         self, x: Any, y: Any, sums: Tensor | None = None, scale: float = 1.0, samples: int | None = None
     ) -> Tensor:
@@ -71,10 +85,11 @@ class GradientStep:
         The default step does not wait for the device. `sums` is float64 on the module's device, or None; a weighted
         loss and a user's step have further sums, see `sum_names`. `samples` is N, if the caller knows it.
         """
-        if not self.module.training:
-            self.module.train()
         self._weight = self._weighted_sums = None
-        result = self._forward(x, y)
+        result = self._started or self.start(x, y)
+        self._started = None
+        if self.complete:
+            result = self.complete(result)
         if sums is not None and result.state is not None:
             sums[-len(result.state) :].add_(result.state)
             sums = sums[: -len(result.state)]
@@ -85,7 +100,7 @@ class GradientStep:
             self._weighted_sums = totals
             if self._device != "cpu":
                 self._weight = self.loss.weigh_on_host(result.labels)
-            self._differentiate(value * scale)
+            self._differentiate((self.weigh(value) if self.weigh else value) * scale)
             sums.add_(totals)
             return value.detach()
         self._weight = result.weight
@@ -107,7 +122,8 @@ class GradientStep:
 
     def _backward(self, result: StepResult, scale: float) -> Tensor:
         value = self.loss.of(result)
-        self._differentiate(value if scale == 1.0 else value * scale)
+        weighed = self.weigh(value) if self.weigh else value
+        self._differentiate(weighed if scale == 1.0 else weighed * scale)
         return value
 
     def _forward(self, x: Any, y: Any) -> StepResult:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, Self, TypeVar, cast
 
 import torch
 from torch import Tensor
+
+from nnlo.tensors.named import as_real
 
 T = TypeVar("T")
 Gather = Callable[[Any], Any]
@@ -42,20 +43,108 @@ _STEP_GATHER: ContextVar[Gather | None] = ContextVar("nnlo gather", default=None
 LOOP_GATHERS: list[Gather] = []
 
 
-@contextmanager
-def gather_by(function: Gather) -> Iterator[None]:
-    """A context in which `gather` on this thread returns `function(value)`."""
-    token = _STEP_GATHER.set(function)
-    try:
-        yield
-    finally:
-        _STEP_GATHER.reset(token)
+class GatherContext:
+    """A context in which `gather` on this thread returns `function(value)`. It is entered for every batch."""
+
+    def __init__(self, function: Gather) -> None:
+        self._function = function
+
+    def __enter__(self) -> Self:
+        self._token = _STEP_GATHER.set(self._function)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _STEP_GATHER.reset(self._token)
+
+
+class GatherCalls(GatherContext):
+    """A context in which `gather` returns its argument, and its calls are counted."""
+
+    def __init__(self) -> None:
+        super().__init__(self._note)
+        self.count = 0
+
+    def _note(self, value: Any) -> Any:
+        self.count += 1
+        return value
 
 
 def gather(value: T) -> T:
-    """The rows of the global batch, from the rows of this worker's part."""
+    """The rows of the global batch, from those of this worker's part. Every worker has to make the same calls.
+
+    Call it in a step, in a model's `forward` or in an own loop, before code that relates the samples of a batch to each
+    other. Gradients flow back to each worker's own rows, from whatever any worker computes with them. In one process,
+    and wherever a rank has the whole batch, as in the validation of `fit`, it returns its argument.
+
+    Args:
+        value: A tensor, or tensors in tuples, lists and dicts, with the samples along their first axis. Their other
+            axes must be the same on all workers.
+
+    Returns:
+        The same structure, with the rows of all workers in the order of the batch.
+
+    Example:
+        >>> def step(model, batch):
+        ...     x, y = batch
+        ...     output, y = nnlo.gather((model(x), y))
+        ...     return dice_loss(output, y)
+    """
     if torch.compiler.is_compiling():  # as a decorator, `disable` would import the compiler in every run
         return cast(T, torch.compiler.disable(gather)(value))  # type: ignore[no-untyped-call]
     function = _STEP_GATHER.get() or (LOOP_GATHERS[-1] if LOOP_GATHERS else None)
     gathered: T = value if function is None else function(value)
     return gathered
+
+
+def with_summed_gradients(tensors: Sequence[Tensor], add_up: Callable[[Tensor], Tensor]) -> list[Tensor]:
+    """The tensors, whose gradients the backward pass replaces by their sums over the workers, by one `add_up`."""
+    tracked = [tensor for tensor in tensors if tensor.requires_grad]
+    if not (tracked and torch.is_grad_enabled()):
+        return list(tensors)
+    summed = iter(_SummedGradients.apply(add_up, *tracked))  # type: ignore[no-untyped-call]
+    return [next(summed) if tensor.requires_grad else tensor for tensor in tensors]
+
+
+class _SummedGradients(torch.autograd.Function):
+    """Copies of tensors that all workers have alike."""
+
+    @staticmethod
+    def forward(context: Any, add_up: Callable[[Tensor], Tensor], *tensors: Tensor) -> tuple[Tensor, ...]:
+        context.add_up = add_up
+        return tuple(tensor.clone() for tensor in tensors)
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        return None, *_Sums.apply(context.add_up, *gradients)  # type: ignore[no-untyped-call]
+
+
+class _Sums(torch.autograd.Function):
+    """The sums of tensors over the workers. The gradient of a sum is a sum too, as a gradient penalty needs."""
+
+    @staticmethod
+    def forward(context: Any, add_up: Callable[[Tensor], Tensor], *tensors: Tensor) -> tuple[Tensor, ...]:
+        context.add_up = add_up
+        hosts = [as_real(tensor.cpu().resolve_conj()) for tensor in tensors]
+        total = add_up(torch.cat([host.flatten().double() for host in hosts]))
+        parts = torch.split(total, [host.numel() for host in hosts])
+        sums = []
+        for part, host, tensor in zip(parts, hosts, tensors, strict=True):
+            values = part.to(host.dtype, copy=True).view(host.shape)
+            sums.append((torch.view_as_complex(values) if tensor.is_complex() else values).to(tensor.device))
+        return tuple(sums)
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        return None, *_Sums.apply(context.add_up, *gradients)  # type: ignore[no-untyped-call]
+
+
+def stop_nan(loss: Tensor) -> None:
+    """Make zeros of NaN in the backward pass of a mean over nothing, which has to run for the other workers' sake."""
+    waiting: list[Any] = [loss.grad_fn]
+    seen = set()
+    while waiting:
+        node = waiting.pop()
+        if node is not None and node not in seen and not hasattr(node, "variable"):
+            seen.add(node)
+            waiting += [earlier for earlier, _ in node.next_functions]
+            node.register_hook(lambda parts, _: tuple(None if part is None else part.nan_to_num() for part in parts))

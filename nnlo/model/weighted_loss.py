@@ -18,6 +18,7 @@ from nnlo.model.labels import Tensors, first_tensor, pair_outputs
 from nnlo.model.losses import Loss, name_torch_loss
 from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.model.metrics import METRICS, ClassificationMetric, CustomMetric, Metric, ObjectMetric
+from nnlo.model.reductions import Reduction
 from nnlo.tensors.placement import read_on_host, sum_dtype
 
 #: A weighted sum and the total weight that divides it, both float64 scalars.
@@ -46,6 +47,10 @@ class WeightedLoss(Loss, ABC):
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         return self.measure(output, target, ())[0]
+
+    @property
+    def reduction(self) -> Reduction:
+        return Reduction.MEAN
 
     def sum_names(self, metric_names: tuple[str, ...]) -> tuple[str, ...]:
         return weighted_sum_names(metric_names, self._outputs)

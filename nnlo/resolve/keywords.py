@@ -17,6 +17,8 @@ from nnlo.resolve.option_set import OptionSet
 
 #: A flag that is no part of a path, of a quotation or of a command, and the word after it.
 _FLAG = re.compile(r"(?<![^\s(])(?<!Driver )--([a-z][a-z0-9-]*)(?: (-?\w+(?:[.-]\w+)*))?")
+#: A flag that is followed by its keyword, for messages that reach the screen in either form.
+_BOTH_FORMS = re.compile(r"--[a-z-]+ \((\w+=(?:True|False))\)")
 _NUMBER = re.compile(r"-?\d+(\.\d+)?(e-?\d+)?")
 #: Known values of the options that take others too, and so declare no choices.
 _OPEN_CHOICES: dict[str, Container[str]] = {
@@ -30,7 +32,7 @@ _OPEN_CHOICES: dict[str, Container[str]] = {
 
 def spell_as_keywords(message: str, option_set: OptionSet) -> str:
     """The message with "mode='easgd'" for "--mode easgd", and so on; flags that are no keywords stay."""
-    return _FLAG.sub(partial(_spell_flag, option_set), message)
+    return _FLAG.sub(partial(_spell_flag, option_set), _BOTH_FORMS.sub(r"\1", message))
 
 
 def _spell_flag(option_set: OptionSet, match: re.Match[str]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections import ChainMap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -317,6 +318,9 @@ class ResolvedConfig:
         if self.val_set is not None:
             val_batch = None if has_own_batches(self.val_set) else data.batch_size
             val_data = reader(self.val_set, val_batch, "val_data")
+            if val_batch and data.is_full_batch:  # its batches are pieces too
+                val_data = copy.copy(val_data)
+                val_data.is_full_batch = True
         if self.sample_weights:
             data = add_sample_weights(data, self.sample_weights)
             if val_data is not None and not val_data.has_sample_weights:

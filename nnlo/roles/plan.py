@@ -94,6 +94,7 @@ class ExchangePlan:
         weight_index: Which of an update's sums is its weight in means; None if that is its number of samples.
         step: How batches lead to new weights.
         syncs_norms: `SyncBatchNorm` layers normalise with the samples of all workers.
+        calls_gather: The step calls `nnlo.gather` on a part of a batch.
     """
 
     pattern: Pattern
@@ -125,6 +126,7 @@ class ExchangePlan:
     weight_index: int | None = None
     step: StepKind = StepKind.GRADIENT
     syncs_norms: bool = False
+    calls_gather: bool = False
 
     @classmethod
     def of(cls, algorithm: Algorithm, workers: int) -> ExchangePlan:

@@ -24,6 +24,8 @@ MASTER_FILE = "master.safetensors"
 RECORD_FILE = "record.safetensors"
 #: In the fingerprint of a job, a part that fits that of any checkpoint.
 ANY = "any"
+#: A key of the fingerprint that releases before 0.4.0 lack. Their runs go on with the loss of each part or piece.
+MAY_GATHER_LOSS = "may_gather_loss"
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
 _FINGERPRINT_LABELS = {
@@ -74,6 +76,7 @@ def fingerprint(
     classes = job.config.data_loading.classes or "all"
     # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
     is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
+    may_gather_loss = job.loop is None and (job.splits_batches or job.data.is_full_batch)
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
         **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
@@ -87,7 +90,8 @@ def fingerprint(
         "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
         "digest": layout.digest,
         **({"sharded": True} if layout.sharded else {}),
-        **({"split_batches": True} if job.splits_batches else {}),
+        **({"split_batches": True} if job.config.ranks.split_batches else {}),
+        **({MAY_GATHER_LOSS: True} if may_gather_loss and not job.keeps_local_loss else {}),
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
         "samples": samples,

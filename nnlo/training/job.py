@@ -23,6 +23,7 @@ from nnlo.data.h5 import H5Data
 from nnlo.data.partition import DataSplit
 from nnlo.errors import OptionsError
 from nnlo.model import Loss, Metric, ModelBuilder
+from nnlo.model.gathered_loss import LossRule
 from nnlo.model.manual.trial import TrialStep, takes_optimizers
 from nnlo.model.metric_sums import LEAST_PART_WEIGHT, LEAST_WEIGHT, weight_index
 from nnlo.model.metrics import batch_metrics
@@ -67,6 +68,8 @@ class Job:
         seeds: What its random numbers follow from.
         loop: The user's own loop, if that computes the gradients.
         generator_state: The first state of the user's generator that orders split batches, in base64.
+        loss_rule: Which samples the loss sees.
+        keeps_local_loss: The job continues a run of a release in which no loss was gathered.
         built_modules: What the builder has returned for each rank of this process.
     """
 
@@ -97,6 +100,8 @@ class Job:
     snapshots_per_epoch: int = 0
     loop: OwnLoop | None = None
     generator_state: str | None = None
+    loss_rule: LossRule = field(default_factory=LossRule)
+    keeps_local_loss: bool = False
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)
 
     @classmethod
@@ -155,7 +160,12 @@ class Job:
     @property
     def splits_batches(self) -> bool:
         """Whether a batch is global, and each worker computes a part of it."""
-        return self.config.ranks.split_batches
+        return self.config.ranks.split_batches or self.needs_all_samples
+
+    @property
+    def needs_all_samples(self) -> bool:
+        """Whether each step takes all samples, and its loss needs them as one batch instead of in pieces."""
+        return self.data.is_full_batch and (self.loss_rule.gathers or self.loss_rule.calls_gather)
 
     @property
     def rounds(self) -> int | None:

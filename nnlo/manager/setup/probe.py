@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
+import torch
 from torch import Tensor, nn
 
 from nnlo.data.loader import Batch, take_samples
@@ -27,10 +28,11 @@ from nnlo.model.replica import batch_on_device, try_on_device
 from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold
 from nnlo.model.scores.whole_set import depends_on_batches
 from nnlo.model.step import eval_mode, training_mode
+from nnlo.model.step_group import GatherCalls
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges
 from nnlo.tensors.named import parameter_dtype
-from nnlo.tensors.structure import list_arrays
+from nnlo.tensors.structure import list_arrays, map_tensors
 from nnlo.training.job import Job
 from nnlo.training.recorder import NON_METRIC_KEYS
 
@@ -49,6 +51,8 @@ class StepFacts:
         threshold: In that case, the observed `Metric.threshold`.
         batch_dependent: The functions among the metrics that a batch of validation shows to be no means over samples.
         gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
+        calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
+        failure_on_part: Their error on a part of a batch, if they work only on as many samples as the batch has.
     """
 
     input_names: Collection[str] = ()
@@ -63,6 +67,8 @@ class StepFacts:
     threshold: float | None = None
     batch_dependent: Collection[str] = ()
     gives_loss: bool = False
+    calls_gather: bool = False
+    failure_on_part: str = ""
 
 
 @dataclass(frozen=True)
@@ -110,8 +116,19 @@ def probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unused
     Raises:
         OptionsError: If the step fails, gives no gradient, or returns what cannot be recorded.
     """
-    with add_data_hint(sample.schema):
-        return try_on_device(module, partial(_probe_training, job, module, sample, finds_unused))
+    with add_data_hint(sample.schema), GatherCalls() as calls:
+        facts = try_on_device(module, partial(_probe_training, job, module, sample, finds_unused))
+    assert facts.training is not None
+    return replace(facts, training=replace(facts.training, calls_gather=calls.count > 0))
+
+
+def repeat_samples(sample: ProbeBatch, module: nn.Module, count: int) -> ProbeBatch | None:
+    """A batch of `count` samples that repeats those of `sample`; None if it has that many, or has no rows."""
+    batch = sample.to_batch(parameter_dtype(module))
+    if batch.samples >= count or not has_sample_rows(batch):
+        return None
+    x, y = map_tensors((batch.x, batch.y), lambda tensor: tensor[torch.arange(count) % batch.samples])
+    return replace(sample, x=x, y=y, batch=Batch(x, y, count))
 
 
 def _probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unused: bool) -> ModelFacts:

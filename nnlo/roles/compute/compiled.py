@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, cast
 
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.model import BatchGradient, Loss, Metric
+from nnlo.model.batch_step import StepResult
 from nnlo.roles.context import RankContext
 from nnlo.torch_compat import is_compiler_error
 from nnlo.training.job import Job
@@ -52,14 +54,23 @@ class CompiledGradient(BatchGradient):
         else:
             self._least_samples = full_size // job.batch_parts
 
+    def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
+        with self._compiling(samples):
+            return super().start(x, y, samples)
+
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
+        with self._compiling(samples):
+            return super().__call__(x, y, sums, samples)
+
+    @contextmanager
+    def _compiling(self, samples: int | None) -> Iterator[None]:
         is_short = samples is not None and samples < self._least_samples
         if is_short:
             self.step.module, self.step.loss = self._plain
         else:
             self.step.module, self.step.loss = self._compiled
         try:
-            return super().__call__(x, y, sums, samples)
+            yield
         except Exception as error:
             if not is_compiler_error(error):
                 raise

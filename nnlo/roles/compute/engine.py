@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
+from nnlo.errors import TrainingError
 from nnlo.model import BatchGradient
+from nnlo.model.batch_step import StepResult
+from nnlo.model.gathered_loss import list_loss_rows
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.replica import place_objective
+from nnlo.model.step_group import GatherContext
 from nnlo.roles.compute.compiled import CompiledGradient
+from nnlo.roles.compute.loss_joiner import LossJoiner
 from nnlo.roles.compute.prefetch import Prefetcher
+from nnlo.roles.compute.step_calls import Obstacle, RowGather
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.flat import Arena, FlatModel
-from nnlo.tensors.placement import HOST
+from nnlo.tensors.placement import HOST, read_on_host
+from nnlo.tensors.rows import Parts
 from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job
 from nnlo.training.own_loop import Groups
@@ -105,6 +112,11 @@ class GradientEngine:
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
         self._step = self._make_step(job, context)
+        self._has_whole_batches = job.batch_parts == 1
+        self._joiner: LossJoiner | None = None
+        if job.loss_rule.gathers and not self._has_whole_batches:
+            self._joiner = LossJoiner(job.loss_rule, self.batch_gradient.step.loss, context.local_state.warns)
+            self.batch_gradient.step.complete = self._joiner
         self.saved_buffers = arena.buffers.clone()
         self.missing = context.optimized.missing
         self.before_discard: Callable[[], None] = lambda: None
@@ -121,6 +133,8 @@ class GradientEngine:
         loss, metrics = job.loss, job.metrics
         if self._staging:
             loss, metrics = place_objective(loss, metrics, self._device)
+        if job.loss_rule.gathers and job.batch_parts > 1:
+            loss = loss.with_step(replace(loss.step, defers_loss=True))
         if context.plan.step is StepKind.MANUAL:
             return ManualStep(self.flat, context.optimized.optimizers, loss, metrics)
         if job.config.devices.compile:
@@ -136,6 +150,10 @@ class GradientEngine:
     @property
     def has_batches(self) -> bool:
         return bool(self.prefetcher.spans)
+
+    def connect(self, workers: CollectiveTransport) -> None:
+        """Name the workers that compute the other parts of each batch; again after one is lost."""
+        self._rows = RowGather(workers)
 
     def assign(self, span: BatchSpan) -> None:
         """Add a span of batches to compute."""
@@ -222,8 +240,52 @@ class GradientEngine:
         return await self.prefetcher.next()
 
     async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
-        if batch.samples:
-            await self._transport.compute(partial(self._forward_backward, batch, before, after), batch.samples)
+        if not batch.samples:
+            await self._skip_part()
+        elif self._joiner:
+            await self._compute_with_all_rows(self._joiner, batch, before, after)
+        else:
+            await self._run(partial(self._forward_backward, batch, before, after), batch.samples)
+
+    async def _run(self, work: Callable[[], T], samples: int) -> T:
+        """Run a step on so many samples, or with 0 the rest of a step that has begun."""
+        return await self._transport.compute(work, samples) if samples else work()
+
+    async def _skip_part(self) -> None:
+        """Take part in what the other workers exchange within a batch that has no samples for this worker."""
+        if self._joiner:
+            await self._wait(partial(self._rows, None))
+
+    async def _compute_with_all_rows(
+        self, joiner: LossJoiner, batch: Batch, before: BatchHook, after: BatchHook
+    ) -> None:
+        """Between the forward pass and the loss, get the outputs and labels of the other workers."""
+        before(batch.samples)
+        x, y = self._inputs(batch)
+        sums = torch.zeros_like(self._metric_sums)
+        with self.flat.track_parameters():
+            result = await self._run(partial(self._start_step, x, y, batch.samples), batch.samples)
+            weight = batch.samples if result.weight is None else result.weight
+            rows = list_loss_rows(result)
+            if self._staging:  # the time of the kernels that are queued is this worker's own
+                rows = [read_on_host(tensor) for tensor in rows]
+            joiner.parts = await self._wait(partial(self._gather_rows, rows, weight, joiner.most_bytes))
+            self._loss = await self._run(partial(self._run_step, x, y, sums, batch.samples), 0)
+        weight = self._settle(sums, batch.samples)
+        self._metric_sums.add_(sums)
+        after(weight)
+
+    async def _gather_rows(self, rows: Sequence[Tensor], weight: float, most_bytes: float) -> Parts | Obstacle | None:
+        return await self._rows(rows, weight, most_bytes)
+
+    async def _wait(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Await an exchange with the other workers within a batch. The wait does not count as computing."""
+        self._watchdog.end()
+        began = self._transport.clock()
+        result = await operation()
+        self._team_wait_seconds += self._transport.clock() - began
+        self._watchdog.begin()
+        return result
 
     def _own_part(self, batch: Batch) -> tuple[Any, Any]:
         """The features and labels of a batch that this rank computes."""
@@ -252,21 +314,33 @@ class GradientEngine:
             self._metric_sums.add_(sums)
             after(weight)
 
+    def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
+        with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather):
+            return self.batch_gradient.start(x, y, samples)
+
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
-        with WorkerContext(self._locator, *self.prefetcher.taken):
+        with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather):
             return self._step(x, y, sums, samples)
+
+    def _gather(self, value: Any) -> Any:
+        """`nnlo.gather` within a step."""
+        if not self._has_whole_batches:
+            raise TrainingError("nnlo.gather() was not called for the first batch: call it in every step")
+        return value
 
     def _compute_weighted(self, x: Any, y: Any, sums: Tensor, samples: int) -> float:
         """Compute a gradient and write its loss and metrics to the zeroed `sums`; returns its weight in means."""
         with self.flat.track_parameters():
             self._loss = self._run_step(x, y, sums, samples)
+        return self._settle(sums, samples)
+
+    def _settle(self, sums: Tensor, samples: int) -> float:
+        """The weight in means of the gradient just computed; a mean over nothing gets zeros as its gradient."""
         if self._staging and isinstance(self._step, BatchGradient):
             self.missing.note(self._step.missing)
         if self._weight_index is None:
             return samples
-        weight = None if sums.is_cpu else self._step.step.batch_weight
-        if weight is None:
-            weight = float(sums[self._weight_index])
+        weight = self._read_weight(sums)
         if not weight:  # a mean over nothing
             self.before_discard()
             self._gradient.zero_()
@@ -275,6 +349,10 @@ class GradientEngine:
             self._loss = 0.0
             self.missing.void()
         return update_weight(samples, [weight], 0, self._least_weight)
+
+    def _read_weight(self, sums: Tensor) -> float:
+        weight = None if sums.is_cpu else self._step.step.batch_weight
+        return float(sums[self._weight_index]) if weight is None else weight
 
     def save_buffers(self) -> None:
         """Save the float buffers for `restore_buffers`."""

@@ -76,6 +76,8 @@ def _serve(to_thread: SimpleQueue[Any], to_role: SimpleQueue[Any], threads: int,
     use_device(device)
     torch.get_num_threads()  # torch initialises a thread at its first call, which would undo the next line
     torch.set_num_threads(threads)
+    # A backward pass that pauses must not hold torch's thread for the device, which all ranks of a process share.
+    torch.autograd.set_multithreading_enabled(False)
     to_role.put(None)
     while (work := to_thread.get()) is not None:
         try:

@@ -25,7 +25,8 @@ from nnlo.errors import DataError, PeerLost
 from nnlo.logs import LOG
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
-from nnlo.roles.compute.step_engines import PausingEngine, RepeatingEngine
+from nnlo.roles.compute.pausing_engine import PausingEngine
+from nnlo.roles.compute.repeating_engine import RepeatingEngine
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.roles.team import LEADER, Team
@@ -247,7 +248,7 @@ def engine_class(context: RankContext) -> type[GradientEngine]:
     """The engine of a worker: it computes on this rank alone or, if the worker has a team, as its leader."""
     if context.plan.step is StepKind.CLOSURE:
         return RepeatingEngine
-    if context.plan.syncs_norms:
+    if context.plan.syncs_norms or context.plan.calls_gather:
         return PausingEngine
     if context.plan.averages_in_step and context.exchange_group and context.exchange_group.size > 2:
         return PausingEngine

@@ -20,7 +20,7 @@ from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.sync_norm import SyncNorms
 from nnlo.roles.compute.engine import ComputeResult
-from nnlo.roles.compute.step_engines import PausingEngine
+from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.peers.buckets import Buckets, BucketSource
 from nnlo.roles.peers.device_link import CpuLink, DeviceLink, DirectLink, HostLink
 from nnlo.roles.peers.device_reducers import (
@@ -44,7 +44,6 @@ from nnlo.roles.peers.reducers import (
     wait_for,
 )
 from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsWithBuffers
-from nnlo.roles.peers.step_group import PeerStepGroup
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
@@ -67,6 +66,7 @@ class CollectiveWorker(PeerWorker):
             self._link = DirectLink(workers, self.model.staging, self._context.torch_group)
         elif self._is_on_device:
             self._link = HostLink(workers, self.model.staging)
+        self._engine.connect(workers)
         super()._set_group(workers)
 
     # Reducers keep these two functions, so they must not refer to the worker: a cycle would hold its memory.
@@ -203,28 +203,24 @@ class CollectiveWorker(PeerWorker):
     # One round.
 
     @cached_property
-    def _step_group(self) -> PeerStepGroup:
-        assert isinstance(self._engine, PausingEngine)
-        return PeerStepGroup(self._context.module, self._engine, self._workers)
-
-    @cached_property
     def _norms(self) -> SyncNorms | None:
-        includes_plain = bool(self._job.config.ranks.sync_batchnorm)
-        return SyncNorms(self._context.module, self._step_group, includes_plain) if self._plan.syncs_norms else None
+        if not self._plan.syncs_norms:
+            return None
+        assert isinstance(self._engine, PausingEngine)
+        return SyncNorms(self._context.module, self._engine, bool(self._job.config.ranks.sync_batchnorm))
 
     async def _run_round(self) -> None:
         self._job.collective.begin(self.progress.epoch, self.model.state)
         if not self._norms:
             await super()._run_round()
             return
-        self._step_group.workers = self._workers
         with self._norms.synchronize():
             await super()._run_round()
 
     async def _compute(self) -> ComputeResult:
         result = await self._compute_batches()
-        if self._norms:
-            await self._step_group.finish(self._workers)
+        if isinstance(self._engine, PausingEngine):
+            await self._engine.end_round()
         return result
 
     def _after_batch(self, samples: int) -> None:

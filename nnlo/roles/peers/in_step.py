@@ -19,7 +19,8 @@ from nnlo.errors import TrainingError
 from nnlo.optim.closure import ClosureOptimizer
 from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.roles.compute.engine import ComputeResult
-from nnlo.roles.compute.step_engines import PausingEngine, RepeatingEngine
+from nnlo.roles.compute.pausing_engine import PausingEngine
+from nnlo.roles.compute.repeating_engine import RepeatingEngine
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.reducers import Exchange, Sum, wait_for

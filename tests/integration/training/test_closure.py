@@ -14,7 +14,7 @@ from nnlo.comm.costs import Fault, FaultInjected, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.experiments.results import RunResult, add_running_totals, with_evaluations
-from nnlo.roles.compute import step_engines
+from nnlo.roles.compute import repeating_engine
 from tests.support.closures import WOLFE, Sam, Shards, X, Y, assert_same, fit, plain_loop
 from tests.support.driving import write_h5
 
@@ -60,7 +60,7 @@ def test_small_batches_and_a_round_with_nan() -> None:
 
 @pytest.mark.parametrize("kind", ["arrays", "files"])
 def test_what_does_not_stay_in_memory_is_read_again(kind: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(step_engines, "KEPT_BYTES", 0)
+    monkeypatch.setattr(repeating_engine, "KEPT_BYTES", 0)
     if kind == "files":
         write_h5(str(tmp_path / "all.h5"), features=X.numpy(), labels=Y.numpy())
         weights, _ = fit(1, tmp_path / "all.h5", shuffle_buffer=256)

@@ -1,0 +1,217 @@
+"""Decides whether the loss gets the rows of the global batch, and warns of a loss that needs them and gets a part."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from functools import partial
+
+import torch
+from torch import nn
+
+from nnlo.adapter import adapter_of
+from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.base import Transport
+from nnlo.compatibility import AVERAGING, SUMMED_LOSS
+from nnlo.data.base import Data
+from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.plan import TrainingDataPlan
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG
+from nnlo.manager.facts import check_facts
+from nnlo.manager.setup.loss_trial import LossFindings, observe_joining, observe_mean
+from nnlo.manager.setup.probe import StepFacts, repeat_samples
+from nnlo.model.gathered_loss import LossRule
+from nnlo.model.manual.trial import TrialStep
+from nnlo.model.reductions import Reduction
+from nnlo.roles.plan import ExchangePlan, StepKind
+from nnlo.training.job import Job
+
+#: The outputs of a global batch are gathered up to this size, also for a loss that the trial takes for a mean.
+_CHEAP_BYTES = 1 << 20
+#: Above this size, they are gathered only if the user asks for it.
+_MOST_BYTES = 256 << 20
+
+_GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, labels))"
+_GATHER_LOSS = "--gather-loss (gather_loss=True)"
+
+
+async def choose_loss_rule(
+    transport: Transport, job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts | None
+) -> Job:
+    """The job with its `loss_rule`. Every rank calls this.
+
+    Args:
+        transport: All ranks of the job.
+        job: The job, with its adapted step.
+        module: This rank's model.
+        data: This rank's training data.
+        facts: What this rank has found of the training step; None if it does not train.
+
+    Raises:
+        OptionsError: On every rank, if the loss cannot get the samples that it needs.
+    """
+    if not (_averages(job) or job.step_batches > 1 or job.data.is_full_batch):
+        return job
+    own = facts and [asdict(facts), asdict(_try_loss(job, module, data, facts))]
+    gathered = [entry for entry in await all_gather_object(transport, own) if entry]
+    steps = [StepFacts(**step) for step, _ in gathered]
+    findings = [LossFindings(**found) for _, found in gathered]
+    rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
+    return replace(job, loss_rule=rule)
+
+
+def count_global_batch(job: Job, data: TrainingDataPlan) -> int:
+    """The samples of a full batch, before it is cut into parts or pieces."""
+    return data.samples if job.data.is_full_batch else min(data.generated_size or job.data.batch_size, data.samples)
+
+
+def _can_defer(job: Job, facts: StepFacts) -> bool:
+    """Whether nnlo computes the loss from outputs and labels."""
+    return not facts.gives_loss or job.loss.step.reduction is not None
+
+
+def _may_gather(job: Job, facts: StepFacts) -> bool:
+    """Whether the loss gets a part of a batch whose other rows nnlo could give it, and may need them."""
+    is_split = job.splits_batches and job.batch_parts > 1
+    has_pieces = job.data.is_full_batch and _can_merge_pieces(job)
+    is_cut = has_pieces if job.data.is_full_batch else is_split
+    return is_cut and _can_defer(job, facts) and job.loss.reduction is not Reduction.MEAN
+
+
+def _can_merge_pieces(job: Job) -> bool:
+    """Whether `--batch all` can be read as one batch, of which each worker takes a part."""
+    has_own_samples = job.data_split is not None and job.data_split.name != "shared"
+    return not (job.data.makes_batches or has_own_samples or job.topology.processes > 1)
+
+
+def _try_loss(job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
+    if _may_gather(job, facts):
+        assert data.sample is not None
+        whole = repeat_samples(data.sample, module, count_global_batch(job, data)) if facts.failure_on_part else None
+        return observe_joining(job, module, data, whole)
+    is_known_mean = _can_defer(job, facts) and job.loss.reduction is Reduction.MEAN
+    # A model's loss with an unknown weight has its own warning.
+    if is_known_mean or isinstance(job.loss.step.training, TrialStep) or not facts.is_weight_known:
+        return LossFindings()
+    return observe_mean(job, module, data)
+
+
+def _decide(
+    job: Job, data: TrainingDataPlan, steps: Sequence[StepFacts], findings: Sequence[LossFindings], warns: bool
+) -> LossRule:
+    wanted = job.config.ranks.gather_loss
+    calls_gather = any(step.calls_gather for step in steps)
+    is_no_mean = any(found.is_mean is False for found in findings)
+    rule = LossRule(calls_gather=calls_gather and (job.batch_parts > 1 or job.data.is_full_batch))
+    gathers_itself = any(found.gathers_itself for found in findings)
+    cure = f"give --split-batches, and in a step {_GATHER_IN_STEP}"
+    if job.splits_batches or job.data.is_full_batch:
+        cure = f"give a step, and {_GATHER_IN_STEP}"
+    if not all(_may_gather(job, step) for step in steps) or gathers_itself:
+        if wanted and not calls_gather:
+            _check_idle_option(job, steps[0], warns)
+    elif reason := _find_reason_to_stay_local(job, data, findings):
+        rule = replace(rule, summary=f"the loss gets each {'piece' if job.data.is_full_batch else 'part'}: {reason}")
+        if not any(found.obstacle for found in findings):
+            cure = f"give {_GATHER_LOSS}"
+    else:
+        most_bytes = math.inf if wanted else 2 * _MOST_BYTES  # with the labels
+        is_mean = all(found.is_mean for found in findings)
+        rule = LossRule(most_bytes, bool(wanted), is_mean, calls_gather, "the loss gets the global batch")
+    if rule.calls_gather and (job.topology.processes > 1 or (job.data.is_full_batch and not _can_merge_pieces(job))):
+        raise OptionsError(
+            "nnlo.gather() cannot join the parts of --n-processes, or the pieces of --batch all from a stream or with "
+            "--data-split: give --split-batches and a batch size"
+        )
+    sees_batch = rule.gathers or (rule.calls_gather and (gathers_itself or not _can_defer(job, steps[0])))
+    if not sees_batch and (failure := next((step.failure_on_part for step in steps if step.failure_on_part), "")):
+        raise OptionsError(failure)
+    if job.step_batches > 1 and not job.data.is_full_batch:
+        sees_batch = False
+    if not sees_batch:
+        check_facts(job, {SUMMED_LOSS: _is_refused_sum(job), AVERAGING: _averages(job), "loss": job.loss.name})
+    if warns and is_no_mean and not sees_batch:
+        LOG.warning(
+            "the loss is not a mean over samples, so nnlo trains the mean of the batches' losses, not the loss of the "
+            "global batch: %s; for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead",
+            "drop --sync-every, and raise the batch size" if job.algorithm.sync_every > 1 else cure,
+        )
+    return rule
+
+
+def _find_reason_to_stay_local(job: Job, data: TrainingDataPlan, findings: Sequence[LossFindings]) -> str:
+    """Empty if the loss is to be gathered. Raises OptionsError if the user asks for that, and it cannot be done."""
+    wanted = job.config.ranks.gather_loss
+    obstacle = next((found.obstacle for found in findings if found.obstacle), "")
+    if wanted and obstacle:
+        raise OptionsError(f"--gather-loss: loss '{job.loss.name}': {obstacle}: give a step that calls nnlo.gather()")
+    if wanted is not None:
+        return "" if wanted else "as asked for"
+    if job.keeps_local_loss:
+        return "as in the run that this one continues"
+    if reason := obstacle or next((found.doubt for found in findings if found.doubt), ""):
+        return reason
+    samples = count_global_batch(job, data)
+    nbytes = samples * max(found.output_bytes for found in findings)
+    if nbytes > _MOST_BYTES:
+        return f"the outputs of a batch have {nbytes / 2**20:,.0f} MiB"
+    if job.data.is_full_batch:  # pieces are there to bound the activations, which the inputs tell more about
+        nbytes += samples * max(found.input_bytes for found in findings)
+    return "it is a mean over samples" if nbytes > _CHEAP_BYTES and all(found.is_mean for found in findings) else ""
+
+
+def _check_idle_option(job: Job, facts: StepFacts, warns: bool) -> None:
+    """Refuse `--gather-loss` for a loss that nnlo cannot gather, and warn if the loss does not need it."""
+    if not _can_defer(job, facts):
+        raise OptionsError(f"--gather-loss: the step or the model computes the loss: drop it, and {_GATHER_IN_STEP}")
+    if job.data.is_full_batch and not _can_merge_pieces(job):
+        raise OptionsError("--gather-loss cannot join the pieces of --batch all for these data: give a batch size")
+    if warns and job.loss.reduction is Reduction.MEAN:
+        LOG.warning("--gather-loss has no effect, since loss '%s' is a mean over samples: drop it", job.loss.name)
+
+
+def _is_refused_sum(job: Job) -> bool:
+    """Releases have accepted a sum that is given as module:callable."""
+    return job.loss.reduction is Reduction.SUM and ":" not in job.loss.name
+
+
+def _averages(job: Job) -> bool:
+    return job.round_batches > 1 or job.batch_parts > 1
+
+
+def with_one_batch(job: Job, samples: int) -> Job:
+    """The job whose `--batch all` reads up to so many samples as one batch, in their order, instead of in pieces."""
+
+    def enlarge(data: Data) -> Data:
+        data = copy.copy(data)
+        data.batch_size = samples
+        if isinstance(data, DatasetData):
+            data.shuffles = False
+        return data
+
+    data = enlarge(job.data)
+    if job.val_data is job.data:
+        return replace(job, data=data, val_data=data)
+    is_in_pieces = job.val_data.is_full_batch and not job.val_data.makes_batches
+    return replace(job, data=data, val_data=enlarge(job.val_data) if is_in_pieces else job.val_data)
+
+
+def plan_gathers(job: Job, plan: ExchangePlan, module: nn.Module) -> ExchangePlan:
+    """The plan for a step that calls `nnlo.gather`. Raises OptionsError if the step cannot pause for that."""
+    if not job.loss_rule.calls_gather or job.batch_parts == 1:
+        return plan
+    shares_model = any(map(adapter_of(module).shares_model, job.built_modules.values()))
+    obstacles = {
+        "give --amp bf16 instead of fp16": job.amp is torch.float16,
+        "compute in bfloat16, which needs no loss scale": job.loss.step.loss_scale is not None,
+        "choose an optimizer that needs no closure, or give a loss in the place of the step": (
+            plan.step is StepKind.CLOSURE
+        ),
+        "start the workers of a Keras model with mpirun": shares_model,
+    }
+    if fixes := [fix for fix, applies in obstacles.items() if applies]:
+        raise OptionsError(f"nnlo.gather() cannot wait for the other workers in this step: {'; '.join(fixes)}")
+    return replace(plan, calls_gather=True, bucket_bytes=0)  # a worker without samples knows no order of both

@@ -1,0 +1,272 @@
+"""Tries a loss on parts of a first batch: whether it is a mean over samples, and whether it takes their joined rows."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.data.loader import Batch, take_samples
+from nnlo.data.plan import ProbeBatch, TrainingDataPlan
+from nnlo.errors import describe_error
+from nnlo.manager.setup.probe import has_sample_rows
+from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable, preserve_members
+from nnlo.model.checks import run_step
+from nnlo.model.gathered_loss import describe_shapes, join_result, list_loss_rows
+from nnlo.model.inspect.state import preserve_state
+from nnlo.model.inspect.walker import Member
+from nnlo.model.losses import Loss
+from nnlo.model.replica import batch_on_device
+from nnlo.model.step import eval_mode
+from nnlo.model.step_group import GatherCalls
+from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.named import compute_checksum, named_tensors, parameter_dtype
+from nnlo.tensors.rows import Parts, digest_rows, list_rows
+from nnlo.tensors.structure import list_arrays
+from nnlo.training.job import Job
+
+_MOST_SAMPLES = 32
+#: The relative differences that rounding may cause. GPUs compute some float32 products with 10 bits.
+_CPU_TOLERANCE = 1e-4
+_DEVICE_TOLERANCE = 2e-3
+_ABSOLUTE_TOLERANCE = 1e-6
+#: A difference counts if it is this many times that between two runs on the same samples.
+_NOISE_FACTOR = 1000
+
+
+@dataclass(frozen=True)
+class LossFindings:
+    """What a first batch shows of a loss, as plain values. All but `is_mean` are found only for a loss to be gathered.
+
+    Attributes:
+        is_mean: Whether the loss of a batch is the weighted mean over its parts; None if that could not be observed.
+        obstacle: Why the loss cannot be computed from the joined rows of the parts; empty if it can.
+        doubt: Why it may then not be the loss of the whole batch; empty if it is.
+        gathers_itself: Whether the loss calls `nnlo.gather`.
+        input_bytes: The size of a sample.
+        output_bytes: The size of the model's output for a sample.
+    """
+
+    is_mean: bool | None = None
+    obstacle: str = ""
+    doubt: str = ""
+    gathers_itself: bool = False
+    input_bytes: float = 0
+    output_bytes: float = 0
+
+
+class _Outcome(NamedTuple):
+    """The step on some samples.
+
+    Attributes:
+        value: The loss; NaN if it has failed.
+        weight: The weight of the samples in means.
+        rounding: How far rounding may have moved the loss.
+        rows: The tensors that the loss was to be computed from, on the host.
+        output_bytes: The size of the output.
+        failure: The error of the loss, if any.
+        is_comparable: False if the samples have influenced each other, as by statistics that the step updates.
+        gathers_itself: Whether the loss has called `nnlo.gather`.
+    """
+
+    value: float
+    weight: float
+    rounding: float
+    rows: list[Tensor]
+    output_bytes: int
+    failure: str
+    is_comparable: bool
+    gathers_itself: bool
+
+
+class _Split(NamedTuple):
+    """The parts of a batch, and the step on each of them."""
+
+    batches: Sequence[Batch]
+    outcomes: Sequence[_Outcome]
+
+
+def observe_mean(job: Job, module: nn.Module, data: TrainingDataPlan) -> LossFindings:
+    """Try whether the job's loss is a mean over samples."""
+    with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a step may need whole batches
+        trial = _Trial(job, job.loss, module)
+        if trial.is_repeatable and _can_cut(batch := _read_batch(data, parameter_dtype(module))):
+            batch, whole, noise = trial.run_on_few(batch)
+            return LossFindings(_is_mean(whole, trial.run_splits(batch), noise))
+    return LossFindings()
+
+
+def observe_joining(job: Job, module: nn.Module, data: TrainingDataPlan, sample: ProbeBatch | None) -> LossFindings:
+    """Try the job's loss on the joined rows of parts. `sample` is a whole batch, for a loss that fails on less."""
+    trial = _Trial(job, job.loss.with_step(replace(job.loss.step, defers_loss=True)), module)
+    dtype = parameter_dtype(module)
+    batch = sample.to_batch(dtype) if sample else _read_batch(data, dtype)
+    with warnings.catch_warnings(action="ignore"):
+        try:
+            batch, whole, noise = trial.run_on_few(batch)
+            findings = trial.join(batch, whole, noise)
+        except Exception as error:
+            return LossFindings(obstacle=f"its trial fails ({describe_error(error)})")
+    return replace(
+        findings,
+        gathers_itself=whole.gathers_itself,
+        input_bytes=sum(array.nbytes for array in list_arrays([batch.x, batch.y])) / batch.samples,
+        output_bytes=whole.output_bytes / batch.samples,
+    )
+
+
+class _Trial:
+    """Runs the training step in eval mode, and restores what it changes, as far as that can be done.
+
+    Attributes:
+        is_repeatable: Whether all can be restored, and no layer is known to relate the samples to each other.
+    """
+
+    def __init__(self, job: Job, loss: Loss, module: nn.Module) -> None:
+        self._loss = loss
+        self._module = module
+        self._members = list_reachable(job, module)
+        uses_batch = any(map(_always_uses_batch_statistics, module.modules()))
+        self.is_repeatable = _can_restore(self._members, module) and not uses_batch
+
+    def run_on_few(self, batch: Batch) -> tuple[Batch, _Outcome, float]:
+        """The first samples of a batch, or all if the step needs them, with their result of `_run_twice`."""
+        if _can_cut(batch) and batch.samples > _MOST_SAMPLES:
+            with suppress(Exception):
+                few = take_samples(batch, slice(_MOST_SAMPLES))
+                whole, noise = self._run_twice(few)
+                if not whole.failure:
+                    return few, whole, noise
+        return batch, *self._run_twice(batch)
+
+    def _run_twice(self, batch: Batch) -> tuple[_Outcome, float]:
+        """The step on a batch, and the differences that chance may cause; NaN if the loss cannot be compared."""
+        with preserve_members(self._members, self._module):  # once, so that the user's own generators advance
+            whole, again = (self._compute(batch, seed) for seed in (0, 1))
+        is_comparable = self.is_repeatable and whole.is_comparable
+        return whole, _NOISE_FACTOR * abs(whole.value - again.value) if is_comparable else math.nan
+
+    def run_splits(self, batch: Batch) -> list[_Split]:
+        """The step on the parts of the batch, for one or two ways to cut it."""
+        size = batch.samples
+        cuts = [size // 3, size // 2] if size >= 6 else [size // 2]  # halves may have equal numbers of masked labels
+        pairs = [(take_samples(batch, slice(cut)), take_samples(batch, slice(cut, size))) for cut in cuts]
+        return [_Split(pair, [self._run(part) for part in pair]) for pair in pairs]
+
+    def join(self, batch: Batch, whole: _Outcome, noise: float) -> LossFindings:
+        """Do what the workers would do with the parts of the batch, and compare with `whole`."""
+        splits = []
+        if _can_cut(batch):
+            with suppress(Exception):  # the model may need more samples
+                splits = self.run_splits(batch)
+        is_mean = _is_mean(whole, splits, noise) if splits else None
+        split = splits[0] if splits else _Split([batch, batch], [whole, whole])
+        if not _can_join(whole, split, batch.samples):
+            shapes = describe_shapes(whole.rows)
+            return LossFindings(is_mean, f"the tensors of {batch.samples} samples cannot be joined by rows: {shapes}")
+        rows = [outcome.rows for outcome in split.outcomes]
+        weights = [outcome.weight for outcome in split.outcomes]
+        joined = [self._run(part, Parts(rows, own, weights)) for own, part in enumerate(split.batches)]
+        if failure := joined[0].failure or joined[1].failure:
+            return LossFindings(is_mean, f"it fails on joined rows ({failure})")
+        if not splits:
+            return LossFindings()
+        if _differs(whole.value, joined, noise):
+            return LossFindings(is_mean, doubt="joined rows do not give the loss of the whole batch")
+        if _differs(joined[0].value, joined[1:]):
+            return LossFindings(is_mean, doubt="" if is_mean is False else "it reads more than the outputs and labels")
+        # No noise of the model enters this comparison. A part whose loss fails, or is NaN, does not pass it.
+        is_same = abs(_average(split.outcomes) - joined[0].value) <= joined[0].rounding
+        return LossFindings(is_same and is_mean is not False)
+
+    def _run(self, batch: Batch, parts: Parts | None = None) -> _Outcome:
+        with preserve_members(self._members, self._module):
+            return self._compute(batch, 0, parts)
+
+    def _compute(self, batch: Batch, seed: int, parts: Parts | None = None) -> _Outcome:
+        module = self._module
+        with isolated_rng(seed), preserve_state(module), eval_mode(module):
+            buffers = _checksum_statistics(module)
+            with GatherCalls() as in_step:
+                result = run_step(module, *batch_on_device(batch, module), self._loss)
+            rows = [] if result.loss is not None else list_loss_rows(result)
+            rows = [tensor.detach().to("cpu", copy=True) for tensor in rows]
+            failure = ""
+            try:
+                with GatherCalls() as in_loss, isolated_rng(seed):
+                    loss = self._loss.of(join_result(self._loss, result, parts) if parts else result).detach()
+            except Exception as error:
+                loss = torch.tensor(math.nan)
+                failure = describe_error(error)
+            is_comparable = buffers == _checksum_statistics(module) and not in_step.count
+        value = float(loss.cpu())
+        tensors = [loss, *module.parameters(), *list_arrays(result.output)]
+        dtypes = {tensor.dtype for tensor in tensors if torch.is_tensor(tensor) and tensor.is_floating_point()}
+        epsilon = max(torch.finfo(dtype).eps for dtype in dtypes)
+        tolerance = max(4 * epsilon, _CPU_TOLERANCE if loss.is_cpu else _DEVICE_TOLERANCE)
+        weight = batch.samples if result.weight is None else result.weight
+        output_bytes = sum(tensor.nbytes for tensor in list_rows(result.output))
+        rounding = tolerance * abs(value) + _ABSOLUTE_TOLERANCE
+        return _Outcome(value, weight, rounding, rows, output_bytes, failure, is_comparable, in_loss.count > 0)
+
+
+def _can_cut(batch: Batch) -> bool:
+    return batch.samples > 1 and has_sample_rows(batch)
+
+
+def _can_join(whole: _Outcome, split: _Split, samples: int) -> bool:
+    """Whether the rows of the parts make up those of the batch; for an uncut batch, whether they are its samples."""
+    first, second = (outcome.rows for outcome in split.outcomes)
+    if not whole.rows or len({digest_rows(rows) for rows in (whole.rows, first, second)}) > 1:
+        return False
+    if first is second:
+        return all(len(tensor) == samples for tensor in whole.rows)
+    return all(len(one) + len(other) == len(both) for one, other, both in zip(first, second, whole.rows, strict=True))
+
+
+def _is_mean(whole: _Outcome, splits: Sequence[_Split], noise: float) -> bool | None:
+    if math.isnan(noise) or any(outcome.failure for split in splits for outcome in split.outcomes):
+        return None
+    return not any(_differs(whole.value, split.outcomes, noise) for split in splits)
+
+
+def _differs(value: float, parts: Sequence[_Outcome], noise: float = 0.0) -> bool:
+    """Whether a loss is known to differ from the weighted mean over `parts`."""
+    return abs(_average(parts) - value) > noise + max(part.rounding for part in parts)
+
+
+def _average(parts: Sequence[_Outcome]) -> float:
+    return sum(part.value * part.weight for part in parts) / (sum(part.weight for part in parts) or math.nan)
+
+
+def _can_restore(members: Sequence[Member], module: nn.Module) -> bool:
+    registered = set(map(id, named_tensors(module).values()))
+    large = [member.value for member in members if is_large(member.value)]
+    is_saved = all(id(value) in registered or isinstance(value, nn.Parameter) for value in large)
+    return is_saved and not has_iterator(members)
+
+
+def _always_uses_batch_statistics(layer: nn.Module) -> bool:
+    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+    return isinstance(layer, kinds) and not layer.track_running_stats
+
+
+def _read_batch(data: TrainingDataPlan, dtype: torch.dtype) -> Batch:
+    """A first batch. The plan's sample of files has too few rows to show a mask."""
+    assert data.sample is not None
+    source = data.source
+    if source is None or source.data.whole_files:
+        return data.sample.to_batch(dtype)
+    rows = min(source.data.batch_size, source.index.samples, _MOST_SAMPLES)
+    with isolated_rng(0):
+        return ProbeBatch(*source.index.read(source.data, 0, rows)).to_batch(dtype)
+
+
+def _checksum_statistics(module: nn.Module) -> list[int]:
+    return [compute_checksum(buffer) for buffer in module.buffers() if buffer.is_floating_point()]

@@ -1,0 +1,61 @@
+"""How a loss function combines the samples of a batch, as far as its library says so."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from enum import StrEnum
+from functools import partial
+from typing import Any
+
+import torch.nn.functional as F
+from torch import nn
+
+
+class Reduction(StrEnum):
+    """What the loss of a batch is of the losses of its samples."""
+
+    MEAN = "mean"
+    SUM = "sum"
+    UNKNOWN = "unknown"
+
+
+#: torch's losses whose mean has the same number of terms for each sample. Cross entropy depends on the labels.
+_TORCH_MEANS = (
+    nn.BCELoss, nn.BCEWithLogitsLoss, nn.HingeEmbeddingLoss, nn.HuberLoss, nn.KLDivLoss, nn.L1Loss, nn.MSELoss,
+    nn.MultiLabelMarginLoss, nn.MultiLabelSoftMarginLoss, nn.MultiMarginLoss, nn.PoissonNLLLoss, nn.SmoothL1Loss,
+    nn.SoftMarginLoss,
+    F.binary_cross_entropy, F.binary_cross_entropy_with_logits, F.hinge_embedding_loss, F.huber_loss, F.kl_div,
+    F.l1_loss, F.mse_loss, F.multi_margin_loss, F.multilabel_margin_loss, F.multilabel_soft_margin_loss,
+    F.poisson_nll_loss, F.smooth_l1_loss, F.soft_margin_loss,
+)  # fmt: skip
+_MEANS = ("mean", "batchmean", "sum_over_batch_size", "mean_with_sample_weight")
+#: Those of Keras' own losses that relate the samples of a batch to each other.
+_KERAS_BATCH_LOSSES = ("circle", "dice", "tversky")
+
+
+def find_reduction(function: Callable[..., Any]) -> Reduction:
+    """The reduction of a loss of torch or Keras. That of a user's own function or class is never known as a mean."""
+    reduction = getattr(function, "reduction", "mean")
+    if isinstance(function, partial):
+        keywords = dict(function.keywords)
+        if keywords.pop("reduction", "mean") not in _MEANS or keywords.keys() - {"beta", "delta", "pos_weight"}:
+            return Reduction.UNKNOWN
+        function = function.func
+    if reduction == "sum":
+        return Reduction.SUM
+    is_mean = any(function is known or type(function) is known for known in _TORCH_MEANS) or _is_keras_mean(function)
+    return Reduction.MEAN if is_mean and reduction in _MEANS else Reduction.UNKNOWN
+
+
+def combine_reductions(reductions: Iterable[Reduction]) -> Reduction:
+    """The reduction of a sum of losses; one that has a summing term counts as a sum."""
+    found = set(reductions)
+    return next((kind for kind in (Reduction.SUM, Reduction.UNKNOWN) if kind in found), Reduction.MEAN)
+
+
+def _is_keras_mean(function: Any) -> bool:
+    name = getattr(function, "__name__", type(function).__name__)
+    is_built_in = str(getattr(function, "__module__", "")).startswith("keras.")
+    if is_built_in and name == "LossFunctionWrapper":
+        return _is_keras_mean(function.fn)
+    return is_built_in and name.lower() not in _KERAS_BATCH_LOSSES

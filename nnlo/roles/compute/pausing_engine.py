@@ -1,0 +1,169 @@
+"""The engine for steps that need the other workers: manual steps, BatchNorm over all workers, and `nnlo.gather`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from functools import cached_property, partial
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from nnlo.comm.base import CollectiveTransport, Transport
+from nnlo.data.loader import Batch
+from nnlo.errors import TrainingError
+from nnlo.model.gathered_loss import describe_shapes
+from nnlo.model.step_group import stop_nan, with_summed_gradients
+from nnlo.roles.compute.engine import BatchHook, GradientEngine
+from nnlo.roles.compute.loss_joiner import describe_obstacle
+from nnlo.roles.compute.step_calls import GATHER_BACKWARD, WEIGHTS, Obstacle, StepCalls
+from nnlo.roles.compute.step_thread import StepThread
+from nnlo.roles.context import RankContext
+from nnlo.roles.plan import StepKind
+from nnlo.tensors.placement import read_on_host
+from nnlo.tensors.rows import Parts, list_rows, replace_rows
+from nnlo.training.job import Job
+
+T = TypeVar("T")
+
+#: A call has room for the sums of a layer with this many channels, or of the model's widest buffer up to the second.
+_LEAST_CHANNELS = 64
+_MOST_CHANNELS = 4096
+
+
+class PausingEngine(GradientEngine):
+    """Runs the step in a thread that pauses whenever it needs the other workers. It is the `StepGroup` of `fit`.
+
+    Through such calls, a worker's gradient includes what its samples do to the other workers' losses. So it must count
+    in the mean also if the worker's own loss has no weight. The workers therefore share the weight of a batch by their
+    samples, and each scales its loss to make up for that.
+
+    Attributes:
+        step_samples: The number of samples in the batch that is being computed; 0 if it does not count.
+    """
+
+    is_in_step = True
+    step_samples = 0
+
+    def __init__(self, transport: Transport, job: Job, context: RankContext, *arguments: Any) -> None:
+        super().__init__(transport, job, context, *arguments)
+        widths = [len(buffer) for buffer in context.module.buffers() if buffer.dim() == 1]
+        self._room = 1 + 2 * max([_LEAST_CHANNELS, *(width for width in widths if width <= _MOST_CHANNELS)])
+        # A manual step has collectives of its own between the calls, so a worker without samples runs it too.
+        follows = context.plan.step is not StepKind.MANUAL
+        self._follows_batches = follows and job.splits_batches
+        self._follows_rounds = follows and not job.splits_batches
+        self._shared_weight = 0.0
+
+    @cached_property
+    def _thread(self) -> StepThread:
+        return StepThread(device=self._device)
+
+    def connect(self, workers: CollectiveTransport) -> None:
+        super().connect(workers)
+        self._calls = StepCalls(workers, self._rows, self._room)
+
+    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        self.step_samples = batch.samples
+        if batch.samples:
+            await super()._compute_batch(batch, before, after)
+        if self._follows_batches:
+            await self._wait(self._calls.follow)
+
+    async def end_round(self) -> None:
+        """Take part in the calls of workers that have more batches in this round."""
+        if self._follows_rounds:
+            await self._calls.follow()
+
+    async def _run(self, work: Callable[[], T], samples: int) -> T:
+        if samples:
+            await self._transport.compute(lambda: None, samples)  # the time of the step on a virtual clock
+        return await self._thread.run(work)
+
+    async def _gather_rows(self, rows: Sequence[Tensor], weight: float, most_bytes: float) -> Parts | Obstacle | None:
+        return await self._calls.gather(rows, weight, most_bytes)
+
+    async def accompany(self, batch: Batch) -> None:
+        """Run the step on a batch that does not count, in order to make the same calls as the other workers."""
+        self.step_samples = 0
+        self.flat.cast_parameters()
+        await self._thread.run(
+            partial(self._run_step, *self._inputs(batch), torch.zeros_like(self._metric_sums), batch.samples)
+        )
+        self._watchdog.end()
+        self._team_wait_seconds = 0.0
+
+    def wait_for(self, operation: Callable[[], Awaitable[T]], is_device_idle: bool = False) -> T:
+        """Await `operation()` from within the step, and return its result. The wait does not count as computing.
+
+        `is_device_idle` says that the caller has just waited for the device.
+        """
+        if self._staging and not is_device_idle:
+            self._metric_sums.cpu()  # waits for the kernels that are queued, whose time is its own
+        return self._thread.wait_for(partial(self._wait, operation))
+
+    # The weight of a batch.
+
+    def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
+        if self._weight_index is None or not (self._follows_batches or self._follows_rounds):
+            return super()._run_step(x, y, sums, samples)
+        step = self.batch_gradient.step
+        step.weigh = self._share_weight
+        try:
+            loss = super()._run_step(x, y, sums, samples)
+        finally:  # the cycle would hold the engine's memory
+            step.weigh = None
+        sums[self._weight_index].fill_(self._shared_weight)
+        return loss
+
+    def _share_weight(self, loss: Tensor) -> Tensor:
+        weight = self.batch_gradient.step.batch_weight or 0.0
+        own = torch.tensor([weight, self.step_samples], dtype=torch.float64)
+        total_weight, total_samples = self._call(WEIGHTS, own).tolist()
+        self._shared_weight = total_weight * self.step_samples / total_samples
+        if not weight:
+            stop_nan(loss)
+        return loss * (weight and weight / self._shared_weight)
+
+    def _read_weight(self, sums: Tensor) -> float:
+        return self._shared_weight if self._follows_batches or self._follows_rounds else super()._read_weight(sums)
+
+    # What the step calls.
+
+    @property
+    def is_counted(self) -> bool:
+        return bool(self.step_samples)
+
+    def add_up(self, layer: int, vector: Tensor) -> Tensor:
+        return self._call(layer, vector)
+
+    def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
+        return self._add_up_gradients(-layer, vector)
+
+    def _add_up_gradients(self, call: float, vector: Tensor) -> Tensor:
+        """Each worker's gradient is later multiplied by its share of the samples, and so must be this part of it."""
+        return self._call(call, vector * self.step_samples) / (self.step_samples or 1)
+
+    def _call(self, call: float, vector: Tensor) -> Tensor:
+        return self.wait_for(partial(self._calls.add_up, call, vector), is_device_idle=True)
+
+    def _gather(self, value: Any) -> Any:
+        if self._has_whole_batches:
+            return value
+        own = list_rows(value)
+        if not self.is_counted:
+            self._follow_one()
+            return replace_rows(value, with_summed_gradients(own, self._follow_one))
+        on_host = [read_on_host(tensor) for tensor in own]
+        parts = self.wait_for(partial(self._calls.gather, on_host, self.step_samples, math.inf), is_device_idle=True)
+        if isinstance(parts, Obstacle):
+            raise TrainingError(f"nnlo.gather(): {describe_obstacle(parts, describe_shapes(own))}")
+        assert parts is not None
+        rows = with_summed_gradients(parts.join(own), partial(self._add_up_gradients, GATHER_BACKWARD))
+        return replace_rows(value, rows)
+
+    def _follow_one(self, vector: Any = None) -> Any:
+        """Take part in a call with a batch that does not count, whose `vector` stays as it is."""
+        self.wait_for(self._calls.follow_one, is_device_idle=True)
+        return vector

@@ -1,0 +1,345 @@
+"""With split batches, a loss gets the global batch, or else the run is that of a local loss."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import DataLoader
+
+import nnlo
+from nnlo.comm.costs import Costs, Fault, FaultKind
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.errors import OptionsError, TrainingError
+from nnlo.manager.setup import loss_rule
+from tests.support import batch_losses
+from tests.support.batch_losses import LOSSES, SAMPLES, Centred, X, Y, assert_same_model, build, dice, train_plainly
+
+NO_MEAN = "not a mean over samples"
+
+
+def fit(workers, model, data=None, **options):
+    return batch_losses.fit(VirtualWorld(1 + workers), model, data, **options)
+
+
+def mean_loss(output, labels):
+    return F.cross_entropy(output, labels)
+
+
+@pytest.fixture
+def log(caplog):
+    caplog.set_level(logging.INFO, "nnlo")
+    return caplog
+
+
+@pytest.mark.parametrize("name", LOSSES)
+@pytest.mark.parametrize("shares", [[1, 1, 1], [4, 1, 2, 1]])
+def test_a_loss_trains_and_validates_as_in_plain_torch(name, shares, log):
+    loss = LOSSES[name]
+    model, plain = build(), build()
+    last = fit(len(shares), model, loss=loss, batch_shares=shares, val_data=DataLoader(SAMPLES, 11))["epochs"][-1]
+    assert last["loss"] == pytest.approx(train_plainly(plain, loss), abs=1e-9)
+    assert_same_model(model, plain)
+    validation = [loss(plain(x), y).item() for x, y in DataLoader(SAMPLES, 11)]
+    assert last["val_loss"] == pytest.approx(sum(validation) / 3, abs=1e-9)
+    assert "the loss gets the global batch" in log.text
+    assert NO_MEAN not in log.text
+
+
+def hardest(output, labels):
+    return F.cross_entropy(output, labels, reduction="none").topk(8).values.mean()
+
+
+def test_a_loss_may_need_more_samples_than_a_part_has():
+    model, plain = build(), build()
+    loader = DataLoader(SAMPLES, 11)
+    fit(3, model, loader, loss=hardest)
+    train_plainly(plain, hardest, loader)
+    assert_same_model(model, plain)
+    with pytest.raises(OptionsError, match=r"loss 'hardest' with model output .* fails"):
+        fit(3, build(), loader, loss=hardest, gather_loss=False)
+
+
+class WithTemperature(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.body = build()
+        self.temperature = nn.Parameter(torch.tensor(0.5).double())
+
+    def forward(self, x):
+        return {"embedding": self.body(x), "scale": self.temperature.exp(), "cache": None}
+
+
+def test_the_gradient_of_a_scalar_output_is_not_scaled():
+    def loss(output, labels):
+        return batch_losses.contrastive(output["embedding"] * output["scale"], labels)
+
+    model, plain = WithTemperature(), WithTemperature()
+    fit(3, model, loss=loss)
+    train_plainly(plain, loss)
+    assert_same_model(model, plain)
+
+
+OPTIONS = {
+    "buckets": {"bucket_mib": 0.0001},
+    "accumulation": {"sync_every": 3},
+    "closure": {"optimizer": "lbfgs", "optimizer_params": {"max_iter": 2}},
+    "metric": {"metrics": [dice]},
+    "BatchNorm": {"sync_batchnorm": True},
+}
+
+
+@pytest.mark.parametrize("name", OPTIONS)
+def test_options_mean_what_they_do_for_one_worker(name):
+    models = [build(nn.BatchNorm1d if name == "BatchNorm" else nn.Identity) for _ in range(2)]
+    one, many = (fit(count, model, loss=dice, **OPTIONS[name]) for count, model in zip((1, 4), models, strict=True))
+    assert_same_model(*models)
+    for key in ("loss", "dice") if name == "metric" else ("loss",):
+        assert many["epochs"][-1][key] == pytest.approx(one["epochs"][-1][key], abs=1e-9)
+
+
+def test_a_step_that_fp16_repeats_needs_no_other_worker():
+    models = [build().float() for _ in range(2)]
+    loader = DataLoader([(x.float(), y) for x, y in SAMPLES], 10)
+    for workers, model in zip((1, 3), models, strict=True):
+        fit(workers, model, loader, loss=LOSSES["sum"], amp="fp16", lr=0.01)
+    torch.testing.assert_close(*(model.state_dict() for model in models), rtol=0, atol=2e-3)
+    assert torch.dist(models[1][0].weight, build()[0].weight.float()) > 0.05
+
+
+@pytest.mark.parametrize("layer", [nn.Identity, Centred])
+def test_the_others_go_on_exactly_without_a_lost_worker(layer):
+    model, plain = build(layer), build(layer)
+    world = VirtualWorld(4, costs=Costs(compute=1e-3, notice=0.02), faults=[Fault(2, 2, FaultKind.DIE)])
+    assert len(batch_losses.fit(world, model, loss=dice)["lost"]) == 1
+    train_plainly(plain, dice)
+    assert_same_model(model, plain)
+
+
+@pytest.mark.parametrize(
+    ("loss", "gathers"),
+    [
+        ("sparse_categorical_crossentropy", False),
+        (nn.CrossEntropyLoss(batch_losses.CLASS_WEIGHTS), False),
+        (nn.MultiMarginLoss(p=2), False),
+        (F.multi_margin_loss, False),
+        (dice, True),
+    ],
+)
+def test_only_a_loss_that_is_no_known_mean_costs_a_collective(loss, gathers, monkeypatch):
+    calls = []
+    original = VirtualTransport.all_gather
+
+    def all_gather(transport, local, table):
+        calls.append(local.dtype)
+        return original(transport, local, table)
+
+    monkeypatch.setattr(VirtualTransport, "all_gather", all_gather)
+    fit(2, build(), loss=loss)
+    assert calls.count(torch.uint8) == 2 * (8 + 1) * gathers  # the first message is too short for the rows
+
+
+class WithSum(nn.Sequential):
+    def forward(self, x):
+        output = super().forward(x)
+        return output, output.square().sum()
+
+
+class TimeFirst(nn.Sequential):
+    def forward(self, x):
+        return torch.stack([super().forward(x), super().forward(-x)])
+
+
+LOCAL = {
+    "a sum over the part": (WithSum, lambda out, y: mean_loss(out[0], y) + out[1] / len(y), "do not give the loss"),
+    "time first": (TimeFirst, lambda out, y: mean_loss(out[-1], y), "cannot be joined by rows"),
+}
+
+
+@pytest.mark.parametrize("name", LOCAL)
+def test_a_mean_that_joined_rows_would_change_stays_local(name, log):
+    kind, loss, reason = LOCAL[name]
+    model, plain = kind(*build()), kind(*build())
+    fit(3, model, loss=loss)
+    train_plainly(plain, loss)
+    assert_same_model(model, plain)
+    assert "the loss gets each part" in log.text
+    assert reason in log.text
+    assert NO_MEAN not in log.text
+
+
+@pytest.mark.parametrize(
+    ("loss", "limit", "options", "sizes", "is_warned"),
+    [
+        (mean_loss, "_CHEAP_BYTES", {}, {3, 4}, False),
+        (mean_loss, "_CHEAP_BYTES", {"gather_loss": True}, {11}, False),
+        (dice, "_CHEAP_BYTES", {}, {11}, False),
+        (dice, "_MOST_BYTES", {}, {3, 4}, True),
+        (dice, "_MOST_BYTES", {"gather_loss": True}, {11}, False),
+        (dice, None, {"gather_loss": False}, {3, 4}, True),
+    ],
+)
+def test_sizes_and_the_option_decide(loss, limit, options, sizes, is_warned, monkeypatch, log):
+    seen = set()
+
+    def observed(output, labels):
+        if nnlo.get_worker_info().epoch:
+            seen.add(len(output))
+        return loss(output, labels)
+
+    if limit:
+        monkeypatch.setattr(loss_rule, limit, 11 * 3 * 8 - 1)
+    fit(3, build(), DataLoader(SAMPLES, 11), loss=observed, **options)
+    assert seen == sizes
+    assert log.text.count(NO_MEAN) == log.text.count("give gather_loss=True") == is_warned
+
+
+def local_step(model, batch):
+    return dice(model(batch[0]), batch[1])
+
+
+@pytest.mark.parametrize(
+    ("model", "options", "text"),
+    [
+        (build, {"step": local_step, "gather_loss": True}, "the step or the model computes the loss"),
+        (lambda: TimeFirst(*build()), {"loss": LOCAL["time first"][1], "gather_loss": True}, "cannot be joined"),
+        (build, {"loss": LOSSES["sum"], "gather_loss": False}, "is a sum"),
+        (build, {"loss": LOSSES["sum"], "sync_every": 2}, "is a sum"),
+        (lambda: build(Centred), {"optimizer": "lbfgs"}, "choose an optimizer that needs no closure"),
+        (lambda: build(Centred), {"split_batches": False, "n_processes": 3}, "cannot join the parts of `n_processes`"),
+    ],
+)
+def test_what_cannot_be_kept_is_refused(model, options, text):
+    with pytest.raises(OptionsError, match=text):
+        fit(3, model(), **options)
+
+
+def pad(samples):
+    """Each sample is repeated as often as its label says; the rest is masked."""
+    x = nn.utils.rnn.pad_sequence([x.expand(1 + y, 4) for x, y in samples], batch_first=True)
+    return x, nn.utils.rnn.pad_sequence([y.expand(1 + y) for _, y in samples], batch_first=True, padding_value=-100)
+
+
+def sequence_mean(output, labels):
+    return F.cross_entropy(output.movedim(2, 1), labels, reduction="none").sum(1).mean()
+
+
+def test_parts_that_are_padded_differently_keep_a_mean_right_and_name_the_cure(log):
+    loader = DataLoader(SAMPLES, 8, collate_fn=pad)
+    model, plain = build(), build()
+    fit(3, model, loader, loss=sequence_mean)
+    train_plainly(plain, sequence_mean, loader)
+    assert_same_model(model, plain)
+    assert "collate" not in log.text
+    fit(3, build(), loader, loss=lambda output, labels: sequence_mean(output, labels).square())
+    assert log.text.count("give collate_whole=True") == 1
+    with pytest.raises(TrainingError, match=r"`gather_loss`: .* give collate_whole=True"):
+        fit(3, build(), loader, loss=sequence_mean, gather_loss=True)
+    with pytest.raises(TrainingError, match=r"nnlo.gather\(\): .* give collate_whole=True"):
+        fit(3, build(), loader, step=lambda model, batch: sequence_mean(*nnlo.gather((model(batch[0]), batch[1]))))
+
+
+@pytest.mark.parametrize(("workers", "splits"), [(1, False), (3, False), (3, True)])
+@pytest.mark.parametrize("way", ["loss", "step"])
+def test_the_full_batch_is_not_cut_into_pieces(workers, splits, way):
+    x, y = X.repeat(10, 1) * torch.linspace(1, 2, 330)[:, None], Y.repeat(10)
+    loss = LOSSES["cox"]
+    options = {"loss": loss} if way == "loss" else {"step": lambda net, xy: loss(*nnlo.gather((net(xy[0]), xy[1])))}
+    model, plain = build(), build()
+    history = fit(
+        workers, model, (x, y), val_data=(x, y), batch="all", mode="allreduce", split_batches=splits, **options
+    )
+    train_plainly(plain, loss, DataLoader(list(zip(x, y, strict=True)), 330))
+    assert_same_model(model, plain)
+    assert history["epochs"][-1]["val_loss"] == pytest.approx(loss(plain(x), y).item(), abs=1e-9)
+
+
+# nnlo.gather.
+
+
+def gathering_step(model, batch):
+    output, labels = nnlo.gather((model(batch[0]), batch[1]))
+    return {"loss": dice(output, labels), "rows": len(output)}
+
+
+def gathering_manual_step(model, batch, optimizers):
+    loss = gathering_step(model, batch)["loss"]
+    optimizers.zero_grad()
+    loss.backward()
+    optimizers.step()
+    return loss
+
+
+WAYS = {
+    "step": (nn.Identity, {"step": gathering_step}),
+    "loss": (nn.Identity, {"loss": lambda output, labels: dice(*nnlo.gather((output, labels)))}),
+    "forward": (Centred, {"loss": dice}),
+    "manual": (
+        Centred,
+        {"step": gathering_manual_step, "optimizer": lambda net: torch.optim.SGD(net.parameters(), 0.05), "lr": None},
+    ),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_gather_gives_the_global_batch(way, log):
+    layer, options = WAYS[way]
+    model, plain = build(layer), build(layer)
+    last = fit(3, model, batch_shares=[1, 2, 1], **options)["epochs"][-1]
+    assert last["loss"] == pytest.approx(train_plainly(plain, dice), abs=1e-9)
+    assert_same_model(model, plain)
+    assert NO_MEAN not in log.text
+
+
+def test_gather_returns_its_argument_where_a_rank_has_the_whole_batch():
+    assert nnlo.gather(X) is X
+    last = fit(3, build(), step=gathering_step, split_batches=False, val_data=DataLoader(SAMPLES, 11))["epochs"][-1]
+    assert last["rows"] == pytest.approx((30 * 10 + 3 * 3) / 33)
+    assert last["val_rows"] == 11
+
+
+def test_a_gradient_penalty_passes_through_gather():
+    def step(model, batch):
+        x = batch[0].requires_grad_()
+        (slopes,) = torch.autograd.grad(model(x).sum(), x, create_graph=True)
+        return slopes.square().mean()
+
+    models = [build(Centred) for _ in range(2)]
+    for workers, model in zip((1, 2), models, strict=True):
+        fit(workers, model, DataLoader(SAMPLES[:32], 8), step=step)
+    assert_same_model(*models)
+
+
+def masked_step(model, batch):
+    mask = batch[1] >= 0
+    losses = F.cross_entropy(model(batch[0]), batch[1], reduction="none")
+    return {"loss": losses.sum() / mask.sum(), "samples": mask.sum()}
+
+
+@pytest.mark.parametrize("layer", [Centred, nn.SyncBatchNorm])
+@pytest.mark.parametrize("options", [{"loss": nn.CrossEntropyLoss()}, {"step": masked_step}])
+def test_samples_without_a_counted_label_still_reach_the_other_parts(layer, options):
+    rows = [(x, y if row % 10 < 3 else y * 0 - 100) for row, (x, y) in enumerate(SAMPLES)]
+    model, plain = build(layer), build(layer)
+    fit(3, model, DataLoader(rows, 10), **options)
+    train_plainly(plain, mean_loss, DataLoader(rows, 10))
+    assert_same_model(model, plain)
+
+
+@pytest.mark.parametrize(
+    ("gathers", "text"),
+    [(lambda info: info.epoch, "call it in every step"), (lambda info: 1 + info.id, "calls of nnlo.gather")],
+)
+def test_calls_that_cannot_be_matched_end_the_run(gathers, text):
+    def step(model, batch):
+        output = model(batch[0])
+        for _ in range(gathers(nnlo.get_worker_info())):
+            output = output + nnlo.gather(output).mean()
+        return mean_loss(output, batch[1])
+
+    with pytest.raises(TrainingError, match=text):
+        fit(2, build(), step=step)
