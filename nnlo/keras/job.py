@@ -26,7 +26,7 @@ from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.label_weights import BALANCED, Weighting
 from nnlo.model.metrics import ClassificationMetric, CustomMetric, ObjectMetric
-from nnlo.model.reductions import Reduction, combine_reductions, find_reduction
+from nnlo.model.reductions import LossReduction, combine_reductions, find_reduction
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode
 from nnlo.optim.spec import MODEL_OPTIMIZER
@@ -170,7 +170,7 @@ def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     return loss, keras.metrics.MeanMetricWrapper(_accuracy, threshold=0.0 if getattr(first, "from_logits", 0) else 0.5)
 
 
-def _find_compiled_reduction(model: Any) -> Reduction:
+def _find_compiled_reduction(model: Any) -> LossReduction:
     keras = import_keras()
     losses = [loss for loss in keras.tree.flatten(model.loss) if loss is not None]
     return combine_reductions(find_reduction(_resolve_loss(loss)) for loss in losses)

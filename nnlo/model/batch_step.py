@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from nnlo.errors import OptionsError
 from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.inputs import forward, split_labels
-from nnlo.model.reductions import Reduction
+from nnlo.model.reductions import LossReduction
 from nnlo.model.tracker import MetricTracker
 from nnlo.tensors.placement import read_on_host
 from nnlo.tensors.structure import get_entry
@@ -111,7 +111,7 @@ class BatchStep:
     classes: int = 0
     tracker: MetricTracker | None = None
     loss_scale: float | None = None
-    reduction: Reduction | None = None
+    reduction: LossReduction | None = None
     defers_loss: bool = False
 
     def __post_init__(self) -> None:

@@ -31,7 +31,7 @@ from nnlo.model.labels import (
     pair_outputs,
 )
 from nnlo.model.metric_sums import weighted_sum_names
-from nnlo.model.reductions import Reduction, find_reduction
+from nnlo.model.reductions import LossReduction, find_reduction
 from nnlo.model.user_code import load_function, user_code
 from nnlo.registry import Registry, closest_names
 
@@ -90,12 +90,12 @@ class Loss:
         return self.step.weight is not BatchWeight.SAMPLES
 
     @property
-    def reduction(self) -> Reduction:
+    def reduction(self) -> LossReduction:
         """What is known of how the function, or a loss that the step can defer, combines the samples."""
         if self.step.reduction:
             return self.step.reduction
         if self.labels is not None:
-            return Reduction.MEAN
+            return LossReduction.MEAN
         return find_reduction(self.function.function if isinstance(self.function, _KerasLoss) else self.function)
 
     def of(self, result: StepResult) -> Tensor:

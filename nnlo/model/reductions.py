@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import nn
 
 
-class Reduction(StrEnum):
+class LossReduction(StrEnum):
     """What the loss of a batch is of the losses of its samples."""
 
     MEAN = "mean"
@@ -33,24 +33,24 @@ _MEANS = ("mean", "batchmean", "sum_over_batch_size", "mean_with_sample_weight")
 _KERAS_BATCH_LOSSES = ("circle", "dice", "tversky")
 
 
-def find_reduction(function: Callable[..., Any]) -> Reduction:
+def find_reduction(function: Callable[..., Any]) -> LossReduction:
     """The reduction of a loss of torch or Keras. That of a user's own function or class is never known as a mean."""
     reduction = getattr(function, "reduction", "mean")
     if isinstance(function, partial):
         keywords = dict(function.keywords)
         if keywords.pop("reduction", "mean") not in _MEANS or keywords.keys() - {"beta", "delta", "pos_weight"}:
-            return Reduction.UNKNOWN
+            return LossReduction.UNKNOWN
         function = function.func
     if reduction == "sum":
-        return Reduction.SUM
+        return LossReduction.SUM
     is_mean = any(function is known or type(function) is known for known in _TORCH_MEANS) or _is_keras_mean(function)
-    return Reduction.MEAN if is_mean and reduction in _MEANS else Reduction.UNKNOWN
+    return LossReduction.MEAN if is_mean and reduction in _MEANS else LossReduction.UNKNOWN
 
 
-def combine_reductions(reductions: Iterable[Reduction]) -> Reduction:
+def combine_reductions(reductions: Iterable[LossReduction]) -> LossReduction:
     """The reduction of a sum of losses; one that has a summing term counts as a sum."""
     found = set(reductions)
-    return next((kind for kind in (Reduction.SUM, Reduction.UNKNOWN) if kind in found), Reduction.MEAN)
+    return next((kind for kind in (LossReduction.SUM, LossReduction.UNKNOWN) if kind in found), LossReduction.MEAN)
 
 
 def _is_keras_mean(function: Any) -> bool:

@@ -18,7 +18,7 @@ from nnlo.model.labels import Tensors, first_tensor, pair_outputs
 from nnlo.model.losses import Loss, name_torch_loss
 from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.model.metrics import METRICS, ClassificationMetric, CustomMetric, Metric, ObjectMetric
-from nnlo.model.reductions import Reduction
+from nnlo.model.reductions import LossReduction
 from nnlo.tensors.placement import read_on_host, sum_dtype
 
 #: A weighted sum and the total weight that divides it, both float64 scalars.
@@ -49,8 +49,8 @@ class WeightedLoss(Loss, ABC):
         return self.measure(output, target, ())[0]
 
     @property
-    def reduction(self) -> Reduction:
-        return Reduction.MEAN
+    def reduction(self) -> LossReduction:
+        return LossReduction.MEAN
 
     def sum_names(self, metric_names: tuple[str, ...]) -> tuple[str, ...]:
         return weighted_sum_names(metric_names, self._outputs)

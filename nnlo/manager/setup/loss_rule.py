@@ -25,7 +25,7 @@ from nnlo.manager.setup.loss_trial import LossFindings, observe_joining, observe
 from nnlo.manager.setup.probe import StepFacts, repeat_samples
 from nnlo.model.gathered_loss import LossRule
 from nnlo.model.manual.trial import TrialStep
-from nnlo.model.reductions import Reduction
+from nnlo.model.reductions import LossReduction
 from nnlo.roles.plan import ExchangePlan, StepKind
 from nnlo.training.job import Job
 
@@ -78,7 +78,7 @@ def _may_gather(job: Job, facts: StepFacts) -> bool:
     is_split = job.splits_batches and job.batch_parts > 1
     has_pieces = job.data.is_full_batch and _can_merge_pieces(job)
     is_cut = has_pieces if job.data.is_full_batch else is_split
-    return is_cut and _can_defer(job, facts) and job.loss.reduction is not Reduction.MEAN
+    return is_cut and _can_defer(job, facts) and job.loss.reduction is not LossReduction.MEAN
 
 
 def _can_merge_pieces(job: Job) -> bool:
@@ -91,8 +91,8 @@ def _try_loss(job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFa
     if _may_gather(job, facts):
         assert data.sample is not None
         whole = repeat_samples(data.sample, module, count_global_batch(job, data)) if facts.failure_on_part else None
-        return observe_joining(job, module, data, whole)
-    is_known_mean = _can_defer(job, facts) and job.loss.reduction is Reduction.MEAN
+        return observe_joining(job, module, data, facts, whole)
+    is_known_mean = _can_defer(job, facts) and job.loss.reduction is LossReduction.MEAN
     # A model's loss with an unknown weight has its own warning.
     if is_known_mean or isinstance(job.loss.step.training, TrialStep) or not facts.is_weight_known:
         return LossFindings()
@@ -169,13 +169,13 @@ def _check_idle_option(job: Job, facts: StepFacts, warns: bool) -> None:
         raise OptionsError(f"--gather-loss: the step or the model computes the loss: drop it, and {_GATHER_IN_STEP}")
     if job.data.is_full_batch and not _can_merge_pieces(job):
         raise OptionsError("--gather-loss cannot join the pieces of --batch all for these data: give a batch size")
-    if warns and job.loss.reduction is Reduction.MEAN:
+    if warns and job.loss.reduction is LossReduction.MEAN:
         LOG.warning("--gather-loss has no effect, since loss '%s' is a mean over samples: drop it", job.loss.name)
 
 
 def _is_refused_sum(job: Job) -> bool:
     """Releases have accepted a sum that is given as module:callable."""
-    return job.loss.reduction is Reduction.SUM and ":" not in job.loss.name
+    return job.loss.reduction is LossReduction.SUM and ":" not in job.loss.name
 
 
 def _averages(job: Job) -> bool:

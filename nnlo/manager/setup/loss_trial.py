@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.errors import describe_error
-from nnlo.manager.setup.probe import has_sample_rows
+from nnlo.manager.setup.probe import StepFacts, has_sample_rows
 from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable, preserve_members
 from nnlo.model.checks import run_step
 from nnlo.model.gathered_loss import describe_shapes, join_result, list_loss_rows
@@ -61,7 +61,7 @@ class LossFindings:
     output_bytes: float = 0
 
 
-class _Outcome(NamedTuple):
+class _BatchLoss(NamedTuple):
     """The step on some samples.
 
     Attributes:
@@ -89,22 +89,27 @@ class _Split(NamedTuple):
     """The parts of a batch, and the step on each of them."""
 
     batches: Sequence[Batch]
-    outcomes: Sequence[_Outcome]
+    outcomes: Sequence[_BatchLoss]
 
 
 def observe_mean(job: Job, module: nn.Module, data: TrainingDataPlan) -> LossFindings:
     """Try whether the job's loss is a mean over samples."""
     with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a step may need whole batches
-        trial = _Trial(job, job.loss, module)
-        if trial.is_repeatable and _can_cut(batch := _read_batch(data, parameter_dtype(module))):
+        trial = _LossTrial(job, job.loss, module)
+        if trial.can_restore and _can_cut(batch := _read_batch(data, parameter_dtype(module))):
             batch, whole, noise = trial.run_on_few(batch)
             return LossFindings(_is_mean(whole, trial.run_splits(batch), noise))
     return LossFindings()
 
 
-def observe_joining(job: Job, module: nn.Module, data: TrainingDataPlan, sample: ProbeBatch | None) -> LossFindings:
+def observe_joining(
+    job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts, sample: ProbeBatch | None
+) -> LossFindings:
     """Try the job's loss on the joined rows of parts. `sample` is a whole batch, for a loss that fails on less."""
-    trial = _Trial(job, job.loss.with_step(replace(job.loss.step, defers_loss=True)), module)
+    trial = _LossTrial(job, job.loss.with_step(replace(job.loss.step, defers_loss=True)), module)
+    if not trial.can_restore:  # so only the probe can tell
+        obstacle = "the outputs or labels do not have a row for each sample" if facts.output_bytes is None else ""
+        return LossFindings(None, obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0)
     dtype = parameter_dtype(module)
     batch = sample.to_batch(dtype) if sample else _read_batch(data, dtype)
     with warnings.catch_warnings(action="ignore"):
@@ -121,21 +126,21 @@ def observe_joining(job: Job, module: nn.Module, data: TrainingDataPlan, sample:
     )
 
 
-class _Trial:
-    """Runs the training step in eval mode, and restores what it changes, as far as that can be done.
+class _LossTrial:
+    """Runs the training step in eval mode, and restores what it changes.
 
     Attributes:
-        is_repeatable: Whether all can be restored, and no layer is known to relate the samples to each other.
+        can_restore: Whether that can be done; otherwise the step must not be run.
     """
 
     def __init__(self, job: Job, loss: Loss, module: nn.Module) -> None:
         self._loss = loss
         self._module = module
         self._members = list_reachable(job, module)
-        uses_batch = any(map(_always_uses_batch_statistics, module.modules()))
-        self.is_repeatable = _can_restore(self._members, module) and not uses_batch
+        self._relates_samples = any(map(_always_uses_batch_statistics, module.modules()))
+        self.can_restore = _can_restore(self._members, module)
 
-    def run_on_few(self, batch: Batch) -> tuple[Batch, _Outcome, float]:
+    def run_on_few(self, batch: Batch) -> tuple[Batch, _BatchLoss, float]:
         """The first samples of a batch, or all if the step needs them, with their result of `_run_twice`."""
         if _can_cut(batch) and batch.samples > _MOST_SAMPLES:
             with suppress(Exception):
@@ -145,11 +150,11 @@ class _Trial:
                     return few, whole, noise
         return batch, *self._run_twice(batch)
 
-    def _run_twice(self, batch: Batch) -> tuple[_Outcome, float]:
+    def _run_twice(self, batch: Batch) -> tuple[_BatchLoss, float]:
         """The step on a batch, and the differences that chance may cause; NaN if the loss cannot be compared."""
         with preserve_members(self._members, self._module):  # once, so that the user's own generators advance
             whole, again = (self._compute(batch, seed) for seed in (0, 1))
-        is_comparable = self.is_repeatable and whole.is_comparable
+        is_comparable = whole.is_comparable and not self._relates_samples
         return whole, _NOISE_FACTOR * abs(whole.value - again.value) if is_comparable else math.nan
 
     def run_splits(self, batch: Batch) -> list[_Split]:
@@ -159,7 +164,7 @@ class _Trial:
         pairs = [(take_samples(batch, slice(cut)), take_samples(batch, slice(cut, size))) for cut in cuts]
         return [_Split(pair, [self._run(part) for part in pair]) for pair in pairs]
 
-    def join(self, batch: Batch, whole: _Outcome, noise: float) -> LossFindings:
+    def join(self, batch: Batch, whole: _BatchLoss, noise: float) -> LossFindings:
         """Do what the workers would do with the parts of the batch, and compare with `whole`."""
         splits = []
         if _can_cut(batch):
@@ -185,11 +190,11 @@ class _Trial:
         is_same = abs(_average(split.outcomes) - joined[0].value) <= joined[0].rounding
         return LossFindings(is_same and is_mean is not False)
 
-    def _run(self, batch: Batch, parts: Parts | None = None) -> _Outcome:
+    def _run(self, batch: Batch, parts: Parts | None = None) -> _BatchLoss:
         with preserve_members(self._members, self._module):
             return self._compute(batch, 0, parts)
 
-    def _compute(self, batch: Batch, seed: int, parts: Parts | None = None) -> _Outcome:
+    def _compute(self, batch: Batch, seed: int, parts: Parts | None = None) -> _BatchLoss:
         module = self._module
         with isolated_rng(seed), preserve_state(module), eval_mode(module):
             buffers = _checksum_statistics(module)
@@ -213,14 +218,14 @@ class _Trial:
         weight = batch.samples if result.weight is None else result.weight
         output_bytes = sum(tensor.nbytes for tensor in list_rows(result.output))
         rounding = tolerance * abs(value) + _ABSOLUTE_TOLERANCE
-        return _Outcome(value, weight, rounding, rows, output_bytes, failure, is_comparable, in_loss.count > 0)
+        return _BatchLoss(value, weight, rounding, rows, output_bytes, failure, is_comparable, in_loss.count > 0)
 
 
 def _can_cut(batch: Batch) -> bool:
     return batch.samples > 1 and has_sample_rows(batch)
 
 
-def _can_join(whole: _Outcome, split: _Split, samples: int) -> bool:
+def _can_join(whole: _BatchLoss, split: _Split, samples: int) -> bool:
     """Whether the rows of the parts make up those of the batch; for an uncut batch, whether they are its samples."""
     first, second = (outcome.rows for outcome in split.outcomes)
     if not whole.rows or len({digest_rows(rows) for rows in (whole.rows, first, second)}) > 1:
@@ -230,18 +235,18 @@ def _can_join(whole: _Outcome, split: _Split, samples: int) -> bool:
     return all(len(one) + len(other) == len(both) for one, other, both in zip(first, second, whole.rows, strict=True))
 
 
-def _is_mean(whole: _Outcome, splits: Sequence[_Split], noise: float) -> bool | None:
+def _is_mean(whole: _BatchLoss, splits: Sequence[_Split], noise: float) -> bool | None:
     if math.isnan(noise) or any(outcome.failure for split in splits for outcome in split.outcomes):
         return None
     return not any(_differs(whole.value, split.outcomes, noise) for split in splits)
 
 
-def _differs(value: float, parts: Sequence[_Outcome], noise: float = 0.0) -> bool:
+def _differs(value: float, parts: Sequence[_BatchLoss], noise: float = 0.0) -> bool:
     """Whether a loss is known to differ from the weighted mean over `parts`."""
     return abs(_average(parts) - value) > noise + max(part.rounding for part in parts)
 
 
-def _average(parts: Sequence[_Outcome]) -> float:
+def _average(parts: Sequence[_BatchLoss]) -> float:
     return sum(part.value * part.weight for part in parts) / (sum(part.weight for part in parts) or math.nan)
 
 

@@ -18,6 +18,7 @@ from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
 from nnlo.model import GradientStep, Loss, Metric, check_amp
 from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
 from nnlo.model.checks import check_result, require_gradient, run_step, trial_mode, with_input_names
+from nnlo.model.gathered_loss import list_loss_rows
 from nnlo.model.inspect.state import find_state_changes, preserve_state
 from nnlo.model.labels import ClassLabels
 from nnlo.model.losses import name_torch_loss
@@ -32,6 +33,7 @@ from nnlo.model.step_group import GatherCalls
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges
 from nnlo.tensors.named import parameter_dtype
+from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import list_arrays, map_tensors
 from nnlo.training.job import Job
 from nnlo.training.recorder import NON_METRIC_KEYS
@@ -51,6 +53,7 @@ class StepFacts:
         threshold: In that case, the observed `Metric.threshold`.
         batch_dependent: The functions among the metrics that a batch of validation shows to be no means over samples.
         gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
+        output_bytes: The size of a sample's output; None unless the output and the labels have a row for each sample.
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
         failure_on_part: Their error on a part of a batch, if they work only on as many samples as the batch has.
     """
@@ -67,6 +70,7 @@ class StepFacts:
     threshold: float | None = None
     batch_dependent: Collection[str] = ()
     gives_loss: bool = False
+    output_bytes: float | None = None
     calls_gather: bool = False
     failure_on_part: str = ""
 
@@ -283,6 +287,9 @@ def _read_result(
     facts = StepFacts(step.input_names, step.label_name, step.weight, step.names, _count_classes(loss, result))
     facts = replace(facts, fits_default_metrics=_fits_default_metrics(job, loss, result))
     facts = replace(facts, gives_loss=result.loss is not None)
+    if all(tensor.size(0) == batch.samples for tensor in list_loss_rows(result)):
+        output_bytes = sum(tensor.numel() * tensor.element_size() for tensor in list_rows(result.output))
+        facts = replace(facts, output_bytes=output_bytes / batch.samples)
     if result.loss is not None and type(step) is BatchStep and not step.function(validates):
         run_again = partial(run_step, module, *batch_on_device(batch, module), loss, validates)
         weight, is_known = find_loss_weight(result, batch.samples, run_again)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 
 import pytest
@@ -62,6 +63,15 @@ def test_a_loss_may_need_more_samples_than_a_part_has():
     assert_same_model(model, plain)
     with pytest.raises(OptionsError, match=r"loss 'hardest' with model output .* fails"):
         fit(3, build(), loader, loss=hardest, gather_loss=False)
+
+
+def test_a_loss_whose_state_cannot_be_restored_is_gathered_without_a_trial(monkeypatch):
+    factors = itertools.repeat(1.0)
+    monkeypatch.delattr("nnlo.manager.setup.loss_trial._LossTrial.run_on_few")
+    model, plain = build(), build()
+    fit(3, model, loss=lambda output, labels: dice(output, labels) * next(factors))
+    train_plainly(plain, dice)
+    assert_same_model(model, plain)
 
 
 class WithTemperature(nn.Module):

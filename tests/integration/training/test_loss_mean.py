@@ -10,6 +10,7 @@ from torch import nn
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.manager.setup.loss_trial import LossFindings
 
 WARNING = "the loss is not a mean over samples"
 GENERATOR = torch.Generator().manual_seed(0)
@@ -112,5 +113,5 @@ def make_iterating_loss():
 @pytest.mark.parametrize("make_loss", [make_annealed_loss, make_iterating_loss])
 def test_the_observation_changes_no_result(make_loss, monkeypatch):
     observed = train(loss=make_loss())
-    monkeypatch.setattr("nnlo.manager.setup.loss_mean._needs_trial", lambda job, facts: False)
+    monkeypatch.setattr("nnlo.manager.setup.loss_rule.observe_mean", lambda *arguments: LossFindings())
     torch.testing.assert_close(observed.state_dict(), train(loss=make_loss()).state_dict(), rtol=0, atol=0)

@@ -340,13 +340,16 @@ def test_a_model_that_changes_its_weights_is_detected(module, how):
     assert all(torch.equal(*pair) for pair in zip(module.buffers(), state, strict=True))
 
 
-def test_a_loss_that_pairs_every_output_with_all_labels_is_refused():
-    module, y = nn.Linear(6, 1), torch.tensor([0.0, 1.0])
+@pytest.mark.parametrize("values", [[0.0, 1.0], [0.0, 0.0]])
+def test_a_loss_that_pairs_every_output_with_all_labels_is_refused(values):
+    module, y = nn.Linear(6, 1), torch.tensor(values)
     own = {
         "squares": lambda output, labels: (output - labels).square().mean(),
         "squeezes": lambda output, labels: (output.squeeze(1) - labels).square().mean(),
         "views": lambda output, labels: (output.view(-1) - labels.view(-1)).square().mean(),
         "of the batch": lambda output, labels: -(output.view(-1) * (labels.view(-1) - labels.mean())).mean(),
+        "overlap": lambda output, labels: 1 - ((output[:, 0] * labels).sum() + 1) / (output[:, 0] + labels).sum(),
+        "root": lambda output, labels: (output[:, 0] - labels).square().mean().sqrt(),
     }
     for name, function in own.items():
         loss = Loss(name, function, None)
