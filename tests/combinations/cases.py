@@ -103,6 +103,9 @@ CHANGING = {
     "decay_max": [0.6],
     "n_masters": [2],
     "n_processes": [2],
+    "gather_loss": [True, False],
+    "sync_batchnorm": [True],
+    "collate_whole": [True],
 }
 
 #: Options that must leave the weights of a reproducible run as they are, but for rounding.
@@ -151,6 +154,8 @@ TRAITS = {
 SOURCES = ["loader", "arrays", "dataset", "files", "stream", "generator", "sampler"]
 
 VALUES = CHANGING | NEUTRAL | TRAITS
+#: Options that give some code the global batch. They are for allreduce alone.
+WHOLE_BATCH = ("gather_loss", "sync_batchnorm", "collate_whole")
 
 #: What an option needs beside it. Most cases get that, so that they are not refused.
 COMPANIONS = {
@@ -168,12 +173,15 @@ COMPANIONS = {
     "nesterov_outer": {"outer_momentum": 0.5},
     "on_bad_file": {"source": "files"},
     "keep_best": {"checkpoint": "@/checkpoints"},
+    "gather_loss": {"split_batches": True, "objective": "dice"},
+    "sync_batchnorm": {"net": "norm"},
+    "collate_whole": {"split_batches": True, "source": "loader", "collate": "mix"},
 }
 
 #: How much more often than others these are drawn: each opens a path, or an oracle, of its own.
 _WEIGHTS = {"checkpoint": 10, "net": 10, "objective": 8, "synchronous": 10, "callback": 4, "sync_every": 4}
 _WEIGHTS |= dict.fromkeys(("n_servers", "n_masters", "n_processes", "compress", "transport", "optimizer", "batch"), 3)
-_WEIGHTS["master_trains"] = 3
+_WEIGHTS |= dict.fromkeys(("master_trains", *WHOLE_BATCH), 3)
 _FOR_LATE_UPDATES = ("aggregate", "staleness", "max_staleness", "delay_compensation", "hogwild")
 _MODES = [*MODES, *["downpour"] * 6, *["allreduce"] * 4, "local", "easgd"]
 #: The ranks of the job that runs cases on real ranks.
@@ -240,6 +248,8 @@ def count_servers(case):
 def _suits(name, mode):
     if name in ("n_servers", "n_masters", "master_trains"):
         return (mode in ("downpour", "easgd", "gem", "sign", "vote")) != (name == "master_trains")
+    if name in WHOLE_BATCH:
+        return mode == "allreduce"
     if name in ("optimizer", "lr", "momentum", "weight_decay", "optimizer_params", "clip_norm", "clip_value", "fused"):
         return mode != "gem"
     return mode in (modes_with_option(name) or [mode])

@@ -16,7 +16,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.training.config.core import DataArguments, option_names
 from nnlo.training.config.reading import DataLoadingArguments
-from tests.combinations.cases import CHANGING, COMPANIONS, NEUTRAL, SOURCES, modes_with_option
+from tests.combinations.cases import CHANGING, COMPANIONS, NEUTRAL, SOURCES, WHOLE_BATCH, modes_with_option
 from tests.combinations.oracles import make_world
 from tests.combinations.problems import Problem
 
@@ -46,6 +46,11 @@ _CIRCUMSTANCES = {
 
 def list_settings(name, is_thorough):
     """Where to try an option: on each kind of data, or in each mode. Unless `is_thorough`, in one of each kind."""
+    if name in WHOLE_BATCH:
+        sources = SOURCES if is_thorough else ("files", "loader")
+        streams = ("stream", "generator") if name == "collate_whole" else ()  # which are collated whole anyway
+        settings = [{"mode": "allreduce", "source": source} for source in sources if source not in streams]
+        return settings + [{"mode": mode} for mode in (MODES if is_thorough else ("downpour",))]
     if name in option_names(DataArguments) | option_names(DataLoadingArguments):
         return [{"source": source} for source in (SOURCES if is_thorough else ("files", "arrays", "generator"))]
     if modes := modes_with_option(name):

@@ -19,7 +19,7 @@ from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.model.backward.flat_grad import DIRECT_LINEAR_GRAD
 from tests.combinations.cases import NEUTRAL, modes_with_option
 from tests.combinations.plain import count_workers, has_plain_loop, list_steps, train_plainly
-from tests.combinations.problems import ROWS, TRAINED, Problem
+from tests.combinations.problems import ROWS, TRAINED, WITH_BUFFERS, Problem
 
 _WRITING = dict.fromkeys(("checkpoint", "keep_best", "record", "output", "timeline", "csv", "jsonl", "save_best"))
 _STOPPING = {"early_stopping", "target_metric"}
@@ -72,6 +72,11 @@ def check(case, folder, comm=None):
         plain = train_plainly(problem, steps)
         assert_close("the plain loop", dict(model.named_parameters()), dict(plain.named_parameters()), _tolerance(case))
         passed.append("plain loop")
+    if _equals_one_process(case):
+        changes = _WRITING | dict.fromkeys(("snapshots_per_epoch", "master_trains", "min_workers"))
+        alone = problem.fit(VirtualWorld(2), **changes)[0]
+        assert_close("one process", model.state_dict(), alone.state_dict(), _tolerance(case))
+        passed.append("one process")
     restarts = {"n_masters", "compress_down"} <= case.keys()  # what aggregators have sent is in no checkpoint
     if resumed and is_reproducible(case) and not restarts:
         assert_close("the resumed run", resumed.state_dict(), model.state_dict(), 1e-7)
@@ -126,6 +131,14 @@ def is_reproducible(case):
     return count_workers(case) == 1 or not (is_asynchronous or "backup_workers" in case)
 
 
+def _equals_one_process(case):
+    """Whether batches are split, and all code that needs the global batch gets it."""
+    if "split_batches" not in case or case.keys() & {"compress", "amp"} or case.get("net") == "dropout":
+        return False
+    has_local_norm = case.get("net") in WITH_BUFFERS and "sync_batchnorm" not in case
+    return not (has_local_norm or case.get("gather_loss") is False)
+
+
 def _is_on_a_graph(case):
     return MODES.canonical(case["mode"]) in modes_with_option("graph")
 
@@ -139,6 +152,8 @@ def _takes_each_sample_once(case):
 
 def _has_known_validation(case):
     if case.get("callback") == "anneal" and case.keys() & _STOPPING:  # the epoch after a stop begins without its hook
+        return False
+    if case.get("objective") == "dice":
         return False
     return not case.keys() & {"train_split", "classes"} and case.get("class_weights") != ["balanced"]
 

@@ -10,14 +10,15 @@ import torch
 from torch import nn
 from torch.nn import functional
 from torch.optim.lr_scheduler import StepLR
-from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
 import nnlo
+from tests.support.batch_losses import dice
 
 ROWS = 26
 CLASS_WEIGHTS = torch.tensor([1.0, 4.0, 0.25])
 WITH_BUFFERS = ("norm", "large")
-_TRAITS = ("ranks", "source", "net", "objective", "scheduler", "callback", "validates")
+_TRAITS = ("ranks", "source", "net", "objective", "scheduler", "callback", "validates", "collate")
 
 #: The numbers of the rows in each batch that this process has trained on.
 TRAINED = []
@@ -83,6 +84,13 @@ class Generator(nnlo.Data):
     def generate_data(self):
         for start in range(0, len(self.x), self.batch_size):
             yield self.x[start : start + self.batch_size], self.y[start : start + self.batch_size]
+
+
+def mix(samples):
+    """Mixes each row with its mirror in the batch, except for its number."""
+    x, y = default_collate(samples)
+    x[:, 1:] = 0.7 * x[:, 1:] + 0.3 * x[:, 1:].flip(0)
+    return x, y
 
 
 def counting_step(model, batch):
@@ -200,6 +208,8 @@ class Problem:
         options = {name: self._in_folder(value) for name, value in case.items() if name not in _TRAITS}
         if "checkpoint" in options:
             options = {"checkpoint_interval": 1, "keep": 9} | options
+        if "split_batches" in case:  # so that real ranks have as many workers as virtual ones
+            options.setdefault("master_trains", False)
         if "sample_weights" in case:
             options["sample_weights"] = self.train[2]
         if case["source"] == "sampler" and case["batch"] != "all":
@@ -212,11 +222,12 @@ class Problem:
             None: {},
             "class weights": {"loss": nn.CrossEntropyLoss(CLASS_WEIGHTS)},
             "padding": {"loss": nn.CrossEntropyLoss()},
+            "dice": {"loss": dice},
             "samples": {"step": counting_step},
             "manual": {"step": manual_step, "optimizer": two_optimizers},
         }
         options |= objectives[case.get("objective")]
-        train = self._data(self.train, "train*.h5")
+        train = self._data(self.train, "train*.h5", mix if "collate" in case else None)
         validation = self._data(self.validation, "val.h5") if case.get("validates", True) else None
         model = Net(case.get("net"))
         TRAINED.clear()
@@ -225,15 +236,16 @@ class Problem:
     def _in_folder(self, value):
         return value.replace("@", str(self.folder)) if isinstance(value, str) else value
 
-    def _data(self, rows, files):
+    def _data(self, rows, files, collate=None):
         x, y, _ = rows
         batch = self.case["batch"]
         match self.case["source"]:
             case "loader":
-                return DataLoader(TensorDataset(x, y), 4 if batch == "all" else batch)
+                return DataLoader(TensorDataset(x, y), 4 if batch == "all" else batch, collate_fn=collate)
             case "sampler":
                 batches = torch.arange(len(x)).split(4 if batch == "all" else batch)
-                return DataLoader(TensorDataset(x, y), batch_sampler=[rows.tolist() for rows in batches])
+                keys = [rows.tolist() for rows in batches]
+                return DataLoader(TensorDataset(x, y), batch_sampler=keys, collate_fn=collate)
             case "arrays":
                 return x.numpy(), y.numpy()
             case "dataset":

@@ -17,7 +17,7 @@ from nnlo.options import flag_of
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.training.config.core import option_names
 from nnlo.training.config.legacy import LegacyArguments
-from tests.combinations.cases import CHANGING, NEUTRAL, draw
+from tests.combinations.cases import CHANGING, COMPANIONS, NEUTRAL, draw
 from tests.combinations.effects import OBSERVED, list_ignored
 from tests.combinations.oracles import assert_close
 from tests.combinations.problems import Problem
@@ -101,6 +101,14 @@ def test_combinations_that_need_care():
     ]
     counts, faults = run_cases(dict(enumerate(cases)))
     assert (faults, counts["trained"], counts["resumed"], counts["plain loop"]) == ([], 7, 3, 1)
+
+
+def test_code_that_gets_the_global_batch_is_that_of_one_process():
+    whole = {"mode": "allreduce", "ranks": 4, "batch": 7, "net": "norm", "sync_batchnorm": True}
+    whole |= {"gather_loss": True, **COMPANIONS["gather_loss"], "collate_whole": True, **COMPANIONS["collate_whole"]}
+    cases = [whole | {"checkpoint": "@/checkpoints", "ema": 0.7}, whole | {"source": "sampler", "clip_norm": 0.1}]
+    counts, faults = run_cases(dict(enumerate(cases)))
+    assert (faults, counts["one process"], counts["resumed"]) == ([], 2, 1)
 
 
 def test_a_case_has_three_to_six_options_and_all_values_are_drawn():
