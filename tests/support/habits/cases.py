@@ -3,12 +3,13 @@
 import random
 from dataclasses import dataclass
 
-from tests.support.habits import batches, datasets, loops, models, rates, saving, seeds, steps, validation
+from tests.support.habits import batches, datasets, loops, models, rates, saving, seeds, steps, validation, whole
+from tests.support.habits.script import Script
 
 #: The public classes of these modules. In a loop, a later habit wraps the methods of an earlier one.
 HABITS = [
     value
-    for module in (batches, datasets, loops, steps, models, validation, rates, saving, seeds)
+    for module in (batches, datasets, loops, whole, steps, models, validation, rates, saving, seeds)
     for name, value in vars(module).items()
     if isinstance(value, type) and value.__module__ == module.__name__ and not name.startswith("_")
 ]
@@ -52,11 +53,17 @@ class Case:
 
     @property
     def options(self):
-        return {"split_batches": True} if self.splits else OTHER_MODES.get(self.mode, {"mode": self.mode})
+        options = {"split_batches": True} if self.splits else OTHER_MODES.get(self.mode, {"mode": self.mode})
+        return options | {name: True for habit in self.habits for name in habit.switches}
+
+    def draw_shares(self, ranks):
+        """With split_batches, unequal shares for half of the runs on several ranks; else None."""
+        rng = random.Random(f"{self.seed} {ranks}")
+        return [rng.randint(1, 3) for _ in range(ranks)] if ranks > 1 and rng.random() < 0.5 else None
 
     @property
     def script(self):
-        return type("Composed", tuple(sorted(self.habits, key=HABITS.index, reverse=True)), {})
+        return type("Composed", (*sorted(self.habits, key=HABITS.index, reverse=True), Script), {})
 
     @property
     def may_be_refused(self):
@@ -74,7 +81,10 @@ class Case:
 def draw_case(seed, splits=False):
     rng = random.Random(seed)
     habits = _draw_habits(rng, HABITS[seed % len(HABITS)])
-    mode = "allreduce" if rng.random() < 0.6 else rng.choice(list(OTHER_MODES))
+    habits = tuple(habit for habit in habits if (habit.can_split if splits else not habit.must_split))
+    mode = (
+        "allreduce" if rng.random() < 0.6 or any(habit.switches for habit in habits) else rng.choice(list(OTHER_MODES))
+    )
     validates = any(issubclass(habit, validation.ValidationBySums) for habit in habits)
     if validates and {loops.WhileTrue, loops.RangeOfSteps} & set(habits):
         mode = "allreduce"  # with unequal shares, the workers would validate in different passes
@@ -82,7 +92,6 @@ def draw_case(seed, splits=False):
     workers = max(1, ranks - (mode in WITH_SERVER))
     batch_size = rng.randint(2, 4)
     if splits:
-        habits = tuple(habit for habit in habits if habit.can_split)
         mode = "allreduce"
         ranks = rng.choice(SPLIT_RANKS[1:])
         workers = max(SPLIT_RANKS)

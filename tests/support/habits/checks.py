@@ -74,6 +74,7 @@ def _check_split(comm, case, folder):
 
     def start(ranks, *arguments, **options):
         part = comm.Split(int(comm.rank < ranks))
+        options["batch_shares"] = case.draw_shares(ranks)
         outcomes = None
         try:
             outcomes = _start(part, case, folder, *arguments, **options) if comm.rank < ranks else None
@@ -98,6 +99,8 @@ def _check_split(comm, case, folder):
         _check_against_torch(case, [alone])
         _assert_close(runs[0][0].figures | runs[-1][0].figures, alone.figures, case.script.tolerance, "the figures")
         for worker, outcome in enumerate(runs[-1]):
+            figures = alone.figures | outcome.figures  # some are only the first worker's
+            _assert_close(figures, alone.figures, case.script.tolerance, f"the figures of worker {worker}")
             _assert_close(outcome.result, alone.result, case.script.tolerance, f"worker {worker} against one process")
     return "passed", ""
 

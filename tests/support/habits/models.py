@@ -13,6 +13,8 @@ from tests.support.habits.script import WIDTH, Script
 class Teacher(Script):
     """A moving average of the weights, which the loss also uses."""
 
+    needs = ("mean loss",)
+
     def objects(self):
         self.teacher = copy.deepcopy(self.model).requires_grad_(False).eval()
         return [*super().objects(), self.teacher]
@@ -68,6 +70,7 @@ class RareBranch(Script):
     """Few samples use the branch, so in a step it has a gradient on some workers, or on none."""
 
     replaces = ("used parameters",)
+    needs = ("mean loss",)
 
     def make_model(self):
         model = super().make_model()
@@ -128,6 +131,45 @@ class BatchNorm(Script):
         super().step()
         if self.case.mode == "allreduce":
             assert len(self.run.gather(self.model[3][1].running_mean.clone()).unique()) == 1
+
+
+class _StepNorm(nn.BatchNorm1d):
+    """It trains only within a step, since other habits run the model on single workers."""
+
+    def train(self, mode=True):
+        return super().train(False)
+
+
+class _ActivatedNorm(_StepNorm):
+    def forward(self, x):
+        return super().forward(x).tanh()
+
+
+class _FunctionalNorm(_StepNorm):
+    def forward(self, x):
+        statistics = self.running_mean, self.running_var
+        return F.batch_norm(x, *statistics, self.weight, self.bias, self.training, self.momentum, self.eps).tanh()
+
+
+class NormWithActivation(Script):
+    replaces = ("types",)
+    needs = ("weight",)
+    switches = ("sync_batchnorm",)
+    norm = _ActivatedNorm
+
+    def make_model(self):
+        model = super().make_model()
+        model[3] = nn.Sequential(nn.Unflatten(1, (1, -1)), self.norm(1).double().eval(), nn.Flatten())
+        return model
+
+    def update(self, batch):
+        self.model[3][1].training = True
+        super().update(batch)
+        self.model[3][1].training = False
+
+
+class FunctionalNorm(NormWithActivation):
+    norm = _FunctionalNorm
 
 
 class ActivationCheckpointing(Script):

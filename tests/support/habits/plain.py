@@ -44,7 +44,7 @@ class PlainRun:
             self._yielded_step = step
             yield step
 
-    def backward(self, loss, samples=None, batch=None):
+    def backward(self, loss, samples=None, batch=None, reduction="mean"):
         if samples != 0:
             loss.backward()
 

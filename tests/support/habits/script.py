@@ -68,14 +68,18 @@ class Script:
     suits_all_modes = True
     can_resume = True
     can_split = True
+    must_split = False
+    #: The keywords of `nnlo.init` that a habit sets to True. A loop with any runs in allreduce.
+    switches = ()
     #: False if the loop calls neither `run.epochs` nor `run.steps`, which divide the history.
     declares_epochs = True
     has_random_order = False
     #: False if noise or rounding depends on how a batch is divided.
     is_exact = True
     tolerance = 1e-9
-    #: What `run.backward` gets as `batch`.
+    #: What `run.backward` gets as `batch` and as `reduction`.
     named_batch = None
+    reduction = "mean"
 
     def __init__(self, run, case, folder, stop_at=None, replayed=None):
         self.run = run
@@ -201,7 +205,7 @@ class Script:
         return None
 
     def backward(self, loss, samples):
-        self.run.backward(loss, samples=samples, batch=self.named_batch)
+        self.run.backward(loss, samples=samples, batch=self.named_batch, reduction=self.reduction)
 
     def step(self):
         self.apply_gradient()

@@ -89,6 +89,7 @@ class BatchLeftOutByAll(Script):
 
 class GatheredLoss(Script):
     replaces = ("weight",)
+    needs = ("mean loss",)
     suits_all_modes = False
 
     def loss(self, batch):
@@ -117,7 +118,7 @@ class AdamWithGroups(Script):
 
 class Closure(Script):
     replaces = ("optimizer", "update", "step", "weight")
-    needs = ("types",)
+    needs = ("types", "mean loss")
     suits_all_modes = False
 
     def make_optimizer(self):
@@ -151,7 +152,7 @@ class TwoOptimizers(Script):
 
 
 class TwoBackwardPasses(Script):
-    needs = ("step",)
+    needs = ("step", "mean loss")
 
     def add_gradient(self, batch):
         super().add_gradient(batch)
@@ -175,6 +176,8 @@ class SharpnessAware(Script):
 
 
 class GradientPenalty(Script):
+    needs = ("mean loss",)
+
     def loss(self, batch):
         x = batch[0].clone().requires_grad_()
         (slope,) = torch.autograd.grad(self.model(x).sum(), x, create_graph=True)

@@ -1,0 +1,109 @@
+"""Habits: losses and collate functions that need the whole batch."""
+
+import torch
+import torch.nn.functional as F
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import default_collate
+
+from tests.support.habits.script import Script
+
+
+def _classes(y):
+    return (y[:, 0] > 1.5).long()
+
+
+def _class_weights(y):
+    return torch.tensor([0.2, 3.0], dtype=y.dtype)[_classes(y)]
+
+
+class _GatheredLoss(Script):
+    """The script's only change is the line with `gather`. Its loss has a `term` that is no mean over samples."""
+
+    replaces = ("loss",)
+    needs = ("weight",)
+    suits_all_modes = False
+
+    def loss(self, batch):
+        output, y = self.run.gather((self.forward(batch[0]), batch[1]))
+        loss = F.mse_loss(output, y) + 0.1 * self.term(output, y)
+        if not any("mean loss" in habit.needs for habit in self.case.habits):  # which adds a term of its own rows
+            self.report("loss and samples", [loss.item(), len(y)])
+        return loss
+
+
+class DiceLoss(_GatheredLoss):
+    def term(self, output, y):
+        scores = output[:, 0].sigmoid()
+        return 1 - (2 * (scores * _classes(y)).sum() + 1) / (scores.sum() + _classes(y).sum() + 1)
+
+
+class CoxLoss(_GatheredLoss):
+    def term(self, output, y):
+        risks = output[y[:, 1].argsort(descending=True, stable=True), 0]
+        return (risks.logcumsumexp(0) - risks).mean()
+
+
+class ContrastiveLoss(_GatheredLoss):
+    def term(self, output, y):
+        return F.cross_entropy(output @ y.T, torch.arange(len(y)))
+
+
+class GatheredSum(_GatheredLoss):
+    def term(self, output, y):
+        return 0.2 * F.mse_loss(output, y, reduction="sum")
+
+
+class GatheredClassWeights(_GatheredLoss):
+    def term(self, output, y):
+        return (_class_weights(y) * F.cross_entropy(output, _classes(y), reduction="none")).sum() / _class_weights(
+            y
+        ).sum()
+
+
+class SummedLoss(Script):
+    replaces = ("loss", "mean loss")
+    needs = ("weight",)
+    suits_all_modes = False
+    reduction = "sum"
+
+    def loss(self, batch):
+        return F.mse_loss(self.forward(batch[0]), batch[1], reduction="sum") / (2 * self.case.global_batch)
+
+
+class SumOfMeans(SummedLoss):
+    """Two means with different divisors, one of which has class weights."""
+
+    def loss(self, batch):
+        output, y = self.forward(batch[0]), batch[1]
+        weights = _class_weights(y)
+        weighted = (weights * F.cross_entropy(output, _classes(y), reduction="none")).sum() / self.run.sum(
+            weights.sum()
+        )
+        return F.mse_loss(output, y, reduction="sum") / self.run.sum(y.numel()) + 0.1 * weighted
+
+
+def _mix(samples):
+    x, y, rows = default_collate(samples)
+    return x.lerp(x.flip(0), 0.3), y.lerp(y.flip(0), 0.3), rows
+
+
+def _pad_and_pool(samples):
+    """Each sample is a sequence of a length of its own, whose mean includes the padding."""
+    _, y, rows = default_collate(samples)
+    sequences = [x.expand(4 + (row % 7 == 0), -1) for x, _, row in samples]
+    return pad_sequence(sequences, batch_first=True).mean(1), y, rows
+
+
+class MixingCollate(Script):
+    replaces = ("collate",)
+    needs = ("loader", "known order")
+    switches = ("collate_whole",)
+    must_split = True
+    collate = staticmethod(_mix)
+
+    def make_loader(self, **options):
+        return super().make_loader(collate_fn=self.collate, **options)
+
+
+class PaddingCollate(MixingCollate):
+    collate = staticmethod(_pad_and_pool)
