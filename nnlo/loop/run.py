@@ -99,6 +99,7 @@ def init(
             With `split_batches=True`, a loader's batch is the global batch, and any number of workers gives the weights
             of one process. `batch` then states the size of ready batches, such as the items of a loader with
             `batch_size=None`. `batch_shares`, a list or "auto", gives unequal workers unequal parts.
+            `sync_batchnorm=True` lets BatchNorm see the global batch, and `collate_whole=True` a `collate_fn`.
 
     Returns:
         The run. An earlier run of this process is finished first.
@@ -112,7 +113,8 @@ def init(
         >>> for epoch in run.epochs(10):
         ...     for x, y in loader:
         ...         optimizer.zero_grad()
-        ...         run.backward(F.cross_entropy(model(x), y))
+        ...         output, y = run.gather((model(x), y))
+        ...         run.backward(F.cross_entropy(output, y))
         ...         optimizer.step()
         >>> run.finish()
     """
@@ -161,7 +163,8 @@ class Run:
         ...     for epoch in run.epochs(2):
         ...         for x, y in loader:
         ...             optimizer.zero_grad()
-        ...             run.backward(F.cross_entropy(model(x), y))
+        ...             output, y = run.gather((model(x), y))
+        ...             run.backward(F.cross_entropy(output, y))
         ...             optimizer.step()
     """
 
