@@ -15,6 +15,7 @@ from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
 from nnlo.model.gathered_loss import describe_shapes
 from nnlo.model.step_group import stop_nan, with_summed_gradients
+from nnlo.model.sync_norm import list_norms
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_obstacle
 from nnlo.roles.compute.step_calls import GATHER_BACKWARD, WEIGHTS, Obstacle, StepCalls
@@ -30,6 +31,10 @@ T = TypeVar("T")
 #: A call has room for the sums of a layer with this many channels, or of the model's widest buffer up to the second.
 _LEAST_CHANNELS = 64
 _MOST_CHANNELS = 4096
+
+
+def _counts_batches(layer: Any) -> bool:
+    return getattr(layer, "num_batches_tracked", None) is not None and bool(layer.track_running_stats)
 
 
 class PausingEngine(GradientEngine):
@@ -55,6 +60,12 @@ class PausingEngine(GradientEngine):
         self._follows_batches = follows and job.splits_batches
         self._follows_rounds = follows and not job.splits_batches
         self._shared_weight = 0.0
+        #: By their numbers, the synchronised layers that count their batches.
+        self._counting: dict[float, Any] = {}
+        if context.plan.syncs_norms:
+            layers = enumerate(list_norms(context.module, bool(job.config.ranks.sync_batchnorm)), 1)
+            self._counting = {number: layer for number, layer in layers if _counts_batches(layer)}
+        self._saved_counts: list[Tensor] = []
 
     @cached_property
     def _thread(self) -> StepThread:
@@ -69,12 +80,27 @@ class PausingEngine(GradientEngine):
         if batch.samples:
             await super()._compute_batch(batch, before, after)
         if self._follows_batches:
-            await self._wait(self._calls.follow)
+            self._count_batches(await self._wait(self._calls.follow))
 
     async def end_round(self) -> None:
         """Take part in the calls of workers that have more batches in this round."""
         if self._follows_rounds:
-            await self._calls.follow()
+            self._count_batches(await self._calls.follow())
+
+    def _count_batches(self, followed: Sequence[float]) -> None:
+        """Count the batches that only other workers have given to a layer."""
+        for layer in filter(None, map(self._counting.get, followed)):
+            layer.num_batches_tracked.add_(int(layer.training))
+
+    def save_buffers(self) -> None:
+        super().save_buffers()
+        if self._counting:
+            self._saved_counts = list(torch.stack([layer.num_batches_tracked for layer in self._counting.values()]))
+
+    def restore_buffers(self) -> None:
+        super().restore_buffers()
+        for layer, count in zip(self._counting.values(), self._saved_counts, strict=False):
+            layer.num_batches_tracked.copy_(count)
 
     async def _run(self, work: Callable[[], T], samples: int) -> T:
         if samples:

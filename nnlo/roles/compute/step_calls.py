@@ -115,17 +115,19 @@ class StepCalls:
         await self._call(GATHER, torch.zeros(0))
         return await self._rows(tensors, weight, most_bytes)
 
-    async def follow_one(self) -> bool:
-        """Take part in the next call of the other workers, without adding to it; False if all are done."""
+    async def follow_one(self) -> float | None:
+        """Take part in the next call of the other workers, without adding to it; None if all are done."""
         call, _ = await self._call(None, torch.zeros(0))
         if call == GATHER:
             await self._rows(None)
-        return call is not None
+        return call
 
-    async def follow(self) -> None:
-        """Take part in the calls of the other workers until they are done."""
-        while await self.follow_one():
-            pass
+    async def follow(self) -> list[float]:
+        """Take part in the calls of the other workers until they are done; returns the calls."""
+        calls = []
+        while (call := await self.follow_one()) is not None:
+            calls.append(call)
+        return calls
 
     async def _call(self, call: float | None, vector: Tensor) -> tuple[float | None, Tensor]:
         """The call that the workers make, if any, and the sum of their vectors."""
