@@ -12,22 +12,31 @@ from torch import nn
 import nnlo
 from tests.combinations.oracles import wait_for_all
 from tests.support.rank_files import on_rank_0, shared_folder
-from tests.support.split_cases import FIXED, FORMS, Case, assert_same_training, assert_same_weights
+from tests.support.split_cases import FIXED, FORMS, Case, WholeBatchCase, assert_same_training, assert_same_weights
 
 SEEDS = [len(FORMS) + list(FORMS).index(form) for form in ("generator", "processes", "shuffled stream", "large file")]
 
 
 @pytest.mark.parametrize("seed", list(range(int(os.environ.get("NNLO_TEST_JOBS", "0")))) or SEEDS)
 def body_a_run_is_resumed_on_more_ranks(comm, seed):
+    resume_on_more_ranks(comm, Case, seed)
+
+
+@pytest.mark.parametrize("seed", list(range(int(os.environ.get("NNLO_TEST_JOBS", "0")))) or [0, 1, 3, 4])
+def body_a_run_that_needs_whole_batches_is_resumed_with_shares(comm, seed):
+    resume_on_more_ranks(comm, WholeBatchCase, seed, batch_shares=[1, 3, 1, 2, 2])
+
+
+def resume_on_more_ranks(comm, make_case, seed, **changes):
     alone = comm.Split(comm.rank)
     is_early = comm.rank < 2 + seed % 2
     early = comm.Split(is_early)
     with shared_folder(comm) as folder:
-        case = Case(seed, folder)
+        case = make_case(seed, folder)
         on_rank_0(comm, case.write_file)
         options = case.interrupt(early, generator_seed=comm.rank) if is_early else None
         wait_for_all(comm)
-        resumed = case.fit(comm, transport=("auto", "mpi")[seed % 2], **comm.bcast(options))
+        resumed = case.fit(comm, transport=("auto", "mpi")[seed % 2], **comm.bcast(options), **changes)
         expected = case.fit(alone)
     assert len(resumed[1]["epochs"][-1]["ranks"]) == comm.size
     assert_same_training(resumed, expected)

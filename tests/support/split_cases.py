@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 import nnlo
 from nnlo.data import buffer
+from tests.support.batch_losses import LOSSES
 
 EPOCHS = 3
 CLASS_WEIGHTS = torch.tensor([1.0, 8.0, 2.0], dtype=torch.float64)
@@ -117,9 +118,12 @@ class Case:
     def load(self, **options):
         return DataLoader(self.samples, self.batch, **options)
 
+    def build_model(self):
+        return nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3))
+
     def _begin(self, generator_seed=0):
         torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3)).double()
+        model = self.build_model().double()
         self.generator.manual_seed(generator_seed)
         return model, FORMS[self.form](self), self.load(generator=self.generator if self.shares_generator else None)
 
@@ -164,6 +168,39 @@ class Case:
                 scheduler.step()
             list(val_loader)
         return model.state_dict()
+
+
+def _mix(samples):
+    x, y = loading.default_collate(samples)
+    return 0.7 * x + 0.3 * x.flip(0), y
+
+
+class WholeBatchCase(Case):
+    """A training whose loss is no mean, and in which BatchNorm or a `collate_fn` may need the global batch too."""
+
+    def __init__(self, seed, folder):
+        super().__init__(seed, folder)
+        self.objective = list(LOSSES)[seed % len(LOSSES)]
+        self.loss = LOSSES[self.objective]
+        self.sync_every = 1
+        self.normalises = seed % 3 != 2
+        self.mixes = self.form in (*FIXED, "shuffled") and seed % 4 != 2
+
+    def build_model(self):
+        if not self.normalises:
+            return super().build_model()
+        norm = [nn.Unflatten(1, (2, 3)), nn.BatchNorm1d(2), nn.Flatten()]  # so that a batch may have one sample
+        return nn.Sequential(nn.Linear(4, 6), *norm, nn.Tanh(), nn.Linear(6, 3))
+
+    def _begin(self, generator_seed=0):
+        model, data, val_data = super()._begin(generator_seed)
+        if self.mixes and data.batch_sampler is not None:
+            data.collate_fn = _mix
+        return model, data, val_data
+
+    def fit(self, comm, generator_seed=0, **changes):
+        options = {"sync_batchnorm": self.normalises, "collate_whole": self.mixes}
+        return super().fit(comm, generator_seed, **options | changes)
 
 
 class _StopInSecondEpoch(nnlo.Callback):
