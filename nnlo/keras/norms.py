@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from nnlo.keras.module import KerasModule
@@ -32,9 +31,8 @@ class PooledMoments:
         mean, variance = self._measure(inputs, mask)
         if not self._group.is_in_step:
             return mean, variance
-        if mask is None:
-            count = torch.tensor([inputs.numel() // mean.numel()])
-        else:
+        count: int | Tensor = inputs.numel() // mean.numel()
+        if mask is not None:
             count = mask.bool().unsqueeze(-1).expand_as(inputs).sum(self._layer._reduction_axes)
         sums = LayerSums(self._group, self._number, self._layer.epsilon)
         pooled_mean, pooled_variance = pool_moments(sums, count, mean.flatten(), variance.flatten())

@@ -1,19 +1,22 @@
 """The maths of BatchNorm over the global batch: statistics that the workers pool, and their gradients.
 
 The workers add up a few numbers for each channel on the host, in float64. Each sum makes the host wait for a GPU once.
+The arithmetic there is NumPy's, whose calls take a fraction of the time of torch's for so few numbers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.model.step_group import StepGroup
 
+_Array = NDArray[np.float64]
 #: Rounding may cost a variance this share of its value, or else the precision of the samples if that is coarser.
 _TOLERANCE = 1e-12
 _FLOAT64_EPS = torch.finfo(torch.float64).eps
@@ -34,26 +37,17 @@ class LayerSums:
         self.eps = eps
         self.is_counted = group.is_counted  # by the backward pass, a loop may have fetched another batch
 
-    def add_up(self, values: Tensor) -> Tensor:
-        """The sum of the workers' values, in float64 on the host."""
-        return self._group.add_up(self._number, self._to_vector(values)).view(values.shape)
+    def add_up(self, values: _Array) -> _Array:
+        """The sum of the workers' values."""
+        return self._add_up_by(self._group.add_up, values)
 
-    def add_up_gradients(self, values: Tensor) -> Tensor:
+    def add_up_gradients(self, values: _Array) -> _Array:
         """As `add_up`, for values that are linear in each worker's gradient."""
-        return self._group.add_up_gradients(self._number, self._to_vector(values)).view(values.shape)
+        return self._add_up_by(self._group.add_up_gradients, values)
 
-    def _to_vector(self, values: Tensor) -> Tensor:
-        vector = values.cpu().double().flatten()
-        return vector if self.is_counted else torch.zeros_like(vector)
-
-
-@dataclass(frozen=True)
-class _Moments:
-    """The number of values in each channel, or in all alike; their mean; and their biased variance."""
-
-    count: Tensor
-    mean: Tensor
-    variance: Tensor
+    def _add_up_by(self, add_up: Callable[[int, Tensor], Tensor], values: _Array) -> _Array:
+        vector = values.ravel() if self.is_counted else np.zeros(values.size)
+        return add_up(self._number, torch.from_numpy(vector)).numpy().reshape(values.shape).copy()
 
 
 def batch_norm(
@@ -66,68 +60,79 @@ def batch_norm(
     momentum: float,
 ) -> Tensor:
     """This worker's rows of what `F.batch_norm` makes of all workers' rows in training."""
-    own = _measure(x.detach())
-    pooled = _pool(sums, own)
-    total = pooled.count.item()
-    variance = pooled.variance
-    unbiased = variance * (total / max(1, total - 1))
-    statistics = _upload(torch.stack([pooled.mean, variance, (variance + sums.eps).rsqrt(), unbiased]), own.mean)
-    for running, value in ((running_mean, statistics[0]), (running_var, statistics[3])):
-        if running is not None and total:
+    moments = _measure(x.detach())
+    counts, mean, variance = _pool(sums, np.array([_count_values(x)]), moments)
+    count = counts.item()
+    rows = [mean, variance, (variance + sums.eps) ** -0.5, variance * (count / max(1, count - 1))]
+    *statistics, unbiased = _upload(np.array(rows), moments).unbind()
+    for running, value in ((running_mean, statistics[0]), (running_var, unbiased)):
+        if running is not None and count:
             # Like torch's kernel, this must not count as a write: an earlier call in eval mode may have saved them.
-            running.data.copy_(running.to(value.dtype).lerp(value, momentum))
-    weight = torch.ones_like(own.mean) if weight is None else weight.to(own.mean.dtype)
-    bias = torch.zeros_like(own.mean) if bias is None else bias.to(own.mean.dtype)
-    y: Tensor = _Normalize.apply(x, weight, bias, statistics, total, sums)  # type: ignore[no-untyped-call]
+            running.data.lerp_(_cast(value, running), momentum)
+    weight = torch.ones_like(unbiased) if weight is None else _cast(weight, moments)
+    bias = torch.zeros_like(unbiased) if bias is None else _cast(bias, moments)
+    y: Tensor = _Normalize.apply(x, weight, bias, statistics, count, sums)  # type: ignore[no-untyped-call]
     return y
 
 
-def pool_moments(sums: LayerSums, count: Tensor, mean: Tensor, variance: Tensor) -> tuple[Tensor, Tensor]:
+def pool_moments(sums: LayerSums, count: int | Tensor, mean: Tensor, variance: Tensor) -> tuple[Tensor, Tensor]:
     """The mean and the biased variance of all workers' values, as differentiable functions of this worker's.
 
-    `count` is the number of this worker's values: one element, or one for each channel.
+    `count` is the number of this worker's values in a channel, or a tensor with that number for each channel.
     """
-    pooled: tuple[Tensor, Tensor] = _PoolMoments.apply(count, mean, variance, sums)  # type: ignore[no-untyped-call]
+    counts = _download(torch.as_tensor(count)).ravel()
+    pooled: tuple[Tensor, Tensor] = _PoolMoments.apply(counts, mean, variance, sums)  # type: ignore[no-untyped-call]
     return pooled
 
 
-def _measure(x: Tensor) -> _Moments:
-    """The moments of a worker's part, in at least float32."""
-    count = torch.tensor([x.numel() // x.shape[1]])
-    mean, variance = x.new_zeros(2, x.shape[1], dtype=torch.promote_types(x.dtype, torch.float32))
-    if x.numel():  # the kernel answers in the type of the running statistics that it is given
-        mean, variance = torch.batch_norm_update_stats(x, mean, variance, 0.0)
-    return _Moments(count, mean, variance)
+def _count_values(x: Tensor) -> int:
+    return x.numel() // x.shape[1]
 
 
-def _pool(sums: LayerSums, own: _Moments) -> _Moments:
-    """The moments of all workers' values, in float64 on the host."""
-    own_count = own.count.cpu().double()
-    own_mean, own_variance = torch.stack([own.mean, own.variance]).cpu().double()
-    terms = [own_count, own_count * own_mean, own_count * (own_variance + own_mean.square())]
-    count, first, second = torch.split(sums.add_up(torch.cat(terms)), [len(term) for term in terms])
-    divisor = count.clamp_min(1)
-    mean = first / divisor
-    square = second / divisor
-    variance = (square - mean.square()).clamp_min(0)
-    tolerance = max(_TOLERANCE, torch.finfo(own.mean.dtype).eps)
+def _measure(x: Tensor) -> Tensor:
+    """Two rows: the mean and the biased variance of each channel in a worker's part, in at least float32."""
+    zeros = x.new_zeros(2, x.shape[1], dtype=torch.promote_types(x.dtype, torch.float32))
+    if not x.numel():
+        return zeros
+    # The kernel answers in the type of the running statistics that it is given.
+    return torch.stack(torch.batch_norm_update_stats(x, zeros[0], zeros[1], 0.0))
+
+
+@np.errstate(all="ignore")  # inf and nan are found in the gradient, as in any other layer
+def _pool(sums: LayerSums, own_count: _Array, moments: Tensor) -> tuple[_Array, _Array, _Array]:
+    """The count, the mean and the biased variance of all workers' values, from this worker's count and `moments`."""
+    own_mean, own_variance = _download(moments)
+    totals = sums.add_up(np.concatenate([own_count * own_mean, own_count * (own_variance + own_mean**2), own_count]))
+    count = totals[2 * len(own_mean) :]
+    divisor = np.maximum(count, 1)
+    mean, square = totals[: 2 * len(own_mean)].reshape(2, -1) / divisor
+    variance = np.maximum(square - mean**2, 0)
+    tolerance = max(_TOLERANCE, torch.finfo(moments.dtype).eps)
     # Far from 0, that difference cancels. All workers see so in the same sums, and add up deviations instead.
     if (square * _FLOAT64_EPS > (variance + sums.eps) * tolerance).any():
-        variance = sums.add_up(own_count * (own_variance + (own_mean - mean).square())) / divisor
-    return _Moments(count, mean, variance)
+        variance = sums.add_up(own_count * (own_variance + (own_mean - mean) ** 2)) / divisor
+    return count, mean, variance
 
 
-def _upload(values: Tensor, like: Tensor) -> Tensor:
+def _download(values: Tensor) -> _Array:
+    return values.numpy(force=True).astype(np.float64)
+
+
+def _upload(values: _Array, like: Tensor) -> Tensor:
     """Values of the host in the type and on the device of `like`. Memory that is not pinned is read at once."""
-    return values.to(like.dtype).to(like.device, non_blocking=True)
+    on_host = _cast(torch.from_numpy(values), like)
+    return on_host if like.is_cpu else on_host.to(like.device, non_blocking=True)
+
+
+def _cast(values: Tensor, like: Tensor) -> Tensor:
+    return values if values.dtype is like.dtype else values.to(like.dtype)
 
 
 def _along_channels(values: Tensor, x: Tensor) -> Tensor:
     return values.view(-1, *[1] * (x.dim() - 2))
 
 
-def _apply_statistics(x: Tensor, weight: Tensor, bias: Tensor, statistics: Tensor, eps: float) -> Tensor:
-    mean, variance, *_ = statistics
+def _apply_statistics(x: Tensor, weight: Tensor, bias: Tensor, mean: Tensor, variance: Tensor, eps: float) -> Tensor:
     return torch.batch_norm(x, weight, bias, mean, variance, False, 0.0, eps, torch.backends.cudnn.enabled)
 
 
@@ -141,33 +146,35 @@ class _Normalize(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        context: Any, x: Tensor, weight: Tensor, bias: Tensor, statistics: Tensor, count: float, sums: LayerSums
+        context: Any, x: Tensor, weight: Tensor, bias: Tensor, statistics: list[Tensor], count: float, sums: LayerSums
     ) -> Tensor:
-        context.save_for_backward(x, weight, statistics)
+        mean, variance, inverse_std = statistics
+        context.save_for_backward(x, weight, mean, variance, inverse_std)
         context.count = count
         context.sums = sums
-        return _apply_statistics(x, weight, bias, statistics, sums.eps)
+        return _apply_statistics(x, weight, bias, mean, variance, sums.eps)
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         [gradient] = gradients
-        x, weight, statistics = context.saved_tensors
+        x, weight, mean, variance, inverse_std = context.saved_tensors
         sums: LayerSums = context.sums
         if torch.is_grad_enabled():
             return *_differentiate_with_graph(sums, x, weight, gradient), None, None, None
-        mean, _, inverse_std, _ = statistics
         if x.numel():
-            _, of_weight, of_bias = torch.ops.aten.native_batch_norm_backward(
+            _, of_weight, of_bias = torch.ops.aten.native_batch_norm_backward.default(
                 gradient, x, weight, None, None, mean, inverse_std, True, sums.eps, [False, True, True]
             )
         else:
             of_weight, of_bias = torch.zeros_like(weight), torch.zeros_like(weight)
         if not context.needs_input_grad[0]:
             return None, of_weight, of_bias, None, None, None
-        totals = sums.add_up_gradients(torch.stack([of_weight, of_bias]))
+        totals = sums.add_up_gradients(_download(torch.stack([of_weight, of_bias])))
+        if not sums.is_counted:  # its samples have not entered the statistics
+            totals[:] = 0
         scale = weight * inverse_std
-        slope, offset = scale * _upload(totals * (-sums.is_counted / max(1, context.count)), scale)
-        of_x = _apply_statistics(x, slope, offset, statistics, sums.eps)
+        slope, offset = _upload(totals / -max(1, context.count), scale).mul_(scale).unbind()
+        of_x = _apply_statistics(x, slope, offset, mean, variance, sums.eps)
         return of_x.addcmul_(gradient, _along_channels(scale, x)), of_weight, of_bias, None, None, None
 
 
@@ -176,13 +183,13 @@ def _differentiate_with_graph(
 ) -> tuple[Tensor | None, Tensor, Tensor]:
     """The gradients of `_Normalize` by operations that can be differentiated again, as for a gradient penalty."""
     axes = [0, *range(2, x.dim())]
-    count = x.numel() // x.shape[1]
+    count = _count_values(x)
     x = x.view_as(x)  # or the user's hooks on it would run twice
     wide = x.to(weight.dtype)
     gradient = gradient.to(weight.dtype)
     own_mean = wide.sum(axes) / max(1, count)
     own_variance = (wide - _along_channels(own_mean, x)).square().sum(axes) / max(1, count)
-    mean, variance = pool_moments(sums, torch.tensor([count]), own_mean, own_variance)
+    mean, variance = pool_moments(sums, count, own_mean, own_variance)
     normalized = (wide - _along_channels(mean, x)) * _along_channels((variance + sums.eps).rsqrt(), x)
     of_x = None
     if x.requires_grad:
@@ -194,12 +201,10 @@ class _PoolMoments(torch.autograd.Function):
     """See `pool_moments`."""
 
     @staticmethod
-    def forward(context: Any, count: Tensor, mean: Tensor, variance: Tensor, sums: LayerSums) -> tuple[Tensor, Tensor]:
-        count = count.cpu()
-        pooled = _pool(sums, _Moments(count, mean, variance))
-        share = (count * sums.is_counted / pooled.count.clamp_min(1)).expand_as(pooled.mean)
-        rows = _upload(torch.stack([pooled.mean, pooled.variance, share]), mean)
-        pooled_mean, pooled_variance, share = (row.clone() for row in rows)
+    def forward(context: Any, count: _Array, mean: Tensor, variance: Tensor, sums: LayerSums) -> tuple[Tensor, Tensor]:
+        total, *moments = _pool(sums, count, torch.stack([mean, variance]))
+        shares = np.broadcast_to(count * sums.is_counted / np.maximum(total, 1), mean.shape)
+        pooled_mean, pooled_variance, share = (row.clone() for row in _upload(np.array([*moments, shares]), mean))
         context.save_for_backward(mean, pooled_mean, share)
         context.sums = sums
         return pooled_mean, pooled_variance
@@ -219,10 +224,10 @@ class _Sum(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        context: Any, values: Tensor, add_up: Callable[[Tensor], Tensor], adjoint: Callable[[Tensor], Tensor]
+        context: Any, values: Tensor, add_up: Callable[[_Array], _Array], adjoint: Callable[[_Array], _Array]
     ) -> Tensor:
         context.swapped = (adjoint, add_up)
-        return _upload(add_up(values), values)
+        return _upload(add_up(_download(values)), values)
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
