@@ -39,6 +39,8 @@ OFF_SCREEN: dict[str, Any] = {"screen": logging.NOTSET}
 """For the log file only: the screen shows the same in another form."""
 #: The seconds after which a step of the set-up is announced.
 PATIENCE_SECONDS = 3.0
+#: What each open `relay_search_warnings` has collected.
+_relays: list[list[str]] = []
 
 
 def _prefix_unhandled(record: logging.LogRecord) -> bool:
@@ -90,6 +92,24 @@ def _check_log_file(path: Path) -> None:
 def warn_once(text: str) -> None:
     """Log a warning once in this process, however many trainings it runs."""
     LOG.warning("%s", text)
+
+
+def warn_once_in_search(text: str) -> None:
+    """From a trial, log a warning once for all blocks of the search."""
+    if _relays:
+        _relays[-1].append(text)
+    else:
+        warn_once(text)
+
+
+@contextmanager
+def relay_search_warnings() -> Iterator[list[str]]:
+    """Yield the texts that the body gives to `warn_once_in_search`, which the dispatcher is to log."""
+    _relays.append([])
+    try:
+        yield _relays[-1]
+    finally:
+        _relays.pop()
 
 
 def log_fatal_error(text: str) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 from nnlo.comm.base import Task, Transport
 from nnlo.errors import PeerLost, TrainingError
-from nnlo.logs import LOG
+from nnlo.logs import LOG, warn_once
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Parameters, Status, Trial
@@ -144,6 +144,8 @@ class TrialDispatcher:
         number = self._assignments.pop(block).number
         outcome = _parse_outcome(message["outcome"])
         self._idle_blocks.append(block)
+        for warning in message["warnings"]:
+            warn_once(warning)
         if outcome.is_interrupted:
             self.search.left(number, outcome.reason)
             self.signal_name = self.signal_name or outcome.reason

@@ -8,7 +8,9 @@ import pytest
 import torch
 from torch import nn
 
+import nnlo
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from tests.support import loops, sharded
 from tests.support.loops import Alone, running, train, warnings_of_nnlo
 from tests.support.norms import LAYERS, assert_exact, assert_plain, batches, network, penalize_gradient
@@ -124,6 +126,20 @@ def body_without_the_option_one_warning_names_it(comm):
     with warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
         train(run, network(), batches())
     assert sum(comm.allgather(sum("sync_batchnorm=True" in text for text in texts))) == 1
+
+
+@pytest.mark.parametrize(("option", "text"), [(None, "sync_batchnorm=True"), (True, "no BatchNorm layer")])
+def body_a_search_warns_once_on_its_first_rank(comm, option, text):
+    def build(has_norm, width):
+        return network() if has_norm else nn.Sequential(nn.Linear(6, width), nn.Linear(width, 3)).double()
+
+    space = {"has_norm": [True, False], "width": [2, 3]}
+    options = {"hyper_opt": "grid", "block_size": 2, "epochs": 1, "verbose": False, **EXACT, "sync_batchnorm": option}
+    warn_once.cache_clear()
+    with warnings_of_nnlo() as texts:
+        result = nnlo.search(build, space, batches(), batches(), comm=comm, **options)
+    assert [trial["status"] for trial in result.trials] == ["done"] * 4
+    assert sum(text in warning for warning in texts) == (comm.rank == 0)
 
 
 def body_another_mode_is_refused(comm):

@@ -10,7 +10,7 @@ from torch import nn
 from nnlo.adapter import adapter_of
 from nnlo.algos.allreduce import Allreduce
 from nnlo.compatibility import UNSYNCED_NORMS, refuse
-from nnlo.logs import LOG, warn_once
+from nnlo.logs import LOG, warn_once_in_search
 from nnlo.model.sync_norm import list_norms
 from nnlo.roles.plan import ExchangePlan, StepKind
 from nnlo.runtime.trial_scope import TrialScope
@@ -61,13 +61,13 @@ def _list_fixes(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
         "drop --compile": job.config.devices.compile,
         "give --amp bf16 instead of fp16": job.amp is torch.float16,
         "choose an optimizer that needs no closure": plan.step is StepKind.CLOSURE,
-        "use mpirun, or give a function that builds a Keras model for each virtual rank": is_shared,
+        "use mpirun, since virtual ranks share a Keras model": is_shared,
     }
     return [fix for fix, applies in obstacles.items() if applies]
 
 
 def _warn(job: Job, text: str) -> None:
     if job.config.is_trial or TrialScope.current:
-        warn_once(text)
+        warn_once_in_search(text)
     else:
         LOG.warning("%s", text)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from typing import Any
@@ -12,6 +12,7 @@ from typing import Any
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost
+from nnlo.logs import relay_search_warnings
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.trial import Metrics
 from nnlo.roles.blob_channel import BlobChannel
@@ -73,9 +74,11 @@ class BlockLink(DispatcherLink):
             await self._send({"bye": True})
         return message.get("assignment")
 
-    async def report_outcome(self, outcome: TrialOutcome, weights: WeightsSerializer | None) -> None:
+    async def report_outcome(
+        self, outcome: TrialOutcome, weights: WeightsSerializer | None, warnings: Sequence[str] = ()
+    ) -> None:
         """Report how the trial ended. The weights are serialised and sent only if the dispatcher asks for them."""
-        await self._send({"outcome": asdict(outcome), "has_weights": weights is not None})
+        await self._send({"outcome": asdict(outcome), "has_weights": weights is not None, "warnings": warnings})
         if weights is not None and (await self._receive("send_weights"))["send_weights"]:
             await self._channel.send(weights())
 
@@ -165,6 +168,7 @@ class BlockRunner:
         await self._trainer.drop_lost_ranks(group)
         if link:
             link.begin_trial(assignment.until)
-        outcome, weights = await self._trainer.train(group, assignment, link)
+        with relay_search_warnings() as warnings:
+            outcome, weights = await self._trainer.train(group, assignment, link)
         if link and outcome:
-            await link.report_outcome(outcome, weights)
+            await link.report_outcome(outcome, weights, warnings)
