@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 import nnlo
 from tests.support.keras_models import CASES, callbacks_that_change_things, check_against_keras, two_outputs
+from tests.support.keras_norms import NORM_MODELS, check_batch_normalization
 
 
 @pytest.mark.parametrize("make", CASES)
@@ -70,3 +71,8 @@ def body_split_batches_give_the_weights_of_keras(comm: Any, form) -> None:
     assert [entry["loss"] for entry in history["epochs"]] == pytest.approx(losses, abs=1e-5)
     for weights, expected in zip(model.get_weights(), plain.get_weights(), strict=True):
         np.testing.assert_allclose(weights, expected, atol=1e-5)
+
+
+@pytest.mark.parametrize("make", NORM_MODELS)
+def body_batch_normalization_sees_the_global_batch(comm: Any, make) -> None:
+    check_batch_normalization(NORM_MODELS[make], comm)

@@ -13,9 +13,11 @@ from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from tests.support import loops, sharded
 from tests.support.loops import Alone, running, train, warnings_of_nnlo
-from tests.support.norms import LAYERS, assert_exact, assert_plain, batches, network, penalize_gradient
+from tests.support.norms import assert_exact, assert_plain, batches, network, penalize_gradient
 
 EXACT = {"split_batches": True, "sync_batchnorm": True}
+#: Those that change when and how often the workers meet. The tests of `fit` have all kinds.
+LAYERS = ("twice", "empty inputs", "far from 0", "checkpointed", "reentrant", "eval mode without running statistics")
 
 
 @pytest.mark.parametrize("name", LAYERS)
@@ -109,8 +111,8 @@ def body_a_forward_that_the_script_has_set_runs_and_stays(comm):
 def body_a_compiled_model_is_synchronised(comm):
     model = network("subclass")
     with running(comm, **EXACT) as run:
-        train(run, torch.compile(model, backend="eager"), batches())
-    assert_exact(model.state_dict(), train(Alone(), network("subclass"), batches()))
+        train(run, torch.compile(model, backend="eager"), batches(12, 24))
+    assert_exact(model.state_dict(), train(Alone(), network("subclass"), batches(12, 24)))
 
 
 def body_false_keeps_each_part_by_itself(comm):
