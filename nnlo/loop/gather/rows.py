@@ -15,7 +15,7 @@ from nnlo.errors import DataError
 FindUsed = Callable[[list[bool]], list[bool]]
 
 
-class Parts(NamedTuple):
+class TensorParts(NamedTuple):
     """The workers' parts of one tensor.
 
     Attributes:

@@ -16,7 +16,7 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import LoaderIterator, Use
 from nnlo.loop.gather.device_rows import RowTable, describe
-from nnlo.loop.gather.rows import Backflow, GatheredRows, Parts, interleave_samples
+from nnlo.loop.gather.rows import Backflow, GatheredRows, TensorParts, interleave_samples
 from nnlo.loop.group import Answer
 from nnlo.loop.handover import Stage
 from nnlo.tensors.structure import map_leaves
@@ -93,7 +93,7 @@ class WholeBatch:
             answer.value[:] = [entry if isinstance(entry, Tensor) else tensors.pop(0) for entry in answer.value]
         return answers
 
-    def _sort_by_tensor(self, answers: list[Answer]) -> list[Parts]:
+    def _sort_by_tensor(self, answers: list[Answer]) -> list[TensorParts]:
         assert self._driver.group is not None
         numbers = [len(answer.value) for answer in answers]
         if min(numbers) != max(numbers):
@@ -103,7 +103,9 @@ class WholeBatch:
             )
         worker = [answer.peer for answer in answers].index(self._driver.group.transport.id)
         counts = [answer.samples > 0 for answer in answers]
-        return [Parts(list(rows), counts, worker) for rows in zip(*(answer.value for answer in answers), strict=True)]
+        return [
+            TensorParts(list(rows), counts, worker) for rows in zip(*(answer.value for answer in answers), strict=True)
+        ]
 
     def _may_have_whole_batch(self, iterator: LoaderIterator | None) -> bool:
         """Whether the script may be at a batch of an unprepared loader."""
@@ -137,7 +139,7 @@ class WholeBatch:
 
     # The way of the gradients.
 
-    def _attach_gradients(self, joined: list[Tensor], own: list[Tensor], parts: list[Parts]) -> None:
+    def _attach_gradients(self, joined: list[Tensor], own: list[Tensor], parts: list[TensorParts]) -> None:
         """Replace the tensors of `joined` whose own parts need a gradient."""
         numbers = [number for number, tensor in enumerate(own) if tensor.requires_grad]
         if not (numbers and torch.is_grad_enabled()):
@@ -193,7 +195,7 @@ def _replace_tensors(value: Any, tensors: list[Tensor]) -> Any:
     return map_leaves(value, _is_leaf, lambda _: next(remaining))
 
 
-def _are_copies(parts: list[Parts]) -> bool:
+def _are_copies(parts: list[TensorParts]) -> bool:
     """Whether all workers have given the same outputs and labels. Whole numbers alone may be equal by chance."""
     if len(parts) < 2 or not all(_are_equal(part.rows) for part in parts):
         return False
