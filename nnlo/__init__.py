@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from nnlo.loop import Run, init
     from nnlo.manager import MPIManager
     from nnlo.model import ModelBuilder, ModelFromJson, ModelPytorch
-    from nnlo.model.step_group import gather
+    from nnlo.model.global_batch.step_group import gather
     from nnlo.optimize.function.trial import Trial
     from nnlo.runtime.worker_info import get_worker_info
     from nnlo.training.algo import Algo
@@ -61,7 +61,7 @@ _MODULES = {
     "Trial": "nnlo.optimize.function.trial",
     "TrialPruned": "nnlo.errors",
     "fit": "nnlo.api",
-    "gather": "nnlo.model.step_group",
+    "gather": "nnlo.model.global_batch.step_group",
     "init": "nnlo.loop",
     "get_worker_info": "nnlo.runtime.worker_info",
     "predict": "nnlo.api",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
 from pathlib import Path
 from typing import Any, TypeVar
@@ -53,6 +54,10 @@ class ModelAdapter:
     def shares_model(self, other: object) -> bool:
         """Whether `other` is a second module around the same model of the user's."""
         return False
+
+    def release_model(self) -> AbstractContextManager[None]:
+        """A context in which another thread may use the model, while this thread waits in the middle of a step."""
+        return nullcontext()
 
     def list_batch_norms(self) -> list[Any]:
         """The model's BatchNorm layers, each once."""

@@ -152,6 +152,7 @@ def _unread(subjects: str, reason: str, beside: str = "", without: str = "") -> 
     return Rule(subjects, f"{{subject}} has no effect {reason}: drop it", beside, without, warns=True)
 
 
+_FOR_PARTS = "{subject} is for the parts of a global batch: give --split-batches too"
 _CLASH = "{subject} does not go with {other}: drop one"
 _LATE = "--staleness | --max-staleness | --delay-compensation"
 _NOTHING_LATE = "{subject} has no effect with --synchronous, which applies no late update: drop one"
@@ -181,7 +182,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "--split-batches"),
         Rule(NO_ROWS,
              "--split-batches cuts ready batches along their first axis, and a batch of {samples} has an array of "
-             "shape {shape}: state the true batch size and put the samples first, or give a map-style dataset"),
+             "shape {shape}: state the true batch size and put the samples first, or give a map-style dataset "
+             "without --collate-whole"),
         Rule(UNKNOWN_SIZE,
              "split_batches=True cuts ready batches along their first axis: state their size by nnlo.init(batch=)"),
         Rule(UNSPLIT_LOSS,
@@ -191,8 +193,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "split_batches=True cuts the batches of this loader only for training: write run.prepare(loader, "
              "train=True)"),
         Rule(NO_SPLIT, "run.split() cuts a global batch: give nnlo.init() split_batches=True"),
-        Rule("--gather-loss | --collate-whole", without="--split-batches",
-             message="{subject} is for the parts of a global batch: give --split-batches too"),
+        Rule("--gather-loss", _FOR_PARTS, without="--split-batches | --batch all"),
+        Rule("--collate-whole", _FOR_PARTS, without="--split-batches"),
         Rule("--batch-shares", without="--split-batches",
              message="--batch-shares divides a global batch: give --split-batches too"),
         Rule("--batch-shares auto", beside="--deterministic",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -62,12 +63,15 @@ class KerasAdapter(ModelAdapter):
         module = self.module
         return isinstance(other, KerasModule) and other is not module and other.shared_model is module.shared_model
 
+    def release_model(self) -> AbstractContextManager[None]:
+        return self.module.released()
+
     def list_batch_norms(self) -> list[Any]:
         layers = self.module.shared_model._flatten_layers()
         return [layer for layer in layers if is_keras(layer, "BatchNormalization") and layer.trainable]
 
     def pool_statistics(self, layer: Any, group: Any, number: int) -> dict[str, Any]:
-        return {"_moments": PooledMoments(self.module, layer, group, number)}
+        return {"_moments": PooledMoments(layer, group, number)}
 
     def adapt_step(self, job: Any, sample: ProbeBatch) -> Any:
         return replace(job, loss=job.loss.with_step(make_keras_step(job, self.module, sample)))

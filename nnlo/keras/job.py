@@ -23,10 +23,10 @@ from nnlo.logs import LOG
 from nnlo.model import LOSSES, METRICS, Loss, Metric, get_metrics
 from nnlo.model.batch_step import BatchStep, StepResult
 from nnlo.model.checks import run_step, with_input_names
+from nnlo.model.global_batch.reductions import LossReduction, combine_reductions, find_reduction
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.label_weights import BALANCED, Weighting
 from nnlo.model.metrics import ClassificationMetric, CustomMetric, ObjectMetric
-from nnlo.model.reductions import LossReduction, combine_reductions, find_reduction
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode
 from nnlo.optim.spec import MODEL_OPTIMIZER

@@ -37,6 +37,7 @@ from nnlo.resolve.training import training_options
 from nnlo.runtime.forks import ParentOnly
 from nnlo.tensors.sharded import has_shards
 from nnlo.topology import Topology
+from nnlo.torch_compat import outside_compiler
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.history import History
 from nnlo.training.seeds import JobSeeds
@@ -215,6 +216,7 @@ class RoleDriver:
         if self._swallowed is not None:
             raise self._swallowed
 
+    @outside_compiler
     def _send(self, request: Request | None) -> None:
         self._state = RoleState.RUNNING
         try:

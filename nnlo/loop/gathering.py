@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.model.step_group import StepGroup
+from nnlo.model.global_batch.step_group import StepGroup
 from nnlo.model.sync_norm.layers import SyncForward, without_process_group
 from nnlo.torch_compat import outside_compiler
 

@@ -13,7 +13,6 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, cast, overload
 from weakref import WeakSet
 
-import torch
 from torch import Tensor, nn
 
 from nnlo.algos import MODES, Algorithm, Pattern
@@ -47,12 +46,13 @@ from nnlo.loop.weight_files import read_weights, save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
-from nnlo.model.step_group import LOOP_GATHERS
+from nnlo.model.global_batch.step_group import LOOP_GATHERS
 from nnlo.options import build_options
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
 from nnlo.runtime.launcher import launched_rank
+from nnlo.torch_compat import outside_compiler
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
@@ -340,6 +340,7 @@ class Run:
         loop = StepLoop(self._progress, 0, OPEN_END if count is None else count, finish)
         return LoopNumbers(self._progress, loop.run(), self._left_loops)
 
+    @outside_compiler
     @name_keywords_in_errors(training_options)
     def backward(
         self,
@@ -463,6 +464,7 @@ class Run:
         total: T = self._collectives.sum(value)
         return total
 
+    @outside_compiler
     def gather(self, tensor: T) -> T:
         """The rows of the global batch: the workers' tensors, concatenated along axis 0. All workers have to call this.
 
@@ -482,10 +484,7 @@ class Run:
             >>> output, y = run.gather((model(x), y))
             >>> run.backward(dice_loss(output, y))
         """
-        gather = self._whole_batch.gather
-        if torch.compiler.is_compiling():  # as a decorator, `disable` would import the compiler in every run
-            gather = torch.compiler.disable(gather)  # type: ignore[no-untyped-call]
-        return cast(T, gather(tensor))
+        return cast(T, self._whole_batch.gather(tensor))
 
     def broadcast(self, value: T) -> T:
         """The first worker's value, which may be anything that can be pickled; all workers have to call this.

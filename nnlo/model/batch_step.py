@@ -14,8 +14,8 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.backward.derivatives import call_with_derivatives
+from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inputs import forward, split_labels
-from nnlo.model.reductions import LossReduction
 from nnlo.model.tracker import MetricTracker
 from nnlo.tensors.placement import read_on_host
 from nnlo.tensors.structure import get_entry

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from nnlo.adapter import is_keras
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
+from nnlo.model.global_batch.reductions import LossReduction, find_reduction
 from nnlo.model.labels import (
     ClassLabels,
     DefaultLossLabels,
@@ -31,7 +32,6 @@ from nnlo.model.labels import (
     pair_outputs,
 )
 from nnlo.model.metric_sums import weighted_sum_names
-from nnlo.model.reductions import LossReduction, find_reduction
 from nnlo.model.user_code import load_function, user_code
 from nnlo.registry import Registry, closest_names
 

@@ -13,12 +13,12 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.batch_step import StepResult
+from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.label_weights import LabelForm, Weighting
 from nnlo.model.labels import Tensors, first_tensor, pair_outputs
 from nnlo.model.losses import Loss, name_torch_loss
 from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.model.metrics import METRICS, ClassificationMetric, CustomMetric, Metric, ObjectMetric
-from nnlo.model.reductions import LossReduction
 from nnlo.tensors.placement import read_on_host, sum_dtype
 
 #: A weighted sum and the total weight that divides it, both float64 scalars.

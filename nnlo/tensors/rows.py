@@ -15,6 +15,8 @@ from nnlo.tensors.structure import map_tensors
 
 #: Each tensor in a message begins at a multiple of this, so that it can be viewed as any type.
 _ALIGNMENT = 16
+#: The type and the shape of a tensor.
+Form = tuple[torch.dtype, Sequence[int]]
 
 
 def list_rows(value: Any) -> list[Tensor]:
@@ -35,9 +37,25 @@ def digest_rows(tensors: Sequence[Tensor]) -> int:
     return zlib.crc32(repr([(tensor.dtype, tensor.shape[1:]) for tensor in tensors]).encode())
 
 
+def count_bytes(forms: Sequence[Form]) -> int:
+    """The memory that `view_tensors` takes."""
+    return sum(_align(math.prod(shape) * dtype.itemsize) for dtype, shape in forms)
+
+
+def view_tensors(memory: Tensor, forms: Sequence[Form]) -> list[Tensor]:
+    """Tensors of these types and shapes, one after another in `memory`, which is uint8."""
+    tensors = []
+    start = 0
+    for dtype, shape in forms:
+        nbytes = math.prod(shape) * dtype.itemsize
+        tensors.append(memory[start : start + nbytes].view(dtype).view(*shape))
+        start += _align(nbytes)
+    return tensors
+
+
 def count_message_bytes(tensors: Sequence[Tensor]) -> int:
     """The size of the message of these tensors."""
-    return _align(8 * len(tensors)) + sum(_align(tensor.nbytes) for tensor in tensors)
+    return _align(8 * len(tensors)) + count_bytes([(tensor.dtype, tensor.shape) for tensor in tensors])
 
 
 def write_rows(tensors: Sequence[Tensor], message: Tensor) -> None:
@@ -49,14 +67,9 @@ def write_rows(tensors: Sequence[Tensor], message: Tensor) -> None:
 
 def read_rows(message: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     """Views of the tensors in a message, which have the `digest_rows` of `like`."""
-    start = _align(8 * len(like))
-    tensors = []
-    for rows, own in zip(message.numpy()[: 8 * len(like)].view("int64").tolist(), like, strict=True):
-        shape = (rows, *own.shape[1:])
-        nbytes = math.prod(shape) * own.element_size()
-        tensors.append(message[start : start + nbytes].view(own.dtype).view(shape))
-        start += _align(nbytes)
-    return tensors
+    lengths = message.numpy()[: 8 * len(like)].view("int64").tolist()
+    forms = [(own.dtype, (rows, *own.shape[1:])) for rows, own in zip(lengths, like, strict=True)]
+    return view_tensors(message[_align(8 * len(like)) :], forms)
 
 
 class Parts(NamedTuple):

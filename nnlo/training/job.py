@@ -23,7 +23,7 @@ from nnlo.data.h5 import H5Data
 from nnlo.data.partition import DataSplit
 from nnlo.errors import OptionsError
 from nnlo.model import Loss, Metric, ModelBuilder
-from nnlo.model.gathered_loss import LossRule
+from nnlo.model.global_batch.gathered_loss import LossRule
 from nnlo.model.manual.trial import TrialStep, takes_optimizers
 from nnlo.model.metric_sums import LEAST_PART_WEIGHT, LEAST_WEIGHT, weight_index
 from nnlo.model.metrics import batch_metrics

@@ -115,6 +115,20 @@ def body_a_compiled_model_is_synchronised(comm):
     assert_exact(model.state_dict(), train(Alone(), network("subclass"), batches(12, 24)))
 
 
+def body_a_whole_step_may_be_compiled(comm):
+    def script(run, take_step):
+        model = network()
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), batches(12, 24))
+        for _ in run.epochs(1):
+            for batch in loader:
+                take_step(run, model, optimizer, batch)
+        return model.state_dict()
+
+    with running(comm, **EXACT) as run:
+        state = script(run, torch.compile(loops.take_step, backend="eager"))
+    assert_exact(state, script(Alone(), loops.take_step))
+
+
 def body_false_keeps_each_part_by_itself(comm):
     states = []
     for name in ("subclass", "subclass of SyncBatchNorm"):

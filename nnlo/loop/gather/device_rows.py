@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from nnlo.tensors.rows import count_bytes, view_tensors
+
 #: A tensor's type by its name, and its shape.
 Description = Sequence[Any]
-#: Each tensor begins at a multiple of the size of the widest type.
-_ALIGNMENT = 16
+#: A collective needs something to send, also if no worker has a row.
+_LEAST_BYTES = 16
 
 
 def describe(tensor: Tensor) -> Description:
@@ -29,22 +30,7 @@ class RowTable:
     """
 
     def __init__(self, descriptions: Sequence[Sequence[Description]], device: torch.device) -> None:
-        width = max(sum(map(_count_bytes, own)) for own in descriptions)
-        self.table = torch.empty(len(descriptions), max(width, _ALIGNMENT), dtype=torch.uint8, device=device)
-        self.tensors = [_view_tensors(row, own) for row, own in zip(self.table, descriptions, strict=True)]
-
-
-def _count_bytes(description: Description) -> int:
-    name, shape = description
-    nbytes: int = math.prod(shape) * getattr(torch, name).itemsize
-    return -(-nbytes // _ALIGNMENT) * _ALIGNMENT
-
-
-def _view_tensors(row: Tensor, descriptions: Sequence[Description]) -> list[Tensor]:
-    tensors = []
-    start = 0
-    for name, shape in descriptions:
-        stop = start + _count_bytes([name, shape])
-        tensors.append(row[start:stop].view(getattr(torch, name))[: math.prod(shape)].view(shape))
-        start = stop
-    return tensors
+        forms = [[(getattr(torch, name), shape) for name, shape in own] for own in descriptions]
+        width = max(_LEAST_BYTES, *map(count_bytes, forms))
+        self.table = torch.empty(len(forms), width, dtype=torch.uint8, device=device)
+        self.tensors = [view_tensors(row, own) for row, own in zip(self.table, forms, strict=True)]

@@ -128,15 +128,3 @@ def interleave_samples(rows: Tensor, lengths: list[int], samples: list[int]) -> 
     if not each or lengths != [each * count for count in samples]:
         return rows
     return rows[torch.cat([torch.arange(length) // each for length in lengths]).argsort(stable=True)]
-
-
-def stop_nan(loss: Tensor) -> None:
-    """Make zeros of NaN in the backward pass of a mean over nothing, which has to run for the other workers' sake."""
-    waiting: list[Any] = [loss.grad_fn]
-    seen = set()
-    while waiting:
-        node = waiting.pop()
-        if node is not None and node not in seen and not hasattr(node, "variable"):
-            seen.add(node)
-            waiting += [earlier for earlier, _ in node.next_functions]
-            node.register_hook(lambda parts, _: tuple(None if part is None else part.nan_to_num() for part in parts))

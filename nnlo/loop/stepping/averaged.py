@@ -13,7 +13,6 @@ from torch.optim import Optimizer
 
 from nnlo.compatibility import CONSTANT_LOSS, LATE_PARAMETERS, OWN_BACKWARD, STEP_IN_BACKWARD, UNSYNCED_STEP, refuse
 from nnlo.loop.data.iterators import LossBatches
-from nnlo.loop.gather.rows import stop_nan
 from nnlo.loop.handover import MicroStep
 from nnlo.loop.objects import list_parameters
 from nnlo.loop.rendezvous import name_loader
@@ -22,6 +21,7 @@ from nnlo.loop.roles.setup import AllreduceRoles
 from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.base import Stepping, Within
 from nnlo.manager.sharing import broadcast_optimizer
+from nnlo.model.global_batch.step_group import stop_nan
 from nnlo.tensors.sharded import is_sharded
 
 

@@ -23,9 +23,9 @@ from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.loss_trial import LossFindings, observe_joining, observe_mean
 from nnlo.manager.setup.probe import StepFacts, repeat_samples
-from nnlo.model.gathered_loss import LossRule
+from nnlo.model.global_batch.gathered_loss import LossRule
+from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.manual.trial import TrialStep
-from nnlo.model.reductions import LossReduction
 from nnlo.roles.plan import ExchangePlan, StepKind
 from nnlo.training.job import Job
 

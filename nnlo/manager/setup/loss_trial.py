@@ -18,13 +18,13 @@ from nnlo.errors import describe_error
 from nnlo.manager.setup.probe import StepFacts, has_sample_rows
 from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable, preserve_members
 from nnlo.model.checks import run_step
-from nnlo.model.gathered_loss import describe_shapes, join_result, list_loss_rows
+from nnlo.model.global_batch.gathered_loss import describe_shapes, join_result, list_loss_rows
+from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.inspect.walker import Member
 from nnlo.model.losses import Loss
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode
-from nnlo.model.step_group import GatherCalls
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import compute_checksum, named_tensors, parameter_dtype
 from nnlo.tensors.rows import Parts, digest_rows, list_rows

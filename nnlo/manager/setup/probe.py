@@ -18,7 +18,8 @@ from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
 from nnlo.model import GradientStep, Loss, Metric, check_amp
 from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
 from nnlo.model.checks import check_result, require_gradient, run_step, trial_mode, with_input_names
-from nnlo.model.gathered_loss import list_loss_rows
+from nnlo.model.global_batch.gathered_loss import list_loss_rows
+from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inspect.state import find_state_changes, preserve_state
 from nnlo.model.labels import ClassLabels
 from nnlo.model.losses import name_torch_loss
@@ -29,7 +30,6 @@ from nnlo.model.replica import batch_on_device, try_on_device
 from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold
 from nnlo.model.scores.whole_set import depends_on_batches
 from nnlo.model.step import eval_mode, training_mode
-from nnlo.model.step_group import GatherCalls
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges
 from nnlo.tensors.named import parameter_dtype

@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 from nnlo.adapter import adapter_of
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
-from nnlo.model.step_group import StepGroup
+from nnlo.model.global_batch.step_group import StepGroup
 from nnlo.model.sync_norm.statistics import LayerSums, batch_norm
 from nnlo.torch_compat import is_exporting, outside_compiler
 

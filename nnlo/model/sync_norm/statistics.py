@@ -14,7 +14,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nnlo.model.step_group import StepGroup
+from nnlo.model.global_batch.step_group import StepGroup, choose_backward_sum
+from nnlo.runtime.accelerator import has_streams
 
 _Array = NDArray[np.float64]
 #: Rounding may cost a variance this share of its value, or else the precision of the samples if that is coarser.
@@ -119,9 +120,9 @@ def _download(values: Tensor) -> _Array:
 
 
 def _upload(values: _Array, like: Tensor) -> Tensor:
-    """Values of the host in the type and on the device of `like`. Memory that is not pinned is read at once."""
+    """Values of the host in the type and on the device of `like`. A device with streams reads the memory at once."""
     on_host = _cast(torch.from_numpy(values), like)
-    return on_host if like.is_cpu else on_host.to(like.device, non_blocking=True)
+    return on_host if like.is_cpu else on_host.to(like.device, non_blocking=has_streams(like.device))
 
 
 def _cast(values: Tensor, like: Tensor) -> Tensor:
@@ -214,7 +215,7 @@ class _PoolMoments(torch.autograd.Function):
         mean, pooled_mean, share = context.saved_tensors
         sums: LayerSums = context.sums
         own = torch.stack(gradients) * sums.is_counted  # so that no second derivative leads into a padding batch
-        totals = _Sum.apply(own, sums.add_up_gradients, sums.add_up)  # type: ignore[no-untyped-call]
+        totals = _Sum.apply(own, *choose_backward_sum(sums.add_up, sums.add_up_gradients))  # type: ignore[no-untyped-call]
         of_mean, of_variance = share * totals
         return None, of_mean + 2 * (mean - pooled_mean) * of_variance, of_variance, None
 

@@ -16,11 +16,11 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import TrainingError
 from nnlo.model import BatchGradient
 from nnlo.model.batch_step import StepResult
-from nnlo.model.gathered_loss import list_loss_rows
+from nnlo.model.global_batch.gathered_loss import list_loss_rows
+from nnlo.model.global_batch.step_group import GatherContext
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.replica import place_objective
-from nnlo.model.step_group import GatherContext
 from nnlo.roles.compute.compiled import CompiledGradient
 from nnlo.roles.compute.loss_joiner import LossJoiner
 from nnlo.roles.compute.prefetch import Prefetcher

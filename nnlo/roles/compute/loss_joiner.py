@@ -5,7 +5,7 @@ from __future__ import annotations
 from nnlo.errors import TrainingError, describe_error
 from nnlo.logs import LOG
 from nnlo.model.batch_step import StepResult
-from nnlo.model.gathered_loss import LossRule, describe_shapes, join_result, list_loss_rows
+from nnlo.model.global_batch.gathered_loss import LossRule, describe_shapes, join_result, list_loss_rows
 from nnlo.model.losses import Loss
 from nnlo.roles.compute.step_calls import Obstacle
 from nnlo.tensors.rows import Parts

@@ -10,15 +10,17 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
+from nnlo.adapter import adapter_of
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
-from nnlo.model.gathered_loss import describe_shapes
-from nnlo.model.step_group import stop_nan, with_summed_gradients
+from nnlo.model.global_batch.gathered_loss import describe_shapes
+from nnlo.model.global_batch.step_group import stop_nan, with_summed_gradients
 from nnlo.model.sync_norm import list_norms
+from nnlo.model.sync_norm.counts import BatchCounts
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_obstacle
-from nnlo.roles.compute.step_calls import GATHER_BACKWARD, WEIGHTS, Obstacle, StepCalls
+from nnlo.roles.compute.step_calls import COUNTS, GATHER_BACKWARD, WEIGHTS, Obstacle, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
@@ -31,10 +33,6 @@ T = TypeVar("T")
 #: A call has room for the sums of a layer with this many channels, or of the model's widest buffer up to the second.
 _LEAST_CHANNELS = 64
 _MOST_CHANNELS = 4096
-
-
-def _counts_batches(layer: Any) -> bool:
-    return getattr(layer, "num_batches_tracked", None) is not None and bool(layer.track_running_stats)
 
 
 class PausingEngine(GradientEngine):
@@ -60,12 +58,10 @@ class PausingEngine(GradientEngine):
         self._follows_batches = follows and job.splits_batches
         self._follows_rounds = follows and not job.splits_batches
         self._shared_weight = 0.0
-        #: By their numbers, the synchronised layers that count their batches.
-        self._counting: dict[float, Any] = {}
-        if context.plan.syncs_norms:
-            layers = enumerate(list_norms(context.module, bool(job.config.ranks.sync_batchnorm)), 1)
-            self._counting = {number: layer for number, layer in layers if _counts_batches(layer)}
-        self._saved_counts: list[Tensor] = []
+        includes_plain = bool(job.config.ranks.sync_batchnorm)
+        self._counts = BatchCounts(list_norms(context.module, includes_plain) if context.plan.syncs_norms else [])
+        self._saved_counts = self._counts.read()
+        self._release_model = adapter_of(context.module).release_model
 
     @cached_property
     def _thread(self) -> StepThread:
@@ -80,27 +76,27 @@ class PausingEngine(GradientEngine):
         if batch.samples:
             await super()._compute_batch(batch, before, after)
         if self._follows_batches:
-            self._count_batches(await self._wait(self._calls.follow))
+            await self._wait(self._end_batch)
+
+    async def _end_batch(self) -> None:
+        """Follow the other workers to the end of a split batch. A worker without samples then gets their counts."""
+        if self.step_samples and self._calls.has_followers and len(self._saved_counts):
+            await self._calls.add_up(COUNTS, self._counts.read().cpu().double())
+        if (counts := (await self._calls.follow()).get(COUNTS)) is not None:
+            self._counts.write(counts.round().long())
 
     async def end_round(self) -> None:
         """Take part in the calls of workers that have more batches in this round."""
         if self._follows_rounds:
-            self._count_batches(await self._calls.follow())
-
-    def _count_batches(self, followed: Sequence[float]) -> None:
-        """Count the batches that only other workers have given to a layer."""
-        for layer in filter(None, map(self._counting.get, followed)):
-            layer.num_batches_tracked.add_(int(layer.training))
+            await self._calls.follow()
 
     def save_buffers(self) -> None:
         super().save_buffers()
-        if self._counting:
-            self._saved_counts = list(torch.stack([layer.num_batches_tracked for layer in self._counting.values()]))
+        self._saved_counts = self._counts.read()
 
     def restore_buffers(self) -> None:
         super().restore_buffers()
-        for layer, count in zip(self._counting.values(), self._saved_counts, strict=False):
-            layer.num_batches_tracked.copy_(count)
+        self._counts.write(self._saved_counts)
 
     async def _run(self, work: Callable[[], T], samples: int) -> T:
         if samples:
@@ -127,7 +123,8 @@ class PausingEngine(GradientEngine):
         """
         if self._staging and not is_device_idle:
             self._metric_sums.cpu()  # waits for the kernels that are queued, whose time is its own
-        return self._thread.wait_for(partial(self._wait, operation))
+        with self._release_model():  # rank 0 may need the model for its other role
+            return self._thread.wait_for(partial(self._wait, operation))
 
     # The weight of a batch.
 
@@ -180,14 +177,14 @@ class PausingEngine(GradientEngine):
         own = list_rows(value)
         if not self.is_counted:
             self._follow_one()
-            return replace_rows(value, with_summed_gradients(own, self._follow_one))
+            return replace_rows(value, with_summed_gradients(own, self._follow_one, self._follow_one))
         on_host = [read_on_host(tensor) for tensor in own]
         parts = self.wait_for(partial(self._calls.gather, on_host, self.step_samples, math.inf), is_device_idle=True)
         if isinstance(parts, Obstacle):
             raise TrainingError(f"nnlo.gather(): {describe_obstacle(parts, describe_shapes(own))}")
         assert parts is not None
-        rows = with_summed_gradients(parts.join(own), partial(self._add_up_gradients, GATHER_BACKWARD))
-        return replace_rows(value, rows)
+        sums = partial(self._call, GATHER_BACKWARD), partial(self._add_up_gradients, GATHER_BACKWARD)
+        return replace_rows(value, with_summed_gradients(parts.join(own), *sums))
 
     def _follow_one(self, vector: Any = None) -> Any:
         """Take part in a call with a batch that does not count, whose `vector` stays as it is."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from enum import Enum
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -23,7 +24,8 @@ _MOST_EAGER_BYTES = 2 << 20
 
 #: The calls besides those of layers: the layer of number i, from 1, makes the call i forwards and -i backwards.
 GATHER = 0.25
-GATHER_BACKWARD = 0.5
+GATHER_BACKWARD = 0.375
+COUNTS = 0.5
 WEIGHTS = 0.75
 #: A call begins with five sums: of 1, of its number, of its length, and of their squares.
 _HEAD_NUMBERS = 5
@@ -34,6 +36,14 @@ class Obstacle(Enum):
 
     SHAPES = "the workers' tensors differ in more than their first axis"
     SIZE = "the tensors of the global batch are too large"
+
+
+class _CallSum(NamedTuple):
+    """A call, the number of workers that have made it, and the sum of their vectors. Without callers, all are done."""
+
+    call: float
+    callers: float
+    total: Tensor
 
 
 class RowGather:
@@ -98,39 +108,41 @@ class StepCalls:
         workers: All workers.
         rows: Their `RowGather`.
         room: The length up to which a vector takes one collective. A longer vector takes a second collective.
+
+    Attributes:
+        has_followers: Whether some worker has only followed the last call.
     """
 
     def __init__(self, workers: CollectiveTransport, rows: RowGather, room: int) -> None:
         self._workers = workers
         self._rows = rows
         self._room = room
+        self.has_followers = False
 
     async def add_up(self, call: float, vector: Tensor) -> Tensor:
         """The sum of the workers' vectors, in float64. Raises TrainingError on all of them if their calls differ."""
-        _, total = await self._call(call, vector)
-        return total
+        return (await self._call(call, vector)).total
 
     async def gather(self, tensors: Sequence[Tensor], weight: float, most_bytes: float) -> Parts | Obstacle | None:
         """See `RowGather`."""
         await self._call(GATHER, torch.zeros(0))
         return await self._rows(tensors, weight, most_bytes)
 
-    async def follow_one(self) -> float | None:
-        """Take part in the next call of the other workers, without adding to it; None if all are done."""
-        call, _ = await self._call(None, torch.zeros(0))
-        if call == GATHER:
+    async def follow_one(self) -> _CallSum:
+        """Take part in the next call of the other workers, without adding to it."""
+        result = await self._call(None, torch.zeros(0))
+        if result.call == GATHER:
             await self._rows(None)
-        return call
+        return result
 
-    async def follow(self) -> list[float]:
-        """Take part in the calls of the other workers until they are done; returns the calls."""
-        calls = []
-        while (call := await self.follow_one()) is not None:
-            calls.append(call)
-        return calls
+    async def follow(self) -> dict[float, Tensor]:
+        """Take part in the calls of the other workers until they are done; returns the mean of each call's vectors."""
+        means = {}
+        while (result := await self.follow_one()).callers:
+            means[result.call] = result.total / result.callers
+        return means
 
-    async def _call(self, call: float | None, vector: Tensor) -> tuple[float | None, Tensor]:
-        """The call that the workers make, if any, and the sum of their vectors."""
+    async def _call(self, call: float | None, vector: Tensor) -> _CallSum:
         message = torch.zeros(_HEAD_NUMBERS + self._room, dtype=torch.float64)
         if call is not None:
             message.numpy()[:_HEAD_NUMBERS] = 1, call, len(vector), call**2, len(vector) ** 2
@@ -138,8 +150,9 @@ class StepCalls:
             message[_HEAD_NUMBERS : _HEAD_NUMBERS + len(vector)] = vector
         await self._sum(message)
         callers, calls, lengths, call_squares, length_squares = message[:_HEAD_NUMBERS].tolist()
+        self.has_followers = 0 < callers < self._workers.size
         if not callers:
-            return None, vector
+            return _CallSum(0, 0, vector)
         if callers * call_squares != calls**2 or not math.isclose(callers * length_squares, lengths**2, rel_tol=1e-14):
             raise TrainingError(
                 "workers are at different BatchNorm layers or calls of nnlo.gather(): run the same ones for every "
@@ -151,7 +164,7 @@ class StepCalls:
             total = torch.zeros(length, dtype=torch.float64)
             total[: len(vector)] = vector
             await self._sum(total)
-        return calls / callers, total
+        return _CallSum(calls / callers, callers, total)
 
     async def _sum(self, vector: Tensor) -> None:
         if self._workers.size > 1:  # else the others are lost

@@ -228,6 +228,12 @@ def test_what_cannot_be_kept_is_refused(model, options, text):
         fit(3, model(), **options)
 
 
+def test_the_option_needs_a_batch_that_is_cut():
+    with pytest.raises(OptionsError, match="is for the parts of a global batch"):
+        fit(2, build(), loss=dice, gather_loss=True, split_batches=False)
+    assert fit(1, build(), loss=dice, gather_loss=True, split_batches=False, batch="all")["epochs"]
+
+
 def pad(samples):
     """Each sample is repeated as often as its label says; the rest is masked."""
     x = nn.utils.rnn.pad_sequence([x.expand(1 + y, 4) for x, y in samples], batch_first=True)
@@ -319,8 +325,8 @@ def test_a_gradient_penalty_passes_through_gather():
         return slopes.square().mean()
 
     models = [build(Centred) for _ in range(2)]
-    for workers, model in zip((1, 2), models, strict=True):
-        fit(workers, model, DataLoader(SAMPLES[:32], 8), step=step)
+    for workers, model in zip((1, 3), models, strict=True):
+        fit(workers, model, step=step)
     assert_same_model(*models)
 
 

@@ -41,9 +41,12 @@ def test_a_part_may_have_one_sample():
     assert_exact(fit(network(), batches(3, 12)).state_dict(), expected.state_dict())
 
 
-def test_a_gradient_penalty_is_exact_with_equal_parts():
+def test_a_gradient_penalty_is_exact_with_unequal_parts():
     expected = train_plain(network(), batches(12, 24), penalize_gradient)
-    assert_exact(fit(network(), batches(12, 24), step=penalize_gradient).state_dict(), expected.state_dict())
+    assert_exact(
+        fit(network(), batches(12, 24), step=penalize_gradient, batch_shares=[1, 3, 2]).state_dict(),
+        expected.state_dict(),
+    )
 
 
 def test_the_option_runs_in_one_process():

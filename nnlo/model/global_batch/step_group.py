@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import Any, Protocol, Self, TypeVar, cast
+from typing import Any, Protocol, Self, TypeVar
 
 import torch
 from torch import Tensor
 
 from nnlo.tensors.named import as_real
+from nnlo.torch_compat import outside_compiler
 
 T = TypeVar("T")
 Gather = Callable[[Any], Any]
+AddUp = Callable[[Tensor], Tensor]
 
 
 class StepGroup(Protocol):
@@ -69,6 +71,7 @@ class GatherCalls(GatherContext):
         return value
 
 
+@outside_compiler
 def gather(value: T) -> T:
     """The rows of the global batch, from those of this worker's part. Every worker has to make the same calls.
 
@@ -89,41 +92,47 @@ def gather(value: T) -> T:
         ...     output, y = nnlo.gather((model(x), y))
         ...     return dice_loss(output, y)
     """
-    if torch.compiler.is_compiling():  # as a decorator, `disable` would import the compiler in every run
-        return cast(T, torch.compiler.disable(gather)(value))  # type: ignore[no-untyped-call]
     function = _STEP_GATHER.get() or (LOOP_GATHERS[-1] if LOOP_GATHERS else None)
     gathered: T = value if function is None else function(value)
     return gathered
 
 
-def with_summed_gradients(tensors: Sequence[Tensor], add_up: Callable[[Tensor], Tensor]) -> list[Tensor]:
-    """The tensors, whose gradients the backward pass replaces by their sums over the workers, by one `add_up`."""
+def with_summed_gradients(tensors: Sequence[Tensor], add_up: AddUp, add_up_gradients: AddUp) -> list[Tensor]:
+    """Tensors that all workers have alike, whose gradients one call of a `StepGroup` adds up over the workers."""
     tracked = [tensor for tensor in tensors if tensor.requires_grad]
     if not (tracked and torch.is_grad_enabled()):
         return list(tensors)
-    summed = iter(_SummedGradients.apply(add_up, *tracked))  # type: ignore[no-untyped-call]
+    summed = iter(_SummedGradients.apply(add_up, add_up_gradients, *tracked))  # type: ignore[no-untyped-call]
     return [next(summed) if tensor.requires_grad else tensor for tensor in tensors]
 
 
+def choose_backward_sum(add_up: T, add_up_gradients: T) -> tuple[T, T]:
+    """The sum for a backward pass, and the sum for the backward pass through that one.
+
+    A derivative with a graph of its own, as for forces or a gradient penalty, is a part of the step's forward pass.
+    """
+    return (add_up, add_up_gradients) if torch.is_grad_enabled() else (add_up_gradients, add_up)
+
+
 class _SummedGradients(torch.autograd.Function):
-    """Copies of tensors that all workers have alike."""
+    """See `with_summed_gradients`."""
 
     @staticmethod
-    def forward(context: Any, add_up: Callable[[Tensor], Tensor], *tensors: Tensor) -> tuple[Tensor, ...]:
-        context.add_up = add_up
+    def forward(context: Any, add_up: AddUp, add_up_gradients: AddUp, *tensors: Tensor) -> tuple[Tensor, ...]:
+        context.sums = (add_up, add_up_gradients)
         return tuple(tensor.clone() for tensor in tensors)
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        return None, *_Sums.apply(context.add_up, *gradients)  # type: ignore[no-untyped-call]
+        return None, None, *_Sums.apply(*choose_backward_sum(*context.sums), *gradients)  # type: ignore[no-untyped-call]
 
 
 class _Sums(torch.autograd.Function):
-    """The sums of tensors over the workers. The gradient of a sum is a sum too, as a gradient penalty needs."""
+    """The sums of tensors over the workers by `add_up`. Their gradients are sums by its `adjoint`."""
 
     @staticmethod
-    def forward(context: Any, add_up: Callable[[Tensor], Tensor], *tensors: Tensor) -> tuple[Tensor, ...]:
-        context.add_up = add_up
+    def forward(context: Any, add_up: AddUp, adjoint: AddUp, *tensors: Tensor) -> tuple[Tensor, ...]:
+        context.swapped = (adjoint, add_up)
         hosts = [as_real(tensor.cpu().resolve_conj()) for tensor in tensors]
         total = add_up(torch.cat([host.flatten().double() for host in hosts]))
         parts = torch.split(total, [host.numel() for host in hosts])
@@ -135,7 +144,7 @@ class _Sums(torch.autograd.Function):
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        return None, *_Sums.apply(context.add_up, *gradients)  # type: ignore[no-untyped-call]
+        return None, None, *_Sums.apply(*context.swapped, *gradients)  # type: ignore[no-untyped-call]
 
 
 def stop_nan(loss: Tensor) -> None:

@@ -1,0 +1,1 @@
+"""Gives a loss, or any code within a step, the rows of the global batch."""
