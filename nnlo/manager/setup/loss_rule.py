@@ -8,10 +8,8 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from functools import partial
 
-import torch
 from torch import nn
 
-from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.compatibility import AVERAGING, SUMMED_LOSS
@@ -23,10 +21,11 @@ from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.loss_trial import LossFindings, observe_joining, observe_mean
 from nnlo.manager.setup.probe import StepFacts, repeat_samples
+from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.model.global_batch.gathered_loss import LossRule
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.manual.trial import TrialStep
-from nnlo.roles.plan import ExchangePlan, StepKind
+from nnlo.roles.plan import ExchangePlan
 from nnlo.training.job import Job
 
 #: The outputs of a global batch are gathered up to this size, also for a loss that the trial takes for a mean.
@@ -203,15 +202,6 @@ def plan_gathers(job: Job, plan: ExchangePlan, module: nn.Module) -> ExchangePla
     """The plan for a step that calls `nnlo.gather`. Raises OptionsError if the step cannot pause for that."""
     if not job.loss_rule.calls_gather or job.batch_parts == 1:
         return plan
-    shares_model = any(map(adapter_of(module).shares_model, job.built_modules.values()))
-    obstacles = {
-        "give --amp bf16 instead of fp16": job.amp is torch.float16,
-        "compute in bfloat16, which needs no loss scale": job.loss.step.loss_scale is not None,
-        "choose an optimizer that needs no closure, or give a loss in the place of the step": (
-            plan.step is StepKind.CLOSURE
-        ),
-        "start the workers of a Keras model with mpirun": shares_model,
-    }
-    if fixes := [fix for fix, applies in obstacles.items() if applies]:
+    if fixes := list_fixes_for_pausing(job, plan, module):
         raise OptionsError(f"nnlo.gather() cannot wait for the other workers in this step: {'; '.join(fixes)}")
     return replace(plan, calls_gather=True, bucket_bytes=0)  # a worker without samples knows no order of both

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import torch
 from torch import nn
 
-from nnlo.adapter import adapter_of
 from nnlo.algos.allreduce import Allreduce
 from nnlo.compatibility import UNSYNCED_NORMS, refuse
 from nnlo.logs import LOG, warn_once_in_search
+from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.model.sync_norm import list_norms
-from nnlo.roles.plan import ExchangePlan, StepKind
+from nnlo.roles.plan import ExchangePlan
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.training.job import Job
 
@@ -54,16 +53,12 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
 
 def _list_fixes(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
     """What the user has to change before the workers can meet at each layer."""
-    is_shared = any(map(adapter_of(module).shares_model, job.built_modules.values()))
     obstacles = {
         "give --mode allreduce": not isinstance(job.algorithm, Allreduce),
         "drop --n-processes, and start more workers": job.topology.processes > 1,
         "drop --compile": job.config.devices.compile,
-        "give --amp bf16 instead of fp16": job.amp is torch.float16,
-        "choose an optimizer that needs no closure": plan.step is StepKind.CLOSURE,
-        "use mpirun, since virtual ranks share a Keras model": is_shared,
     }
-    return [fix for fix, applies in obstacles.items() if applies]
+    return [fix for fix, applies in obstacles.items() if applies] + list_fixes_for_pausing(job, plan, module)
 
 
 def _warn(job: Job, text: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import torch
 from torch import nn
 
 from nnlo.adapter import adapter_of
@@ -53,6 +54,18 @@ def plan_steps(
     elif kind is StepKind.GRADIENT:
         return job, plan
     return job, replace(ExchangePlan.of(job.algorithm, job.topology.workers), weight_index=plan.weight_index, step=kind)
+
+
+def list_fixes_for_pausing(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
+    """What the user has to change before a step can wait for the other workers; a loss scale may repeat it on one."""
+    is_shared = any(map(adapter_of(module).shares_model, job.built_modules.values()))
+    obstacles = {
+        "give --amp bf16 instead of fp16": job.amp is torch.float16,
+        "compute in bfloat16, which needs no loss scale": job.loss.step.loss_scale is not None,
+        "choose an optimizer that needs no closure": plan.step is StepKind.CLOSURE,
+        "use mpirun, or give a function that builds a Keras model for each virtual rank": is_shared,
+    }
+    return [fix for fix, applies in obstacles.items() if applies]
 
 
 def _prepare_manual_step(job: Job, step: TrialStep, model: OptimizedModel, lacks_samples: bool) -> Job:

@@ -43,10 +43,8 @@ def test_a_part_may_have_one_sample():
 
 def test_a_gradient_penalty_is_exact_with_unequal_parts():
     expected = train_plain(network(), batches(12, 24), penalize_gradient)
-    assert_exact(
-        fit(network(), batches(12, 24), step=penalize_gradient, batch_shares=[1, 3, 2]).state_dict(),
-        expected.state_dict(),
-    )
+    model = fit(network(), batches(12, 24), step=penalize_gradient, batch_shares=[1, 3, 2])
+    assert_exact(model.state_dict(), expected.state_dict())
 
 
 def test_the_option_runs_in_one_process():
