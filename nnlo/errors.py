@@ -183,13 +183,13 @@ def describe_with_location(error: BaseException, known: str | None = None) -> st
         known: A file that the caller's message names already; a line in it is left out.
     """
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
-        if _is_user_file(frame.filename):
+        if is_user_file(frame.filename):
             place = "" if frame.filename == known else f" in {Path(frame.filename).name}, line {frame.lineno}"
             return f"{describe_error(error)}{place}"
     return describe_error(error)
 
 
-def _is_user_file(name: str) -> bool:
+def is_user_file(name: str) -> bool:
     """Whether this file exists, and belongs neither to nnlo, nor to Python or an installed package."""
     libraries = {Path(__file__).parent, *(Path(sysconfig.get_path(key)) for key in ("stdlib", "purelib", "platlib"))}
     return Path(name).is_file() and libraries.isdisjoint(Path(name).parents)

@@ -80,6 +80,11 @@ BATCH_NORMS = _find(
     "torch.nn.modules.batchnorm:_BatchNorm", (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 )
 
+#: The modules whose frames lie between an operator's caller and a dispatch mode.
+DISPATCH_MODULES = ("torch._compile", "torch._dynamo", "torch._ops")
+#: The module that rebuilds the tensors of a file.
+REBUILDING_MODULE = "torch._utils"
+
 #: `nnlo.optim.spec` tries each kernel against the public `step()`, which it takes if they fail or differ.
 fused_sgd = _find("torch:_fused_sgd_")
 fused_adam = _find("torch:_fused_adam_")
@@ -211,6 +216,16 @@ def skip_compiler_import() -> Iterator[None]:
     finally:
         for method in unmarked:
             vars(method).pop(mark, None)
+
+
+def find_dispatch_mode() -> Any:
+    """The class TorchDispatchMode, which torch documents, but keeps in a private module."""
+    return _read(_find("torch.utils._python_dispatch:"), "TorchDispatchMode")
+
+
+def operator_schema(operator: Any) -> Any:
+    """The name, arguments and results of an operator that a dispatch mode is given."""
+    return _read(operator, "_schema")
 
 
 def is_in_backward_pass() -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 
 from nnlo.compatibility import SMALL_BATCH, refuse
 from nnlo.data.datasets.layout import BatchLayout
+from nnlo.observer import Observer
 
 #: BatchNorm refuses a single sample, and `squeeze()` removes its batch axis.
 LEAST_PART = 2
@@ -102,7 +103,10 @@ class BatchCut:
 
     def rows(self, epoch: int, k: int, samples: int) -> slice:
         """This worker's rows of batch k of an epoch, which has `samples` samples."""
-        return cut_batch(samples, self.shares(epoch, k), self._least)[self._worker]
+        rows = cut_batch(samples, self.shares(epoch, k), self._least)[self._worker]
+        if Observer.current:
+            Observer.current.see_cut((epoch, k), rows, samples)
+        return rows
 
 
 class ShareSchedule:

@@ -47,6 +47,7 @@ from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
 from nnlo.model.global_batch.step_group import LOOP_GATHERS
+from nnlo.observer import Observer
 from nnlo.options import build_options
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
@@ -545,7 +546,7 @@ class Run:
 
         def write() -> None:
             with self.centre():
-                save_weights(model, Path(path), self.is_main)
+                save_weights(model, Path(path), self.is_main and not Observer.current)
 
         self._collectives.run_together("calls run.save()", write)
 

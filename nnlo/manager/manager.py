@@ -33,6 +33,7 @@ from nnlo.manager.setup.instances import share_trained_state
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model, broadcast_optimizer
 from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weights
 from nnlo.model import ModelBuilder
+from nnlo.observer import Observer
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import Plateau, ScheduleFunction, SchedulerFunction
 from nnlo.reporting.files import OutputFiles, OutputSelection
@@ -422,6 +423,8 @@ class MPIManager:
                 keep_freed_memory()
             with freeze_heap(), skip_compiler_import():
                 yield self._make_session()
+        if Observer.current:
+            Observer.current.end_training()
 
     def _train(self, run: _RankMain = Session.train) -> TrainingResult | None:
         with self.open_session() as session:

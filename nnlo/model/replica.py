@@ -15,6 +15,7 @@ from nnlo.model.checks import check_fit
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import DatasetMetric, Metric
 from nnlo.model.step import evaluate
+from nnlo.observer import Observer
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.watchdog import watched_batches
 from nnlo.tensors.named import list_parts, named_tensors
@@ -39,6 +40,8 @@ def place_model(module: nn.Module, device: torch.device) -> None:
     except Exception as error:
         reason = f"the model cannot be on {device} ({describe_error(error)})"
         raise OptionsError(f"--device: {reason}: use fewer ranks per GPU, or give --device cpu") from error
+    if Observer.current:
+        Observer.current.see_model(module)
 
 
 def try_on_device(module: nn.Module, trial: Callable[[], T]) -> T:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from nnlo.errors import OptionsError, TrainingError
+from nnlo.observer import Observer
 from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import OptimizedModel
@@ -145,6 +146,9 @@ class OptimizerSet(FlatOptimizer):
                 if any(start <= self._slots[parameter].offset < stop for start, stop in self.frozen):
                     parameter.grad = None
         mean = self._average_gradients(index, parameters, loss) if self._average else None
+        if Observer.current:
+            gradients = [parameter.grad for parameter in parameters]
+            Observer.current.see_step(parameters, gradients, index, len(self._optimizers))
         if self._clip.value is not None and any(parameter.grad is not None for parameter in parameters):
             nn.utils.clip_grad_value_(parameters, self._clip.value)
         if self._clip.norm is not None:

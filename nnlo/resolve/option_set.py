@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from nnlo.errors import OptionsError
+from nnlo.observer import Observer
 from nnlo.options import Options, fields_of, hints_of, validate_option
 from nnlo.resolve.foreign_flags import OTHER_WORDS, translate_foreign_options
 from nnlo.text.yaml_reader import convert_option
@@ -51,7 +52,8 @@ class OptionSet:
             known = {self._aliases.get(name, name): value for name, value in values.items()}
             if "world_size" in self._fields:
                 known = translate_foreign_options(known, self._convert)
-            return {name: self._convert(name, value) for name, value in known.items()}
+            options = {name: self._convert(name, value) for name, value in known.items()}
+            return Observer.current.adapt_options(options) if Observer.current else options
         except OptionsError as error:
             raise OptionsError(f"{source}: {error}" if source else str(error)) from None
 

@@ -19,6 +19,7 @@ from typing import Any
 
 from nnlo.errors import Cause, FileSystemError, Finished, NnloError, Preempted, describe_with_location
 from nnlo.io_errors import find_io_error, read_file
+from nnlo.observer import Observer
 from nnlo.runtime.forks import reset_in_children
 from nnlo.runtime.launcher import launched_rank
 from nnlo.text.redaction import redact_message
@@ -162,6 +163,8 @@ def report_status(**fields: Any) -> None:
 
 def report_error(error: BaseException) -> None:
     """Like `report_status`, for the exception that ends this process; for one of all ranks, the first one reports."""
+    if Observer.current:
+        Observer.current.see_error(error)
     if launched_rank() == 0 or not getattr(error, "agreed", False):
         report_status(**describe_ending(error))
 

@@ -21,6 +21,7 @@ from nnlo.data.index import SampleIndex
 from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, make_batch, mix_seed
 from nnlo.data.scheduler import BatchLocator, BatchSpan, find_share
 from nnlo.data.shuffle import count_training_batches
+from nnlo.observer import Observer
 
 #: The batches that are requested ahead from each loader process.
 PREFETCH_FACTOR = 2
@@ -147,7 +148,8 @@ class DatasetLoader(BatchLoader):
 
     def _rows(self, epoch: int, k: int) -> Any:
         rows = self.order.rows(epoch, self._position(epoch, k))
-        return rows[self._own_rows(epoch, k, len(rows))]
+        own = self._own_rows(epoch, k, len(rows))
+        return Observer.current.take_keys(rows, own) if Observer.current else rows[own]
 
     def _seed(self, epoch: int, k: int) -> int:
         """The seed of the dataset's random draws, which differs between the parts of a batch."""

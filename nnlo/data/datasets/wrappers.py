@@ -28,6 +28,7 @@ from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.loader import iterate_isolated
 from nnlo.errors import DataError
 from nnlo.io_errors import retry_io
+from nnlo.observer import PartKeys
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo, get_worker_info
 from nnlo.tensors.structure import map_leaves
@@ -118,6 +119,8 @@ class _MapReader(_Reader):
         randomness = nullcontext() if seed is None else isolated_rng(seed)
         with randomness:
             self.set_epoch(epoch)
+            if isinstance(rows, PartKeys):
+                return rows.read(self._get_samples, self.collate_fn)
             return self.collate_fn(self._get_samples(rows))
 
     def read_for(self, info: WorkerInfo | None, rows: Any, seed: int) -> Any:

@@ -21,6 +21,7 @@ from nnlo.loop.data.queue import ANY_DEPTH, BatchQueue, FetchedBatch
 from nnlo.loop.data.reading import BatchMetadata
 from nnlo.loop.data.shards import Shard
 from nnlo.loop.data.source import LoaderSource, PassSeeds
+from nnlo.observer import Observer
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import list_arrays
 
@@ -229,6 +230,8 @@ class Iterators:
 
     def append(self, queue: BatchQueue, batch: Any, metadata: BatchMetadata) -> FetchedBatch:
         """The script gets this batch."""
+        if Observer.current and metadata.rows:
+            Observer.current.see_batch(batch, metadata.rows, metadata.global_samples)
         arrays = list_arrays(batch)
         entry = queue.append(batch, arrays, metadata.samples, metadata.share)
         for array in arrays:

@@ -23,6 +23,7 @@ from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
 from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
+from nnlo.observer import Observer
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.structure import list_arrays
@@ -41,6 +42,7 @@ class BatchMetadata(NamedTuple):
         share: Its samples, relative to the mean of all workers in that step.
         rows: The part of the batch that this worker gets; None for all of it.
         order: Has its keys; None in a stream.
+        global_samples: With `rows`, the samples of the whole batch.
     """
 
     number: int
@@ -48,11 +50,14 @@ class BatchMetadata(NamedTuple):
     share: float = 1.0
     rows: slice | None = None
     order: PassOrder | None = None
+    global_samples: int = 0
 
     @property
     def keys(self) -> Any:
         assert self.order is not None
         keys = self.order.batches[self.number]
+        if Observer.current and isinstance(keys, list | np.ndarray):
+            return Observer.current.take_keys(keys, self.rows or slice(None))
         return keys if self.rows is None else keys[self.rows]
 
     @property

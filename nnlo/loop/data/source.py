@@ -28,6 +28,7 @@ from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, find_arrays, 
 from nnlo.loop.data.shards import EndlessShard, GraphShard, PartitionShard, RoundRobinShard, Shard, WorkerRank
 from nnlo.loop.data.split import CollatedShard, RowsShard, SplitShard, Splitter
 from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard
+from nnlo.observer import Observer
 from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import forget_iterator
@@ -353,6 +354,8 @@ class LoaderSource:
             feed = Feed(self.loader)
             name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
             self._copy = copy_loader(self.loader, dtype, generator=feed.generator, **{name: feed}), feed
+            if Observer.current:
+                Observer.current.adapt_loader(self._copy[0])
         return BatchReader(*self._copy, self.loader, info, isolates, collates_whole)
 
     def _open_map_shard(

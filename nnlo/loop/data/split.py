@@ -55,9 +55,8 @@ class Splitter:
         """This worker's part of a batch. An empty part has the first rows, for a padding batch."""
         rows = self.cut(samples, full, worker)[worker.rank]
         size = rows.stop - rows.start
-        return BatchMetadata(
-            0, size, size * worker.world_size / max(1, samples), rows if size else slice(0, LEAST_PART)
-        )
+        share = size * worker.world_size / max(1, samples)
+        return BatchMetadata(0, size, share, rows if size else slice(0, LEAST_PART), global_samples=samples)
 
 
 def count_rows(batch: Any, layout: BatchLayout | None = None) -> int:

@@ -22,6 +22,7 @@ from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.base import Stepping, Within
 from nnlo.manager.sharing import broadcast_optimizer
 from nnlo.model.global_batch.step_group import stop_nan
+from nnlo.observer import Observer
 from nnlo.tensors.sharded import is_sharded
 
 
@@ -76,6 +77,7 @@ class AveragedStepping(Stepping):
             self.handover.micro_step.steps += self._stepped_in_backward[:-1]
             self._end_step(self._stepped_in_backward[-1])
         elif not self.state.objects.optimizers and self._syncs:
+            self._show_step(None)
             self._end_step(None)
 
     def _add_gradient(self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any]) -> MicroStep | None:
@@ -158,6 +160,7 @@ class AveragedStepping(Stepping):
             if self._driver.worker.world_size > 1 and not all(map(is_sharded, list_parameters(optimizer))):
                 refuse(STEP_IN_BACKWARD)
             self._stepped_in_backward += (optimizer,)
+            self._show_step(optimizer)
             return step()
         if self.state.gradients is Gradients.LOCAL:
             iterators = self.state.iterators.of_last_loss
@@ -166,13 +169,23 @@ class AveragedStepping(Stepping):
                 refuse(UNSYNCED_STEP)
             self._progress.rendezvous.reduce_gradients()
         if closure is not None:
-            step = partial(step.func, **step.keywords | {"closure": partial(self._average_closure, closure)})
+            step = partial(step.func, **step.keywords | {"closure": partial(self._average_closure, optimizer, closure)})
+        else:
+            self._show_step(optimizer)
         return super()._take_step(optimizer, step, closure)
 
-    def _average_closure(self, closure: Callable[[], Any]) -> Any:
+    def _show_step(self, optimizer: Optimizer | None) -> None:
+        if Observer.current:
+            optimizers = self.state.objects.optimizers
+            weights = list_parameters(optimizer) if optimizer else self.state.objects.list_optimized()
+            number = optimizers.index(optimizer) if optimizer else 0
+            Observer.current.see_step(weights, [weight.grad for weight in weights], number, len(optimizers) or 1)
+
+    def _average_closure(self, optimizer: Optimizer, closure: Callable[[], Any]) -> Any:
         loss = closure()
         if self._has_foreign_gradients:
             refuse(OWN_BACKWARD)
+        self._show_step(optimizer)
         micro_step = self.handover.micro_step
         if loss is None or micro_step is None:
             return loss

@@ -21,6 +21,7 @@ from nnlo.model.global_batch.step_group import GatherContext
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.replica import place_objective
+from nnlo.observer import Observer
 from nnlo.roles.compute.compiled import CompiledGradient
 from nnlo.roles.compute.loss_joiner import LossJoiner
 from nnlo.roles.compute.prefetch import Prefetcher
@@ -200,6 +201,8 @@ class GradientEngine:
                 result.unread = batch.samples
                 result.count = 1
                 break
+            if Observer.current:
+                Observer.current.see_numbered_batch([batch.x, batch.y], self.prefetcher.taken)
             began = transport.clock()
             await self._compute_batch(batch, before, after)
             if self._staging and (ahead := self.prefetcher.prepare()) and ahead.samples and not ahead.fault:

@@ -19,6 +19,7 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.sync_norm import SyncNorms
+from nnlo.observer import Observer
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.peers.buckets import Buckets, BucketSource
@@ -300,7 +301,11 @@ class CollectiveWorker(PeerWorker):
     async def _combine(self, stats: list[RoundStats]) -> Tensor:
         assert isinstance(self._reducer, Reducer)
         weights: list[Any] = [self._weigh(worker.samples, worker.sums) for worker in stats]
-        return await self._reducer.reduce(self.model.update, weights, self.progress.version)
+        merged = await self._reducer.reduce(self.model.update, weights, self.progress.version)
+        if Observer.current and not self._job.loop:
+            merged = merged.clone()  # the workers of a host may share its memory
+            Observer.current.see_step([self.model.x], [merged])
+        return merged
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
         if not any(worker.samples for worker in stats):

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport
 from nnlo.errors import TrainingError
+from nnlo.observer import Observer
 from nnlo.optim.closure import ClosureOptimizer
 from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.roles.compute.engine import ComputeResult
@@ -235,7 +236,11 @@ class ClosureWorker(InStepWorker):
     async def _average(self, samples: int) -> float | None:
         """Average the gradient of the batches that were computed last, in `model.update`; returns their mean loss."""
         model = self.model
-        if not samples:
-            return await self._mean.average(0, model.update, 0.0, 0)
-        weight = self._weigh(samples, model.metric_sums)
-        return await self._mean.average(0, model.make_update(), self._engine.loss_sum / weight, weight)
+        if samples:
+            weight = self._weigh(samples, model.metric_sums)
+            loss = await self._mean.average(0, model.make_update(), self._engine.loss_sum / weight, weight)
+        else:
+            loss = await self._mean.average(0, model.update, 0.0, 0)
+        if Observer.current and loss is not None:
+            Observer.current.see_step([model.x], [model.update])
+        return loss

@@ -13,6 +13,7 @@ from nnlo.compatibility import FOLDER, Facts, check_rules
 from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
 from nnlo.errors import OptionsError
+from nnlo.observer import Observer
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import SchedulerFunction
 from nnlo.options import Options, build_options, flag_of
@@ -139,6 +140,10 @@ class RunConfig:
         arguments = overrides.pop("arguments", None) or {}
         fold = overrides.pop("train_split") if isinstance(overrides.get("train_split"), Fold) else None
         options: dict[str, Any] = dict(ChainMap(overrides, *map(dict, layers)))
+        if Observer.current:
+            options = Observer.current.begin_training(options | {"is_trial": is_trial})
+            callbacks = ()
+            verbose = False
         if options.get("split_batches"):
             options.setdefault("master_trains", True)
         schedule = Schedule.of(options.pop("schedule")) if "schedule" in overrides else make_schedule(options)

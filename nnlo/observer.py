@@ -1,0 +1,67 @@
+"""The hooks by which `nnlo check` follows a training. Outside that command, `Observer.current` is None."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar
+
+
+class PartKeys(list[Any], ABC):
+    """The keys of a worker's part of a batch, which an observer wants to read in a way of its own."""
+
+    @abstractmethod
+    def read(self, get_samples: Callable[[Any], Any], collate: Callable[[Any], Any]) -> Any:
+        """The collated part. This may run in a loader process."""
+
+
+class Observer(ABC):
+    """Is shown the options, models, batches and gradients of this process's training, and may end the process."""
+
+    current: ClassVar[Observer | None] = None
+
+    @abstractmethod
+    def adapt_options(self, options: dict[str, Any]) -> dict[str, Any]:
+        """The options to use in the place of some that a user has given."""
+
+    @abstractmethod
+    def begin_training(self, options: dict[str, Any]) -> dict[str, Any]:
+        """The options to use in the place of all those of a training."""
+
+    @abstractmethod
+    def see_model(self, model: Any) -> None:
+        """A model has moved to its device."""
+
+    @abstractmethod
+    def take_keys(self, keys: Any, rows: slice) -> PartKeys:
+        """Stands for `keys[rows]`, where `keys` are those of a global batch."""
+
+    @abstractmethod
+    def adapt_loader(self, loader: Any) -> None:
+        """Let nnlo's copy of a DataLoader read `PartKeys`."""
+
+    @abstractmethod
+    def see_batch(self, batch: Any, rows: slice, samples: int) -> None:
+        """The training gets these rows of a global batch of so many samples."""
+
+    @abstractmethod
+    def see_cut(self, number: tuple[int, int], rows: slice, samples: int) -> None:
+        """A loader of `fit` reads these rows of the batch with this epoch and number."""
+
+    @abstractmethod
+    def see_numbered_batch(self, batch: Any, number: tuple[int, int]) -> None:
+        """`fit` gets the rows that `see_cut` has described."""
+
+    @abstractmethod
+    def see_step(
+        self, weights: Sequence[Any], gradients: Sequence[Any], optimizer: int = 0, optimizers: int = 1
+    ) -> None:
+        """One of several optimizers is about to step with these averaged gradients, which this may overwrite."""
+
+    @abstractmethod
+    def end_training(self) -> None:
+        """The training has come to its end."""
+
+    @abstractmethod
+    def see_error(self, error: BaseException) -> None:
+        """This error is about to end the job."""
