@@ -91,6 +91,7 @@ nav:
       - Exceptions by symptom: reference/exceptions.md
       - Rules of fit: reference/pytorch.md
       - Rules of own loops: reference/loop.md
+      - Rules of the check: reference/check.md
       - Rules of searches: reference/search.md
       - Rules of jobs: reference/jobs.md
       - Data: reference/data.md

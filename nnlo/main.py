@@ -16,6 +16,12 @@ from nnlo.version import __version__
 PROG = "nnlo"
 
 
+def _run_check(words: Sequence[str]) -> NoReturn:
+    from nnlo.check import command
+
+    command.main(words)
+
+
 def _run_doctor(words: Sequence[str]) -> NoReturn:
     import nnlo.runtime.fast_import  # noqa: F401
 
@@ -37,6 +43,7 @@ def _run_send(words: Sequence[str]) -> NoReturn:
 
 #: By name, the functions that run a subcommand: they take the words after its name, and exit with its code.
 COMMANDS: dict[str, Callable[[Sequence[str]], NoReturn]] = {
+    "check": _run_check,
     "doctor": _run_doctor,
     "landscape": _run_landscape,
     "supervise": supervisor.main,
@@ -44,6 +51,7 @@ COMMANDS: dict[str, Callable[[Sequence[str]], NoReturn]] = {
 }
 USAGE = f"""usage: {PROG} COMMAND [options]
 
+  check      Tell whether a script trains the same on several ranks as in one process: mpirun -np 3 nnlo check train.py
   doctor     {doctor.DESCRIPTION}
   landscape  Measure the shape of a minimum: the spectrum of the Hessian, sharpness, slices and trajectories.
   supervise  {supervisor.DESCRIPTION}

@@ -25,6 +25,7 @@ from nnlo.training.config.core import option_names
 
 #: The modules of commands that are not drivers.
 _COMMANDS = {
+    "check": "nnlo.check.command",
     "doctor": "nnlo.doctor.command",
     "landscape": "nnlo.cli.landscape",
     "supervise": "nnlo.supervisor.command",

@@ -23,6 +23,7 @@ LAYERS = (
         "registry",
         "version",
         "logs",
+        "observer",
         "runtime",
         "text",
         "torch_compat",
@@ -38,7 +39,7 @@ LAYERS = (
     ("resolve",),
     ("optimize", "experiments", "prediction", "landscape", "lidar"),
     ("api", "loop"),
-    ("cli", "doctor", "supervisor"),
+    ("cli", "check", "doctor", "supervisor"),
     ("main", "__main__", "drivers", "models", "mpi", "train"),
 )
 """The parts of nnlo, lowest first: a part imports from its own layer and from those before it."""

@@ -1,0 +1,218 @@
+"""The course of a check on each rank: first one process runs the script, then all ranks do.
+
+The script has the main thread. A second thread sends its record to rank 0, which answers with the exit code, and then
+interrupts the main thread to end the process. So all ranks end in order, whether the script has failed, hangs or waits.
+"""
+
+from __future__ import annotations
+
+import math
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import NoReturn
+
+import nnlo.runtime.fast_import  # noqa: F401
+from nnlo.check.record import Record
+from nnlo.check.recorder import Recorder
+from nnlo.check.script import POLL_SECONDS, end_children, exit_on, poll_record, run_script
+from nnlo.check.verdict import CANNOT_TELL, WRONG_USE, Judgement, judge, judge_failure
+from nnlo.comm import world_comm
+from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES, launched_rank
+
+#: Tells the main thread to end the process. Neither launchers nor scripts use it.
+_END_SIGNAL = signal.SIGURG
+#: Seconds for the main thread to react to that, which it cannot do within native code.
+_END_SECONDS = 10.0
+#: Seconds after a rank's failure in which a lower rank may report the same, or its cause.
+_FAILURE_SECONDS = 0.5
+_NATIVE_HANG = "hangs in native code"
+#: The variables by which a process would take itself for a rank.
+_MARKS = ("PMI_", "PMIX_", "OMPI_", "PRTE_", "SLURM_STEP", *RANK_VARIABLES, *(known.mark for known in LAUNCHERS))
+
+
+class _OneProcess:
+    """A run of the script without a launcher. It is forked before MPI starts, and waits until it is needed."""
+
+    def __init__(self, script: Sequence[str], steps: int, timeout: float) -> None:
+        self._script = script
+        self._steps = steps
+        self._timeout = timeout
+        self._connection, other_end = multiprocessing.Pipe()
+        self._process = multiprocessing.get_context("fork").Process(target=self._main, args=[other_end])
+        self._process.name = multiprocessing.current_process().name
+        self._process.start()
+        other_end.close()
+
+    def run(self) -> Record:
+        """Start the run, and wait for its record."""
+        self._connection.send(True)
+        deadline = time.monotonic() + self._timeout + _END_SECONDS
+        while time.monotonic() < deadline:
+            with suppress(EOFError):
+                if self._connection.poll(POLL_SECONDS):
+                    if isinstance(record := self._connection.recv(), Record):
+                        self._process.join(_END_SECONDS)  # which frees its GPU
+                        return record
+                    deadline = time.monotonic() + self._timeout + _END_SECONDS
+                    continue
+            if (code := self._process.exitcode) is not None and not self._connection.poll():
+                break
+        return Record(failure=_NATIVE_HANG if code is None else f"dies with code {code}")
+
+    def _main(self, connection: Connection) -> None:
+        self._connection.close()
+        for name in [name for name in os.environ if name.startswith(_MARKS)]:
+            del os.environ[name]
+        multiprocessing.set_start_method(None, force=True)  # the script may choose one
+        with suppress(EOFError, KeyboardInterrupt):
+            connection.recv()
+            recorder = Recorder(self._steps, ranks=1)
+            _handle_signals(lambda: 0)
+            threading.Thread(target=self._report, args=[recorder, connection], daemon=True).start()
+            run_script(self._script, recorder, rank=0)
+
+    def _report(self, recorder: Recorder, connection: Connection) -> None:
+        """Send a sign of life after each step, and then the record. Ends the process, also if rank 0 has died."""
+        last_step = recorder.last_step
+        with suppress(OSError):
+            while not connection.poll(POLL_SECONDS):
+                if record := poll_record(recorder, self._timeout):
+                    connection.send(record)
+                    break
+                if last_step != recorder.last_step:
+                    last_step = recorder.last_step
+                    connection.send(None)
+        _interrupt_script()
+        end_children()
+        os._exit(0)
+
+
+def _handle_signals(get_code: Callable[[], int]) -> None:
+    exit_on(_END_SIGNAL, get_code)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        exit_on(number, lambda: CANNOT_TELL, finalizes=False)
+
+
+def _interrupt_script() -> None:
+    """Have the main thread end the process; returns if it has not."""
+    signal.pthread_kill(threading.main_thread().ident or 0, _END_SIGNAL)
+    time.sleep(_END_SECONDS)
+
+
+class CheckJob:
+    """One rank's part in a check.
+
+    Args:
+        script: A file or `-m MODULE`, and its arguments.
+        steps: The steps of each optimizer to compare.
+        timeout: The seconds to wait for a step.
+    """
+
+    def __init__(self, script: Sequence[str], steps: int, timeout: float) -> None:
+        self._script = script
+        self._timeout = timeout
+        self._answers = os.fdopen(os.dup(1), "w")  # the script's standard output is hidden
+        self._alone = [_OneProcess(script, steps, timeout) for _ in range(2 if launched_rank() == 0 else 0)]
+        os.environ["MPI4PY_RC_THREAD_LEVEL"] = "multiple"
+        try:
+            self._comm = world_comm().Dup()
+        except BaseException:
+            end_children()
+            raise
+        self._recorder = Recorder(steps, self._comm.size)
+        self._may_start = threading.Event()
+        self._code = 0
+
+    def run(self) -> NoReturn:
+        """Take part in the check, and end this process. Only rank 0 has the exit code of the answer."""
+        _handle_signals(lambda: self._code)
+        threading.Thread(target=self._take_part, daemon=True).start()
+        self._may_start.wait()
+        run_script(self._script, self._recorder, self._comm.rank)
+
+    def _take_part(self) -> None:
+        from nnlo.comm.mpi.lifecycle import abort_with_code, unlink_mpich_memory
+
+        unlink_mpich_memory()
+        code = CANNOT_TELL
+        try:
+            code = self._follow() if self._comm.rank else self._lead()
+            self._code = 0 if self._comm.rank else code
+            _interrupt_script()
+        except Exception:
+            traceback.print_exc()
+        end_children()
+        abort_with_code(code)
+
+    def _start_script(self) -> None:
+        self._recorder.last_step = time.monotonic()
+        self._may_start.set()
+
+    def _tell_all(self, code: int | None) -> None:
+        """Send the other ranks the exit code, or None to start the script."""
+        for rank in range(1, self._comm.size):
+            self._comm.send(code, rank)
+
+    def _lead(self) -> int:
+        first, second = self._alone
+        alone = first.run()
+        if alone.failure:
+            verdict = judge_failure(alone, "in one process")
+        else:
+            self._tell_all(None)
+            self._start_script()
+            records = self._collect()
+            verdict = self._judge(alone, records, second)
+        print(verdict.text, file=sys.__stderr__ if verdict.code == WRONG_USE else self._answers, flush=True)
+        self._tell_all(verdict.code)
+        return verdict.code
+
+    def _collect(self) -> dict[int, Record]:
+        """The records by rank: all, or at least one with a failure."""
+        records: dict[int, Record] = {}
+        deadline = math.inf
+        while len(records) < self._comm.size and time.monotonic() < deadline:
+            if own := poll_record(self._recorder, self._timeout):
+                records[0] = own
+                deadline = min(deadline, time.monotonic() + self._timeout + _END_SECONDS)
+            while self._comm.iprobe():
+                rank, records[rank] = self._comm.recv()
+            if any(record.failure for record in records.values()):
+                deadline = min(deadline, time.monotonic() + _FAILURE_SECONDS)
+            time.sleep(POLL_SECONDS)
+        return dict(sorted(records.items()))
+
+    def _judge(self, alone: Record, records: dict[int, Record], second: _OneProcess) -> Judgement:
+        for rank, record in records.items():
+            if record.failure:
+                return judge_failure(record, f"on rank {rank} of {self._comm.size}, but not in one process")
+        if len(records) < self._comm.size:
+            return judge_failure(Record(failure=_NATIVE_HANG), "on one of the ranks")
+        return judge(alone, list(records.values()), second.run)
+
+    def _follow(self) -> int:
+        sending = None
+        deadline = math.inf
+        while time.monotonic() < deadline:
+            if self._comm.iprobe(0):
+                code: int | None = self._comm.recv(source=0)
+                if code is not None:
+                    return code
+                self._start_script()
+            if sending is not None:
+                sending.Test()
+            elif self._may_start.is_set() and (record := poll_record(self._recorder, self._timeout)):
+                sending = self._comm.isend((self._comm.rank, record), 0)
+                deadline = time.monotonic() + self._timeout + _END_SECONDS if record.failure else math.inf
+            time.sleep(POLL_SECONDS)
+        if self._comm.rank == 1:
+            print(judge_failure(Record(failure=_NATIVE_HANG), "on rank 0").text, file=self._answers, flush=True)
+        return CANNOT_TELL

@@ -1,0 +1,111 @@
+"""Runs the user's script in this process, as Python would, and ends the process without running more of it."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import random
+import runpy
+import shutil
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NoReturn
+
+import numpy as np
+import psutil
+import torch
+
+from nnlo.check.draws import make_seed
+from nnlo.check.mode import enter_everywhere
+from nnlo.check.record import Record
+from nnlo.check.recorder import Recorder
+from nnlo.errors import NnloError, is_user_file
+from nnlo.runtime.forks import exit_code_of, reset_in_children
+
+POLL_SECONDS = 0.02
+_EXIT_SECONDS = 30
+
+
+def run_script(script: Sequence[str], recorder: Recorder, rank: int) -> NoReturn:
+    """Run a file or `-m MODULE` with its arguments, until the recorder has ended; then wait for ever."""
+    with open(os.devnull, "w") as nothing:
+        os.dup2(nothing.fileno(), 1)
+    sys.dont_write_bytecode = True
+    seed = make_seed(f"rank {rank}")  # as without a seed, the ranks differ; one process is like the first
+    torch.manual_seed(seed)  # which starts no device, as the script may still choose them
+    np.random.seed(seed % 2**32)
+    random.seed(seed)
+    recorder.install()
+    enter_everywhere()
+    is_module = script[0] == "-m"
+    sys.argv = list(script[is_module:])
+    sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(script[0]))
+    try:
+        if is_module:
+            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        else:
+            runpy.run_path(script[0], run_name="__main__")
+    except SystemExit as end:
+        if code := exit_code_of(end.code):
+            reason = f"with code {code}" if isinstance(end.code, int) else f"with '{end.code}'"
+            recorder.end(f"exits {reason}", is_wrong_use=code == 2)
+    except BaseException as error:
+        if not isinstance(error, NnloError):
+            traceback.print_exception(error)
+        recorder.see_error(error)
+        raise  # in a fork of the script's
+    if recorder.record.steps:
+        recorder.end()
+    recorder.end("ends without a step of nnlo.fit() or of a loop with nnlo.init()", is_wrong_use=True)
+
+
+def poll_record(recorder: Recorder, timeout: float) -> Record | None:
+    """On another thread than the script's: its record, once that is complete or a step takes too long."""
+    if time.monotonic() > recorder.last_step + timeout:
+        frame = sys._current_frames()[threading.main_thread().ident or 0]
+        entries = traceback.extract_stack(frame)
+        own = [entry for entry in entries if is_user_file(entry.filename)] or entries
+        place = f"{Path(own[-1].filename).name}, line {own[-1].lineno}"
+        recorder.complete(f"takes no step for {timeout:g} s, and is in {place}: unless it hangs, raise --timeout")
+    return recorder.record if recorder.has_ended.is_set() else None
+
+
+def end_children() -> None:
+    """Kill the processes that this one has started, and remove the folders in which loader processes have sockets."""
+    for child in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            child.suspend()
+            sockets = [Path(str(connection.laddr)) for connection in child.net_connections("unix")]
+            for folder in {path.parent for path in sockets if path.parent.name.startswith("pymp-")}:
+                shutil.rmtree(folder, ignore_errors=True)
+        with suppress(psutil.Error):
+            child.kill()
+
+
+def exit_process(code: int, finalizes: bool = True) -> NoReturn:
+    """On the main thread: end this process and its children, without running more of the script."""
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch raises an error for a loader process that is killed
+    end_children()
+    mpi = sys.modules.get("mpi4py.MPI")
+    if finalizes and mpi and mpi.Is_initialized() and not mpi.Is_finalized():
+        mpi.Finalize()
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(_EXIT_SECONDS)  # in case the destructor of a library waits for the script's threads
+        ctypes.PyDLL(None).exit(code)  # MPICH takes leave of its launcher in an exit handler of C
+    os._exit(code)
+
+
+def exit_on(number: signal.Signals, get_code: Callable[[], int], finalizes: bool = True) -> None:
+    """Have this signal call `exit_process`, which interrupts the script wherever it runs Python. Forks are exempt."""
+
+    def handle(*_: object) -> None:
+        exit_process(get_code(), finalizes)
+
+    signal.signal(number, handle)
+    reset_in_children(lambda: signal.signal(number, signal.SIG_DFL))
