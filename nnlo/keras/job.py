@@ -154,7 +154,7 @@ def _uses_added_loss(job: Job, module: KerasModule, step: KerasStep, sample: Pro
 def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     """A loss that tells nnlo's metrics how the first output stands for classes; and Keras' accuracy, if it does."""
     keras = import_keras()
-    may_gather = job.splits_batches and not _overrides(model, "compute_loss")
+    may_gather = (job.splits_batches or job.data.is_full_batch) and not _overrides(model, "compute_loss")
     unaveraged = ("none", None) if may_gather else ("sum", "none", None)
     is_summed = any(getattr(loss, "reduction", "") in unaveraged for loss in keras.tree.flatten(model.loss))
     if is_summed and (job.round_batches > 1 or job.batch_parts > 1):

@@ -472,7 +472,7 @@ class Run:
         Code after this call sees the batch of one process, so any loss or metric stays as it is. In `allreduce`,
         gradients flow back to each worker's own rows. Called for each batch of a prepared loader, this gives every
         sample once, in the loader's order. Outputs and labels that are the same on all workers, as on an unprepared
-        loader, come back as they are if they are gathered together.
+        loader, come back as they are if they are gathered together. Take derivatives by the inputs before this call.
 
         Args:
             tensor: A tensor, or tuples, lists, dicts and dataclasses of tensors and None, which cost no more

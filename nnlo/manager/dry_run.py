@@ -114,7 +114,8 @@ def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_L
     workers = job.topology.workers
     batch = job.data.batch_size
     if job.data.is_full_batch:
-        share = f"all in each step, in pieces of {batch}"
+        is_one_batch = list(pools) == [1]
+        share = "all in each step" if is_one_batch else f"all in each step, in pieces of {batch}"
     elif job.splits_batches:
         share = f"batches of {batch}, each in {pluralize(workers, 'part')}"
     elif UNBOUNDED in pools:

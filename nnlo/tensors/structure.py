@@ -65,6 +65,22 @@ def map_tensors(batch: Any, function: Callable[[Tensor], Any]) -> Any:
     return map_leaves(batch, lambda part: isinstance(part, Tensor), function)
 
 
+def list_non_tensors(batch: Any) -> list[Any]:
+    """What a batch holds besides tensors and None, such as numbers, texts and NumPy's arrays."""
+    others: list[Any] = []
+
+    def is_leaf(part: Any) -> bool:
+        return isinstance(part, Tensor) or not (isinstance(part, tuple | list | Mapping) or _attribute_names(part))
+
+    def collect(leaf: Any) -> Any:
+        if not (leaf is None or isinstance(leaf, Tensor)):
+            others.append(leaf)
+        return leaf
+
+    map_leaves(batch, is_leaf, collect)
+    return others
+
+
 def to_device(batch: Any, device: torch.device | str) -> Any:
     """The batch on a device. Objects with `.to()` move themselves, whether they return the result or not."""
 

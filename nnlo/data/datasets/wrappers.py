@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence, Sized
 from concurrent.futures import Future
@@ -36,6 +37,8 @@ from nnlo.torch_compat import set_worker_info
 
 #: The number of samples by which the datasets of two ranks are compared.
 _COMPARED_SAMPLES = 16
+#: The samples of a batch that is collated as a whole and in halves.
+_HALVED_SAMPLES = 4
 _STREAM_KEYS = count()
 
 
@@ -139,6 +142,13 @@ class _MapReader(_Reader):
             if self.subset_rows is None or self.takes_batches:
                 return [fingerprint(self._get_samples(rows)) for rows in batches]
             return [fingerprint([self.subset_rows[rows], self._get_samples(rows)]) for rows in batches]
+
+    def collate_in_halves(self, rows: Any) -> list[Any]:
+        """The batch of these samples, and those of their two halves. The samples are read once."""
+        with WorkerContext(WorkerInfo), isolated_rng(0):
+            samples = self._retry(partial(self._get_samples, rows))
+            half = len(rows) // 2
+            return [self.collate_fn(copy.deepcopy(part)) for part in (samples, samples[:half], samples[half:])]
 
     def _get_samples(self, rows: Any) -> Any:
         keys = rows.tolist() if isinstance(rows, np.ndarray) else rows
@@ -266,6 +276,19 @@ class DatasetData(Data):
         if self.processes.count:
             return list(self.processes.submit(0, "take_fingerprints", chosen).result())
         return self._reader.take_fingerprints(chosen)
+
+    def collate_in_halves(self) -> list[Any]:
+        """A batch of a few samples, and the batches of its halves; nothing unless a user's `collate_fn` makes them."""
+        rows = self.sampler.batches(0)[0] if self.sampler else _spread(len(self.dataset))
+        rows = rows[:_HALVED_SAMPLES]
+        if self.indexes_arrays or is_marking(self.collate_fn) or self._reader.takes_batches or len(rows) < 2:
+            return []
+        if self.processes.count:
+            batches = self.processes.submit(0, "collate_in_halves", rows).result()
+        else:
+            batches = self._reader.collate_in_halves(rows)
+        half = len(rows) // 2
+        return list(map(self.finish_batch, batches, (rows, rows[:half], rows[half:])))
 
     def close_files(self) -> None:
         self.processes.close()

@@ -19,6 +19,8 @@ from nnlo.loop.gather.device_rows import RowTable, describe
 from nnlo.loop.gather.rows import Backflow, GatheredRows, TensorParts, interleave_samples
 from nnlo.loop.group import Answer
 from nnlo.loop.handover import Stage
+from nnlo.model.global_batch.step_group import list_rows_to_gather
+from nnlo.tensors.rows import replace_rows
 from nnlo.tensors.structure import map_leaves
 
 #: Two workers' losses that are this close come from the same rows.
@@ -37,7 +39,7 @@ class WholeBatch:
 
     def gather_part(self, value: Any) -> Any:
         """See `nnlo.gather`. Unlike `gather`, this involves no other worker unless the script has a part of a batch."""
-        return self.gather(value) if self._has_part() else value
+        return replace_rows(value, self.gather(list_rows_to_gather(value))) if self._has_part() else value
 
     def _has_part(self) -> bool:
         driver = self._driver

@@ -34,7 +34,6 @@ _CHEAP_BYTES = 1 << 20
 _MOST_BYTES = 256 << 20
 
 _GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, labels))"
-_GATHER_LOSS = "--gather-loss (gather_loss=True)"
 
 
 async def choose_loss_rule(
@@ -106,16 +105,11 @@ def _decide(
     is_no_mean = any(found.is_mean is False for found in findings)
     rule = LossRule(calls_gather=calls_gather and (job.batch_parts > 1 or job.data.is_full_batch))
     gathers_itself = any(found.gathers_itself for found in findings)
-    cure = f"give --split-batches, and in a step {_GATHER_IN_STEP}"
-    if job.splits_batches or job.data.is_full_batch:
-        cure = f"give a step, and {_GATHER_IN_STEP}"
     if not all(_may_gather(job, step) for step in steps) or gathers_itself:
         if wanted and not calls_gather:
             _check_idle_option(job, steps[0], warns)
-    elif reason := _find_reason_to_stay_local(job, data, findings):
+    elif reason := _find_reason_to_stay_local(job, data, steps[0], findings):
         rule = replace(rule, summary=f"the loss gets each {'piece' if job.data.is_full_batch else 'part'}: {reason}")
-        if not any(found.obstacle for found in findings):
-            cure = f"give {_GATHER_LOSS}"
     else:
         most_bytes = math.inf if wanted else 2 * _MOST_BYTES  # with the labels
         is_mean = all(found.is_mean for found in findings)
@@ -136,17 +130,34 @@ def _decide(
         LOG.warning(
             "the loss is not a mean over samples, so nnlo trains the mean of the batches' losses, not the loss of the "
             "global batch: %s; for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead",
-            "drop --sync-every, and raise the batch size" if job.algorithm.sync_every > 1 else cure,
+            _name_cure(job, steps[0], findings),
         )
     return rule
 
 
-def _find_reason_to_stay_local(job: Job, data: TrainingDataPlan, findings: Sequence[LossFindings]) -> str:
+def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings]) -> str:
+    """How a loss that gets only a part can get the global batch."""
+    if job.algorithm.sync_every > 1:
+        return "drop --sync-every, and raise the batch size"
+    if job.data.is_full_batch and not _can_merge_pieces(job):
+        return "give --split-batches, and the number of samples as the batch size"
+    if not (job.splits_batches or job.data.is_full_batch):
+        return "give --split-batches" if _can_defer(job, facts) else f"give --split-batches, and {_GATHER_IN_STEP}"
+    if any(found.needs_whole_collation for found in findings):
+        return "give --collate-whole (collate_whole=True)"
+    if _can_defer(job, facts) and not any(found.obstacle for found in findings):
+        return "give --gather-loss (gather_loss=True)"
+    return f"in a step, {_GATHER_IN_STEP}"
+
+
+def _find_reason_to_stay_local(
+    job: Job, data: TrainingDataPlan, facts: StepFacts, findings: Sequence[LossFindings]
+) -> str:
     """Empty if the loss is to be gathered. Raises OptionsError if the user asks for that, and it cannot be done."""
     wanted = job.config.ranks.gather_loss
     obstacle = next((found.obstacle for found in findings if found.obstacle), "")
     if wanted and obstacle:
-        raise OptionsError(f"--gather-loss: loss '{job.loss.name}': {obstacle}: give a step that calls nnlo.gather()")
+        raise OptionsError(f"--gather-loss: loss '{job.loss.name}': {obstacle}: {_name_cure(job, facts, findings)}")
     if wanted is not None:
         return "" if wanted else "as asked for"
     if job.keeps_local_loss:

@@ -12,6 +12,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from nnlo.data.base import split_batch
+from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.errors import describe_error
@@ -20,15 +22,16 @@ from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable,
 from nnlo.model.checks import run_step
 from nnlo.model.global_batch.gathered_loss import describe_shapes, join_result, list_loss_rows
 from nnlo.model.global_batch.step_group import GatherCalls
+from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.inspect.walker import Member
 from nnlo.model.losses import Loss
 from nnlo.model.replica import batch_on_device
-from nnlo.model.step import eval_mode
+from nnlo.model.step import eval_mode, training_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import compute_checksum, named_tensors, parameter_dtype
 from nnlo.tensors.rows import Parts, digest_rows, list_rows
-from nnlo.tensors.structure import list_arrays
+from nnlo.tensors.structure import list_arrays, list_non_tensors
 from nnlo.training.job import Job
 
 _MOST_SAMPLES = 32
@@ -48,7 +51,8 @@ class LossFindings:
         is_mean: Whether the loss of a batch is the weighted mean over its parts; None if that could not be observed.
         obstacle: Why the loss cannot be computed from the joined rows of the parts; empty if it can.
         doubt: Why it may then not be the loss of the whole batch; empty if it is.
-        gathers_itself: Whether the loss calls `nnlo.gather`.
+        needs_whole_collation: Whether a part's labels mean something only within that part.
+        gathers_itself: Whether the loss calls `nnlo.gather`, or the model returns gathered rows.
         input_bytes: The size of a sample.
         output_bytes: The size of the model's output for a sample.
     """
@@ -56,6 +60,7 @@ class LossFindings:
     is_mean: bool | None = None
     obstacle: str = ""
     doubt: str = ""
+    needs_whole_collation: bool = False
     gathers_itself: bool = False
     input_bytes: float = 0
     output_bytes: float = 0
@@ -72,7 +77,8 @@ class _BatchLoss(NamedTuple):
         output_bytes: The size of the output.
         failure: The error of the loss, if any.
         is_comparable: False if the samples have influenced each other, as by statistics that the step updates.
-        gathers_itself: Whether the loss has called `nnlo.gather`.
+        gathers_in_step: Whether the step or the model has called `nnlo.gather`.
+        gathers_in_loss: Whether the loss has.
     """
 
     value: float
@@ -82,7 +88,8 @@ class _BatchLoss(NamedTuple):
     output_bytes: int
     failure: str
     is_comparable: bool
-    gathers_itself: bool
+    gathers_in_step: bool
+    gathers_in_loss: bool
 
 
 class _Split(NamedTuple):
@@ -107,27 +114,58 @@ def observe_joining(
 ) -> LossFindings:
     """Try the job's loss on the joined rows of parts. `sample` is a whole batch, for a loss that fails on less."""
     trial = _LossTrial(job, job.loss.with_step(replace(job.loss.step, defers_loss=True)), module)
-    if not trial.can_restore:  # so only the probe can tell
-        obstacle = "the outputs or labels do not have a row for each sample" if facts.output_bytes is None else ""
-        return LossFindings(None, obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0)
-    dtype = parameter_dtype(module)
-    batch = sample.to_batch(dtype) if sample else _read_batch(data, dtype)
     with warnings.catch_warnings(action="ignore"):
         try:
-            batch, whole, noise = trial.run_on_few(batch)
-            findings = trial.join(batch, whole, noise)
+            findings = _try_joining(trial, module, data, sample) if trial.can_restore else _judge_by_probe(facts)
         except Exception as error:
             return LossFindings(obstacle=f"its trial fails ({describe_error(error)})")
+        if findings.obstacle or not _collates_labels_by_part(job, module):
+            return findings
+    return replace(findings, obstacle="collate_fn makes labels that depend on the batch", needs_whole_collation=True)
+
+
+def _try_joining(
+    trial: _LossTrial, module: nn.Module, data: TrainingDataPlan, sample: ProbeBatch | None
+) -> LossFindings:
+    dtype = parameter_dtype(module)
+    batch = sample.to_batch(dtype) if sample else _read_batch(data, dtype)
+    batch, whole, noise = trial.run_on_few(batch)
+    if trial.switch_to_training(batch, whole):
+        batch, whole, noise = trial.run_on_few(batch)
     return replace(
-        findings,
-        gathers_itself=whole.gathers_itself,
+        trial.join(batch, whole, noise),
+        gathers_itself=whole.gathers_in_loss or (whole.gathers_in_step and trial.returns_gathered_rows(batch, whole)),
         input_bytes=sum(array.nbytes for array in list_arrays([batch.x, batch.y])) / batch.samples,
         output_bytes=whole.output_bytes / batch.samples,
     )
 
 
+def _judge_by_probe(facts: StepFacts) -> LossFindings:
+    """For a step that must not be run again."""
+    obstacle = "the outputs or labels are not tensors with a row for each sample" if facts.output_bytes is None else ""
+    return LossFindings(None, obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0)
+
+
+def _collates_labels_by_part(job: Job, module: nn.Module) -> bool:
+    """Whether each worker's `collate_fn` makes labels that cannot be joined, such as positions or a count of tokens."""
+    is_whole = job.config.ranks.collate_whole or job.topology.workers == 1
+    if is_whole or not isinstance(job.data, DatasetData):
+        return False
+    with suppress(Exception):  # it may need a full batch, or samples that cannot be copied
+        pairs = map(split_batch, job.data.collate_in_halves())
+        whole, *halves = (split_labels(module, x)[1] if y is None else y for x, y in pairs)
+        if list_non_tensors(whole) or len(list_rows(whole)) < len(list_arrays(whole)):
+            return True
+        for rows, *parts in zip(*map(list_rows, (whole, *halves)), strict=True):
+            values = torch.cat([part.flatten() for part in parts])
+            is_padded = len(values) != rows.numel()
+            if not (is_padded or torch.allclose(values.sort().values, rows.flatten().sort().values, equal_nan=True)):
+                return True
+    return False
+
+
 class _LossTrial:
-    """Runs the training step in eval mode, and restores what it changes.
+    """Runs the training step, by default in eval mode, and restores what it changes.
 
     Attributes:
         can_restore: Whether that can be done; otherwise the step must not be run.
@@ -136,6 +174,7 @@ class _LossTrial:
     def __init__(self, job: Job, loss: Loss, module: nn.Module) -> None:
         self._loss = loss
         self._module = module
+        self._mode = eval_mode
         self._members = list_reachable(job, module)
         self._relates_samples = any(map(_always_uses_batch_statistics, module.modules()))
         self.can_restore = _can_restore(self._members, module)
@@ -156,6 +195,20 @@ class _LossTrial:
             whole, again = (self._compute(batch, seed) for seed in (0, 1))
         is_comparable = whole.is_comparable and not self._relates_samples
         return whole, _NOISE_FACTOR * abs(whole.value - again.value) if is_comparable else math.nan
+
+    def switch_to_training(self, batch: Batch, whole: _BatchLoss) -> bool:
+        """Go on in training mode if the model has other outputs there, such as those of an auxiliary head."""
+        self._mode = training_mode
+        with suppress(Exception):  # BatchNorm may need more samples
+            if digest_rows(self._run(batch).rows) != digest_rows(whole.rows):
+                return True
+        self._mode = eval_mode
+        return False
+
+    def returns_gathered_rows(self, batch: Batch, whole: _BatchLoss) -> bool:
+        """Whether the outputs grow with the rows that `nnlo.gather` gives the model."""
+        with preserve_members(self._members, self._module):
+            return self._compute(batch, 0, doubles=True).output_bytes > whole.output_bytes
 
     def run_splits(self, batch: Batch) -> list[_Split]:
         """The step on the parts of the batch, for one or two ways to cut it."""
@@ -183,7 +236,7 @@ class _LossTrial:
         if not splits:
             return LossFindings()
         if _differs(whole.value, joined, noise):
-            return LossFindings(is_mean, doubt="joined rows do not give the loss of the whole batch")
+            return LossFindings(is_mean, "joined rows do not give the loss of the whole batch")
         if _differs(joined[0].value, joined[1:]):
             return LossFindings(is_mean, doubt="" if is_mean is False else "it reads more than the outputs and labels")
         # No noise of the model enters this comparison. A part whose loss fails, or is NaN, does not pass it.
@@ -194,11 +247,11 @@ class _LossTrial:
         with preserve_members(self._members, self._module):
             return self._compute(batch, 0, parts)
 
-    def _compute(self, batch: Batch, seed: int, parts: Parts | None = None) -> _BatchLoss:
+    def _compute(self, batch: Batch, seed: int, parts: Parts | None = None, doubles: bool = False) -> _BatchLoss:
         module = self._module
-        with isolated_rng(seed), preserve_state(module), eval_mode(module):
+        with isolated_rng(seed), preserve_state(module), self._mode(module):
             buffers = _checksum_statistics(module)
-            with GatherCalls() as in_step:
+            with GatherCalls(doubles) as in_step:
                 result = run_step(module, *batch_on_device(batch, module), self._loss)
             rows = [] if result.loss is not None else list_loss_rows(result)
             rows = [tensor.detach().to("cpu", copy=True) for tensor in rows]
@@ -218,7 +271,8 @@ class _LossTrial:
         weight = batch.samples if result.weight is None else result.weight
         output_bytes = sum(tensor.nbytes for tensor in list_rows(result.output))
         rounding = tolerance * abs(value) + _ABSOLUTE_TOLERANCE
-        return _BatchLoss(value, weight, rounding, rows, output_bytes, failure, is_comparable, in_loss.count > 0)
+        gathers = in_step.count > 0, in_loss.count > 0
+        return _BatchLoss(value, weight, rounding, rows, output_bytes, failure, is_comparable, *gathers)
 
 
 def _can_cut(batch: Batch) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 from torch import nn
 
@@ -31,7 +32,8 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
     if option is False or (job.topology.workers == 1 and job.topology.processes == 1):
         return plan
     chosen = list_norms(module, includes_plain=bool(option))
-    if warns and job.splits_batches and len(chosen) < len(layers):
+    is_left_out = any(not _is_frozen(job, layer) for layer in layers if layer not in chosen)
+    if warns and job.splits_batches and is_left_out:
         _warn(
             job,
             "BatchNorm normalises each worker's part of a batch by itself: for the weights of one process, give "
@@ -49,6 +51,11 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
         return plan
     # Buckets would be summed between the layers' sums, of which an idle worker knows no order.
     return replace(plan, syncs_norms=True, bucket_bytes=0)
+
+
+def _is_frozen(job: Job, layer: Any) -> bool:
+    """Whether the model's `train` keeps a layer of torch at its running statistics. A loop sets the modes itself."""
+    return job.loop is None and not layer.training and getattr(layer, "running_mean", None) is not None
 
 
 def _list_fixes(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:

@@ -34,7 +34,7 @@ from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.rows import list_rows
-from nnlo.tensors.structure import list_arrays, map_tensors
+from nnlo.tensors.structure import list_arrays, list_non_tensors, map_tensors
 from nnlo.training.job import Job
 from nnlo.training.recorder import NON_METRIC_KEYS
 
@@ -53,7 +53,7 @@ class StepFacts:
         threshold: In that case, the observed `Metric.threshold`.
         batch_dependent: The functions among the metrics that a batch of validation shows to be no means over samples.
         gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
-        output_bytes: The size of a sample's output; None unless the output and the labels have a row for each sample.
+        output_bytes: The size of a sample's output; None unless output and labels are tensors with a row for each.
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
         failure_on_part: Their error on a part of a batch, if they work only on as many samples as the batch has.
     """
@@ -287,7 +287,8 @@ def _read_result(
     facts = StepFacts(step.input_names, step.label_name, step.weight, step.names, _count_classes(loss, result))
     facts = replace(facts, fits_default_metrics=_fits_default_metrics(job, loss, result))
     facts = replace(facts, gives_loss=result.loss is not None)
-    if all(tensor.size(0) == batch.samples for tensor in list_loss_rows(result)):
+    has_rows = all(tensor.size(0) == batch.samples for tensor in list_loss_rows(result))
+    if has_rows and not list_non_tensors([result.output, result.labels]):
         output_bytes = sum(tensor.numel() * tensor.element_size() for tensor in list_rows(result.output))
         facts = replace(facts, output_bytes=output_bytes / batch.samples)
     if result.loss is not None and type(step) is BatchStep and not step.function(validates):

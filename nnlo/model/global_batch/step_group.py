@@ -9,7 +9,10 @@ from typing import Any, Protocol, Self, TypeVar
 import torch
 from torch import Tensor
 
+from nnlo.errors import OptionsError
 from nnlo.tensors.named import as_real
+from nnlo.tensors.rows import list_rows, replace_rows
+from nnlo.tensors.structure import list_non_tensors
 from nnlo.torch_compat import outside_compiler
 
 T = TypeVar("T")
@@ -60,15 +63,16 @@ class GatherContext:
 
 
 class GatherCalls(GatherContext):
-    """A context in which `gather` returns its argument, and its calls are counted."""
+    """A context that counts the calls of `gather`, which returns its argument, or with `doubles` each row twice."""
 
-    def __init__(self) -> None:
+    def __init__(self, doubles: bool = False) -> None:
         super().__init__(self._note)
+        self._doubles = doubles
         self.count = 0
 
     def _note(self, value: Any) -> Any:
         self.count += 1
-        return value
+        return replace_rows(value, [torch.cat([rows, rows]) for rows in list_rows(value)]) if self._doubles else value
 
 
 @outside_compiler
@@ -79,9 +83,11 @@ def gather(value: T) -> T:
     other. Gradients flow back to each worker's own rows, from whatever any worker computes with them. In one process,
     and wherever a rank has the whole batch, as in the validation of `fit`, it returns its argument.
 
+    Take derivatives by the inputs, such as forces, before the call: afterwards, each worker would add its own copy.
+
     Args:
         value: A tensor, or tensors in tuples, lists and dicts, with the samples along their first axis. Their other
-            axes must be the same on all workers.
+            axes must be the same on all workers. Scalars, such as a learnt temperature, and None stay as they are.
 
     Returns:
         The same structure, with the rows of all workers in the order of the batch.
@@ -95,6 +101,13 @@ def gather(value: T) -> T:
     function = _STEP_GATHER.get() or (LOOP_GATHERS[-1] if LOOP_GATHERS else None)
     gathered: T = value if function is None else function(value)
     return gathered
+
+
+def list_rows_to_gather(value: Any) -> list[Tensor]:
+    """The tensors that `gather` joins. Raises OptionsError for anything else that may belong to the samples."""
+    for other in list_non_tensors(value)[:1]:
+        raise OptionsError(f"nnlo.gather() takes tensors, not a {type(other).__name__}: give torch.as_tensor() of it")
+    return list_rows(value)
 
 
 def with_summed_gradients(tensors: Sequence[Tensor], add_up: AddUp, add_up_gradients: AddUp) -> list[Tensor]:

@@ -15,7 +15,7 @@ from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
 from nnlo.model.global_batch.gathered_loss import describe_shapes
-from nnlo.model.global_batch.step_group import stop_nan, with_summed_gradients
+from nnlo.model.global_batch.step_group import list_rows_to_gather, stop_nan, with_summed_gradients
 from nnlo.model.sync_norm import list_norms
 from nnlo.model.sync_norm.counts import BatchCounts
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
@@ -25,7 +25,7 @@ from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.tensors.placement import read_on_host
-from nnlo.tensors.rows import Parts, list_rows, replace_rows
+from nnlo.tensors.rows import Parts, replace_rows
 from nnlo.training.job import Job
 
 T = TypeVar("T")
@@ -174,7 +174,7 @@ class PausingEngine(GradientEngine):
     def _gather(self, value: Any) -> Any:
         if self._has_whole_batches:
             return value
-        own = list_rows(value)
+        own = list_rows_to_gather(value)
         if not self.is_counted:
             self._follow_one()
             return replace_rows(value, with_summed_gradients(own, self._follow_one, self._follow_one))

@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, default_collate
 
 import nnlo
 from nnlo.comm.costs import Costs, Fault, FaultKind
@@ -164,7 +164,13 @@ class TimeFirst(nn.Sequential):
         return torch.stack([super().forward(x), super().forward(-x)])
 
 
+class WithWeight(nn.Sequential):
+    def forward(self, x):
+        return (super().forward(x), self[0].weight) if self.training else (super().forward(x),)
+
+
 LOCAL = {
+    "a weight in training": (WithWeight, lambda out, y: mean_loss(out[0], y) + out[-1].square().sum(), "cannot be joi"),
     "a sum over the part": (WithSum, lambda out, y: mean_loss(out[0], y) + out[1] / len(y), "do not give the loss"),
     "time first": (TimeFirst, lambda out, y: mean_loss(out[-1], y), "cannot be joined by rows"),
 }
@@ -208,6 +214,87 @@ def test_sizes_and_the_option_decide(loss, limit, options, sizes, is_warned, mon
     assert log.text.count(NO_MEAN) == log.text.count("give gather_loss=True") == is_warned
 
 
+class WithAuxiliaryHead(nn.Sequential):
+    def forward(self, x):
+        return {"main": super().forward(x)} | ({"aux": self[0](x)[:, :3]} if self.training else {})
+
+
+class Gathering(nn.Sequential):
+    def forward(self, x):
+        return nnlo.gather(super().forward(x))
+
+
+@pytest.mark.parametrize(
+    ("kind", "loss"),
+    [
+        (WithAuxiliaryHead, lambda out, y: dice(out["main"], y) + dice(out["aux"], y)),
+        (Gathering, lambda out, y: (out.T @ out).square().mean()),
+    ],
+)
+def test_the_outputs_of_training_are_gathered_once(kind, loss, log):
+    model, plain = kind(*build()), kind(*build())
+    fit(3, model, loss=loss, lr=0.01)
+    train_plainly(plain, loss, lr=0.01)
+    assert_same_model(model, plain)
+    assert NO_MEAN not in log.text
+
+
+def with_positions(samples):
+    x, y = default_collate(samples)
+    return x, (y, torch.arange(len(y)))
+
+
+def with_count(samples):
+    x, y = default_collate(samples)
+    return x, (y, len(y))
+
+
+def with_list(samples):
+    x, y = default_collate(samples)
+    return x, y.tolist()
+
+
+def zipped_loss(output, labels):
+    return -torch.stack([row.log_softmax(0)[label] for row, label in zip(output, labels, strict=False)]).mean()
+
+
+COLLATED = {
+    "positions": (with_positions, lambda out, y: mean_loss(out[y[1]], y[0])),
+    "count": (with_count, lambda out, y: F.cross_entropy(out, y[0], reduction="sum") / y[1]),
+    "list": (
+        with_list,
+        zipped_loss,
+    ),
+}
+
+
+@pytest.mark.parametrize("can_be_tried", [True, False])
+@pytest.mark.parametrize("name", COLLATED)
+def test_labels_that_belong_to_their_part_are_not_joined(name, can_be_tried, log):
+    collate, loss = COLLATED[name]
+    loader = DataLoader(SAMPLES, 10, collate_fn=collate)
+    model, plain = build(), build()
+    model.names = list(range(1 if can_be_tried else 1000))
+    fit(3, model, loader, loss=loss)
+    train_plainly(plain, loss, loader)
+    assert_same_model(model, plain)
+    assert "the loss gets each part" in log.text
+    assert log.text.count(NO_MEAN) == log.text.count("give collate_whole=True") == (can_be_tried and name != "list")
+
+
+def test_positions_as_labels_are_gathered_with_collate_whole():
+    def loss(output, labels):
+        return mean_loss(output @ output.T, labels[1])
+
+    loader = DataLoader(SAMPLES, 10, collate_fn=with_positions)
+    with pytest.raises(OptionsError, match="give collate_whole=True"):
+        fit(3, build(), loader, loss=loss, gather_loss=True)
+    model, plain = build(), build()
+    fit(3, model, loader, loss=loss, collate_whole=True)
+    train_plainly(plain, loss, loader)
+    assert_same_model(model, plain)
+
+
 def local_step(model, batch):
     return dice(model(batch[0]), batch[1])
 
@@ -217,6 +304,12 @@ def local_step(model, batch):
     [
         (build, {"step": local_step, "gather_loss": True}, "the step or the model computes the loss"),
         (lambda: TimeFirst(*build()), {"loss": LOCAL["time first"][1], "gather_loss": True}, "cannot be joined"),
+        (lambda: WithSum(*build()), {"loss": LOCAL["a sum over the part"][1], "gather_loss": True}, "do not give the"),
+        (
+            build,
+            {"step": lambda net, xy: nnlo.gather((net(xy[0]), xy[1].tolist()))[0].mean()},
+            "takes tensors",
+        ),
         (build, {"loss": LOSSES["sum"], "gather_loss": False}, "is a sum"),
         (build, {"loss": LOSSES["sum"], "sync_every": 2}, "is a sum"),
         (lambda: build(Centred), {"optimizer": "lbfgs"}, "choose an optimizer that needs no closure"),

@@ -47,6 +47,15 @@ def test_a_gradient_penalty_is_exact_with_unequal_parts():
     assert_exact(model.state_dict(), expected.state_dict())
 
 
+def test_a_layer_that_stays_in_eval_mode_gets_no_warning(caplog):
+    class Frozen(nn.BatchNorm1d):
+        def train(self, mode=True):
+            return super().train(False)
+
+    fit(nn.Sequential(nn.Linear(6, 3), Frozen(3)).double(), sync_batchnorm=None)
+    assert "sync_batchnorm" not in caplog.text
+
+
 def test_the_option_runs_in_one_process():
     model = fit(network(), comm=None, split_batches=False)
     assert_exact(model.state_dict(), train_plain(network(), batches(), plain_entropy).state_dict())
