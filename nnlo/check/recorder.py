@@ -166,7 +166,7 @@ class Recorder(Observer):
         has_drawn = generators.digest_global() != self._seeded_state
         steps.append(ObservedStep(sketch(weights), sketch(gradients), self._arrays, has_drawn))
         states = sorted(generators.digest_own() - self._first_states)
-        note = f"the script draws from a generator of NumPy or Python that it has made: draw with torch\t{states}"
+        note = f"the script draws from a generator of NumPy or Python that it has made\t{states}"
         self._draws.notes.add(note)
         self._write_notes(self._draws)
         self.last_step = time.monotonic()

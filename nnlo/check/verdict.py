@@ -71,7 +71,7 @@ def judge(alone: Record, ranks: Sequence[Record], repeat: Callable[[], Record]) 
         place, cure = (_IN_UPDATE if first else _IN_FIRST_WEIGHTS) if is_of_weights else _locate(alone, ranks, first)
         details = f"it begins {place}\ncure: {cure}\n{omissions}"
         if doubt := _find_doubt(alone, ranks, first, distance, repeat):
-            return Judgement(CANNOT_TELL, f"cannot tell: {finding}, but {doubt}\nif that is not the cause, {details}")
+            return Judgement(CANNOT_TELL, f"cannot tell: {finding}, but {doubt}\nunless that explains it, {details}")
         return Judgement(DIFFERS, f"differs: {finding}\n{details}")
     if {len(record.steps) for record in ranks} != {len(alone.steps)}:
         cure = "let no condition of the loop depend on the ranks or the part"
@@ -106,7 +106,7 @@ def _find_doubt(
 ) -> str | None:
     """Why a difference in this step may be no fault of the conversion."""
     if any(earlier.has_drawn for record in (alone, *ranks) for earlier in record.steps[: step + 1]):
-        return "the loop draws from NumPy's or Python's generators, which the check cannot align: draw with torch"
+        return "the loop draws from NumPy's or Python's generators, which the check cannot align"
     later = {f"step {number}" for number in range(step + 1, len(alone.steps))}
     for record in ranks:
         for scope in sorted(record.notes.keys() & alone.notes.keys() - later):
