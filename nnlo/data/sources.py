@@ -63,6 +63,7 @@ def open_data(source: Any, keys: SampleKeys, batch_size: BatchSize | None = None
         return data
     if hasattr(type(source), "ncattrs") and hasattr(source, "variables"):  # an open file or a group of netCDF4
         source = source.variables
+    _refuse_several_loaders(source, name)
     if keys.has_step and (keys.features or keys.labels) and _reaches_step_whole(source, keys):
         keys.warn_of_no_effect("with a step, which gets whole samples")
         keys = SampleKeys()
@@ -74,6 +75,16 @@ def open_data(source: Any, keys: SampleKeys, batch_size: BatchSize | None = None
         data = copy.copy(data)
         data.sample_keys = keys
     return data
+
+
+def _refuse_several_loaders(source: Any, name: str) -> None:
+    items = list(source.values()) if type(source) is dict else source
+    if type(items) in (list, tuple) and items and isinstance(items[0], DataLoader):
+        loaders = "validation loaders" if name == "val_data" else "loaders"
+        raise OptionsError(
+            f"{name} is a {type(source).__name__} of {loaders}, and nnlo takes only one: give one of them, or a "
+            "DataLoader of the ConcatDataset of their datasets"
+        )
 
 
 def _reaches_step_whole(source: Any, keys: SampleKeys) -> bool:
