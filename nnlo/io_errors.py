@@ -59,6 +59,28 @@ def raise_if_io_error(subject: str | Path, error: BaseException | str) -> None:
 
 
 @contextmanager
+def report_io_error(subject: str | Path) -> Iterator[None]:
+    """A context for a read that must not be repeated, in which an I/O error raises FileSystemError.
+
+    The user's objects read only once: after a failed read, an open HDF5 dataset returns other rows from its buffer.
+    """
+    try:
+        yield
+    except Exception as error:
+        raise_if_io_error(subject, error)
+        raise
+
+
+@contextmanager
+def suppress_unless_io_error(subject: str | Path) -> Iterator[None]:
+    """A context for a probe that reads the user's data, and may fail. Raises FileSystemError for an I/O error."""
+    try:
+        yield
+    except Exception as error:
+        raise_if_io_error(subject, error)
+
+
+@contextmanager
 def suppress_bad_file(subject: str | Path) -> Iterator[None]:
     """A context that suppresses the error of a missing or damaged file. Raises FileSystemError for an I/O error."""
     try:

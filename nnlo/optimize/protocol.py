@@ -16,7 +16,6 @@ from nnlo.adapter import adapter_of
 from nnlo.io_errors import find_io_error
 from nnlo.optimize.objective import LAST
 from nnlo.optimize.trial import Metrics, Parameters, Status
-from nnlo.runtime.status import supervised_status
 from nnlo.storage.checkpoint.serialize import deserialize, save_to_bytes, serialize
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.pickled_entries import unpickle_entries
@@ -128,7 +127,7 @@ class TrialOutcome:
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether the trial is to be resumed, as it is after an I/O error if a supervisor restarts the search."""
+        """Whether the trial is to be resumed. An I/O error ends the search, since trials may share an open file."""
         if self.status is Status.FAILED:
-            return bool(supervised_status() and find_io_error(self.reason))
+            return find_io_error(self.reason) is not None
         return self.status is Status.RUNNING

@@ -6,7 +6,7 @@ import dataclasses
 import os
 import sys
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -23,7 +23,7 @@ from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.hdf5.files import open_file
 from nnlo.errors import DataError, NnloError, OptionsError, describe_with_location
-from nnlo.io_errors import retry_io
+from nnlo.io_errors import retry_io, suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.manager.devices import assign_devices
 from nnlo.manager.sharing import all_gather_tensors
@@ -245,7 +245,7 @@ class Predictor:
             return
         size = samples + 1 if len(source) > samples else samples - 1
         self._tried_sizes.add(samples)
-        with suppress(Exception):  # the model may take batches of one size only
+        with suppress_unless_io_error("reading the data"):  # the model may take batches of one size only
             next(self._run(device, source, 0, size, size))
 
 

@@ -14,6 +14,7 @@ import numpy as np
 from torch import nn
 
 from nnlo.errors import OptionsError
+from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.options import to_plain_value, to_python_number
 from nnlo.text.redaction import equal_but_for_secrets, redact, redact_default
@@ -117,6 +118,7 @@ def take_stable_fingerprint(read: Callable[[], list[list[float]]]) -> DataFinger
     try:
         first, second = np.array([read(), read()])
     except Exception as error:
+        raise_if_io_error("reading the data", error)
         LOG.debug("the data have no fingerprint: %s", error)
         return []
     is_stable = (np.isfinite(first) & np.isclose(first, second, rtol=_TOLERANCE)).all(axis=0)

@@ -6,7 +6,6 @@ import copy
 import os
 import socket
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -28,6 +27,7 @@ from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoad
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import compare_samples, cut_sample, read_first_batch, require_pairs_for_teams
 from nnlo.runtime.rng import has_random_draws, isolated_rng
@@ -237,7 +237,7 @@ async def _warn_of_rank_shards(transport: Transport, job: Job, data: Data) -> No
 
     def read_on(rank: int) -> list[float] | None:
         if transport.rank == rank:
-            with suppress(Exception):  # the host of rank 0 may lack the data
+            with suppress_unless_io_error("--train-data"):  # the host of rank 0 may lack the data
                 return _fingerprint_first_batch(copy.copy(data), 0)
         return None
 

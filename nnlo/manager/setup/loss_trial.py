@@ -17,6 +17,7 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.errors import describe_error
+from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager.setup.probe import StepFacts, has_sample_rows
 from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable, preserve_members
 from nnlo.model.checks import run_step
@@ -101,7 +102,8 @@ class _Split(NamedTuple):
 
 def observe_mean(job: Job, module: nn.Module, data: TrainingDataPlan) -> LossFindings:
     """Try whether the job's loss is a mean over samples."""
-    with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a step may need whole batches
+    # A step may need whole batches.
+    with suppress_unless_io_error("--train-data"), warnings.catch_warnings(action="ignore"):
         trial = _LossTrial(job, job.loss, module)
         if trial.can_restore and _can_cut(batch := _read_batch(data, parameter_dtype(module))):
             batch, whole, noise = trial.run_on_few(batch)
@@ -151,7 +153,7 @@ def _collates_labels_by_part(job: Job, module: nn.Module) -> bool:
     is_whole = job.config.ranks.collate_whole or job.topology.workers == 1
     if is_whole or not isinstance(job.data, DatasetData):
         return False
-    with suppress(Exception):  # it may need a full batch, or samples that cannot be copied
+    with suppress_unless_io_error("--train-data"):  # it may need a full batch, or samples that cannot be copied
         pairs = map(split_batch, job.data.collate_in_halves())
         whole, *halves = (split_labels(module, x)[1] if y is None else y for x, y in pairs)
         if list_non_tensors(whole) or len(list_rows(whole)) < len(list_arrays(whole)):

@@ -14,6 +14,7 @@ from nnlo.comm.base import Channel, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.data.loader import BatchLoader
 from nnlo.errors import PeerLost, TrainingError, describe_error
+from nnlo.io_errors import raise_if_io_error
 from nnlo.model.step import Evaluation, eval_without_grad
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import SecondValidationModel
@@ -67,6 +68,7 @@ class PieceScorer:
                 answer["scores"].pop()
             return data
         except Exception as error:  # if the fault is not this rank's own, rank 0 raises it when it comes to the batch
+            raise_if_io_error("validating", error)
             return serialize({"fault": describe_error(error)[:_FAULT_LENGTH]})
         finally:
             self._context.watchdog.end()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from itertools import islice, takewhile
 from typing import Any, NamedTuple, Protocol
@@ -14,6 +14,7 @@ from torch import nn
 
 from nnlo.comm.base import run_steps
 from nnlo.data.loader import Batch, BatchLoader
+from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric
 from nnlo.model.inspect.state import preserve_state
@@ -119,7 +120,8 @@ class Validator:
             self.is_exclusive = True
 
     def _probe(self, batches: Iterable[Batch]) -> None:
-        with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a validation reports what is wrong
+        # A validation reports what is wrong.
+        with suppress_unless_io_error("validating"), warnings.catch_warnings(action="ignore"):
             first = ((batch.x, batch.y, batch.samples) for batch in islice(batches, 1))
             with preserve_state(self._module):
                 evaluate_on_device(self._module, first, self._loss, self._metrics)
