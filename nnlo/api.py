@@ -31,6 +31,7 @@ from nnlo.optimize.python.config import search_options
 from nnlo.optimize.python.run import SearchResult, run_python_search
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
+from nnlo.prediction.noise import ScriptNoise
 from nnlo.prediction.predictor import Predictor
 from nnlo.prediction.setup import align_batches, open_inputs, resolve_list
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model, wrap_instances
@@ -238,6 +239,9 @@ def predict(
 ) -> Tensor | dict[str, Any]:
     """Compute a model's outputs in eval mode, in this process or, under mpirun, on all ranks, each of which calls this.
 
+    A model that draws random numbers, as for Monte Carlo dropout, gets new ones in each call. They follow from the
+    script's seed and the number of ranks.
+
     Args:
         model: The model; on every rank it gets the weights and buffers that it has on rank 0.
         data: Any data that `fit` takes, or their inputs alone. Nothing is shuffled. The last item of a tuple counts as
@@ -280,9 +284,10 @@ def predict(
             await broadcast_model(transport, model, model)
         inputs = await align_batches(transport, data)
         predictor = await run_on_all(transport, partial(_make_predictor, model, inputs, step, options, verbose))
-        return await predictor.collect(transport)
+        async with noise.draw(transport):
+            return await predictor.collect(transport)
 
-    with RNG_LOCK, keep_random_state(), keep_torch_threads():  # a training may be reading ahead
+    with RNG_LOCK, ScriptNoise() as noise, keep_torch_threads():  # a training may be reading ahead
         return run_everywhere(world, run)
 
 

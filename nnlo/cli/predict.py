@@ -18,6 +18,7 @@ from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.provenance import describe_params
 from nnlo.model import load_model
 from nnlo.options import build_options
+from nnlo.prediction.noise import seed_rank
 from nnlo.prediction.predictor import Predictor, prediction_paths
 from nnlo.prediction.setup import open_inputs
 from nnlo.resolve.model_params import read_model_params
@@ -48,6 +49,7 @@ def write_predictions(command_line: Command, user_options: Values, comm: Any) ->
             await raise_on_all(
                 transport, DataError("--restore: ranks have found different checkpoints: name a single checkpoint")
             )
+        seed_rank(transport)
         await predictor.write(transport, paths, attributes)
         return paths
 
@@ -73,8 +75,17 @@ def _prepare(
     builder = make_builder(None, source, user_options, params)
     if builder.origin is None and rank == 0:
         LOG.warning("--predict without --weights or --restore: the model has the weights that get_model() gives it")
+    skipped = [step for step in ("training_step", "validation_step") if getattr(source, step)]
+    if skipped and source.predict_step is None and rank == 0:
+        LOG.warning(
+            "--predict calls the model itself, and does not run the %s of %s: if a step changes the inputs or the "
+            "outputs, do the same in a predict_step(model, features)",
+            " and ".join(skipped),
+            source.what,
+        )
     devices = build_options(DeviceArguments, user_options)
-    predictor = Predictor(builder.build_model(), inputs, piece_size(data.batch), devices, verbose=True)
+    model = builder.build_model()
+    predictor = Predictor(model, inputs, piece_size(data.batch), devices, verbose=True, step=source.predict_step)
     used = describe_params(builder)
     about = {
         "model": builder.name,

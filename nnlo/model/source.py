@@ -22,8 +22,9 @@ class ModelSource(ModelSpec):
     """The `ModelSpec` of a model file: a Python module that defines `get_model(**params)`.
 
     It may also define `get_name()`, `get_train()`, `get_val()`, `get_features()`, `get_labels()`,
-    `get_datasets()`, `param_groups(model)`, the hooks of `ModelBuilder`, and attributes of `get_model`: `defaults`,
-    `data_sets`, `parameter_range`, `params_from_data`, `metrics`, `figure_of_merit` and `draw`.
+    `get_datasets()`, `param_groups(model)`, `predict_step(model, features)`, the hooks of `ModelBuilder`, and
+    attributes of `get_model`: `defaults`, `data_sets`, `parameter_range`, `params_from_data`, `metrics`,
+    `figure_of_merit` and `draw`.
 
     Args:
         module: the imported file.
@@ -49,6 +50,7 @@ class ModelSource(ModelSpec):
             metrics=getattr(build, "metrics", None),
             draw=getattr(build, "draw", None),
             get_groups=getattr(module, "param_groups", None),
+            predict_step=getattr(module, "predict_step", None),
             **functions,
         )
         if (own_name := self.call(getattr(module, "get_name", None))) is not None:

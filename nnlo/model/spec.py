@@ -35,6 +35,7 @@ class ModelSpec:
         get_params: Returns the arguments of `build` that suit the HDF5 datasets of features and labels.
         metrics: The model's own metrics, in any form that `Algo` takes.
         draw: Draws the trained model's samples; see `ModelBuilder.draw_samples`.
+        predict_step: `(model, features)` returns what --predict writes, in place of a call of the model.
 
     Raises:
         OptionsError: If a hook is not a function.
@@ -58,11 +59,12 @@ class ModelSpec:
     get_groups: Callable[[nn.Module], Any] | None = None
     training_step: Callable[..., Any] | None = None
     validation_step: Callable[..., Any] | None = None
+    predict_step: Callable[..., Any] | None = None
     get_optimizer: Callable[..., Any] | None = None
     get_scheduler: Callable[..., Any] | None = None
 
     def __post_init__(self) -> None:
-        for name in (*HOOKS, "get_datasets"):
+        for name in (*HOOKS, "predict_step", "get_datasets"):
             hook = getattr(self, name)
             if hook is not None and not callable(hook):
                 raise OptionsError(f"{self.what}: {name} must be a function, not {type(hook).__name__}")

@@ -23,36 +23,46 @@ reset_in_children(RNG_LOCK._at_fork_reinit)  # type: ignore[attr-defined]
 _PROBE_SEED = 0x5EED_0F_9A0BE
 
 
+class RngState:
+    """The states that the global generators have now."""
+
+    def __init__(self) -> None:
+        self._torch = [(generator, generator.get_state()) for generator in global_generators()]
+        self._numpy = np.random.get_state(legacy=False)
+        self._python = random.getstate()
+
+    def restore(self) -> None:
+        """Give the generators these states again."""
+        for generator, state in self._torch:
+            generator.set_state(state)
+        np.random.set_state(self._numpy)
+        random.setstate(self._python)
+
+
 @contextmanager
 def isolated_rng(seed: int) -> Iterator[None]:
     """A context in which the global generators start from `seed`; afterwards they go on as if it had not been."""
     with RNG_LOCK:
-        generators = global_generators()
-        torch_states = [generator.get_state() for generator in generators]
-        numpy_state = np.random.get_state(legacy=False)
-        python_state = random.getstate()
+        before = RngState()
         try:
-            for generator in generators:
+            for generator in global_generators():
                 generator.manual_seed(seed)
             np.random.seed(seed % 2**32)
             random.seed(seed)
             yield
         finally:
-            for generator, state in zip(generators, torch_states, strict=True):
-                generator.set_state(state)
-            np.random.set_state(numpy_state)
-            random.setstate(python_state)
+            before.restore()
 
 
 def has_random_draws(work: Callable[[], object]) -> bool:
     """Whether `work` draws from a global generator, or seeds one. It is called once, within `isolated_rng`."""
     with isolated_rng(_PROBE_SEED):
-        before = _fingerprint()
+        before = fingerprint_rng()
         work()
-        return _fingerprint() != before
+        return fingerprint_rng() != before
 
 
-def _fingerprint() -> tuple[object, ...]:
+def fingerprint_rng() -> tuple[object, ...]:
     """A value that differs if the state of a global generator does."""
     numpy_state = np.random.get_state(legacy=False)
     numpy_draw = np.random.bytes(16)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import namedtuple
 from pathlib import Path
 
@@ -280,3 +281,44 @@ def test_an_error_says_that_a_third_item_counts_as_the_labels(call):
     with pytest.raises(OptionsError, match=r"last of the 3 items .* its labels") as caught:
         call(nn.Linear(5, 5), TensorDataset(X, Y, torch.arange(len(X))))
     assert "model(*batch)" not in str(caught.value)
+
+
+def add_noise(model, x):
+    return x + torch.rand_like(x) + np.random.rand() + random.random()
+
+
+def seed_script():
+    torch.manual_seed(0)
+    np.random.seed(0)
+    random.seed(0)
+
+
+def test_one_process_draws_the_noise_of_plain_calls():
+    seed_script()
+    expected = [add_noise(None, X[:9]) for _ in range(3)]
+    seed_script()
+    torch.testing.assert_close([nnlo.predict(nn.Identity(), X[:9], step=add_noise) for _ in range(3)], expected)
+
+
+@pytest.mark.parametrize("draw", [np.random.rand, random.random])
+def test_each_rank_and_call_has_other_noise(draw):
+    options = {"step": lambda model, x: [draw() for _ in x], "batch": 1}
+    calls = [nnlo.predict(nn.Identity(), X[:4], comm=VirtualWorld(3), **options) for _ in range(2)]
+    assert len(np.unique(calls)) == 8
+
+
+def test_a_model_without_noise_leaves_the_scripts_random_numbers():
+    before = torch.get_rng_state()
+    nnlo.predict(nn.Dropout(), DataLoader(X, 10), comm=VirtualWorld(3))
+    assert torch.equal(torch.get_rng_state(), before)
+
+
+@pytest.mark.parametrize(
+    ("steps", "factor", "warnings"), [("other", 1, 0), ("training_step", 1, 1), ("training_step = predict_step", 2, 0)]
+)
+def test_only_the_predict_step_of_a_file_is_run(model, steps, factor, warnings, caplog):
+    Path("net.py").write_text(f"{MODEL_FILE}\n{steps} = lambda model, x: model(2 * x)")
+    write_h5("a.h5", features=X.numpy())
+    [path] = write("--predict", "a.h5")
+    torch.testing.assert_close(read(path), model(factor * X))
+    assert caplog.text.count("does not run the training_step") == warnings

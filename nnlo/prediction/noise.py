@@ -1,0 +1,53 @@
+"""The random numbers of a prediction, as for Monte Carlo dropout: other ones on each rank, and in each call."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import numpy as np
+import torch
+
+from nnlo.comm.agreement import all_gather_object
+from nnlo.comm.base import Transport
+from nnlo.runtime.rng import RngState, fingerprint_rng
+from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+
+
+def seed_rank(transport: Transport) -> RngState:
+    """Give each of several ranks its own streams; returns the state that drawing their seeds has left.
+
+    Each global generator draws its own seed, since a script may have seeded only some of them.
+    """
+    if transport.size == 1:
+        return RngState()
+    draws = (int(torch.randint(2**62, (), device="cpu")), int(np.random.randint(2**62)), random.getrandbits(62))
+    advanced = RngState()
+    torch_seed, numpy_seed, python_seed = (derive_seed(draw, SeedPurpose.RANK, transport.rank) for draw in draws)
+    seed_everything(torch_seed, numpy_seed)
+    random.seed(python_seed)
+    return advanced
+
+
+class ScriptNoise:
+    """A context around a prediction, which advances the script's generators only if the prediction draws from them.
+
+    One rank draws as the model would by itself. Several ranks all advance alike, so equal generators stay equal.
+    """
+
+    def __enter__(self) -> ScriptNoise:
+        self._final = RngState()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._final.restore()
+
+    @asynccontextmanager
+    async def draw(self, transport: Transport) -> AsyncIterator[None]:
+        """The context in which a rank runs the model; all ranks enter it."""
+        advanced = seed_rank(transport)
+        before = fingerprint_rng()
+        yield
+        if any(await all_gather_object(transport, fingerprint_rng() != before)):
+            self._final = RngState() if transport.size == 1 else advanced
