@@ -72,9 +72,8 @@ class KerasCallbacks(Callback):
         for callback in callbacks:
             name = type(callback).__name__
             if hook := next((hook for hook in _IMPOSSIBLE_HOOKS if _overrides(callback, hook)), None):
-                raise OptionsError(
-                    f"callback {name}: {hook} would never be called, as workers have the batches: drop it"
-                )
+                fix = "give tensorboard='folder' in its place" if is_keras(callback, "TensorBoard") else "drop it"
+                raise OptionsError(f"callback {name}: {hook} would never be called, as workers have the batches: {fix}")
             if getattr(callback, "save_freq", "epoch") != "epoch":
                 raise OptionsError(f"callback {name}: rank 0 has the weights after each epoch: give save_freq='epoch'")
 

@@ -67,6 +67,8 @@ def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: boo
         metrics = tuple(get_metrics([m.name], loss)[0] if m.name in names else m for m in metrics)
         metrics = () if job.has_default_metrics else metrics
     link = "" if step.training or (is_compiled and not metrics) else _LINKS.get(loss.name, "")
+    if link == "sigmoid" and job.has_default_metrics and metrics:
+        metrics = (replace(get_metrics(["binary_acc"], loss)[0], name="acc"),)
     moves_classes = link == "softmax" and loss.name != "kl_divergence"
     averages_gradients = job.step_batches > 1 or job.batch_parts > 1
     counts_terms = step.is_compiled and averages_gradients and not _overrides(model, "compute_loss")
@@ -167,7 +169,8 @@ def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     loss = LOSSES[name if name in LOSSES else "mse"]
     if not known or find_ignored_class(first) is not None:
         return loss, None
-    return loss, keras.metrics.MeanMetricWrapper(_accuracy, threshold=0.0 if getattr(first, "from_logits", 0) else 0.5)
+    threshold = 0.0 if getattr(first, "from_logits", False) else 0.5
+    return loss, keras.metrics.MeanMetricWrapper(_accuracy, threshold=threshold, is_binary=_LINKS[name] == "sigmoid")
 
 
 def _find_compiled_reduction(model: Any) -> LossReduction:
@@ -181,9 +184,9 @@ def _resolve_loss(loss: Any) -> Any:
     return import_keras().losses.get("categorical_crossentropy" if loss in ("crossentropy", "ce") else loss)
 
 
-def _accuracy(labels: Tensor, output: Tensor, threshold: float) -> Any:
+def _accuracy(labels: Tensor, output: Tensor, threshold: float, is_binary: bool) -> Any:
     metrics = import_keras().metrics
-    if output.shape[-1] == 1:
+    if is_binary or output.shape[-1] == 1:
         return metrics.binary_accuracy(labels, output, threshold)
     is_one_hot = labels.shape == output.shape
     accuracy = metrics.categorical_accuracy if is_one_hot else metrics.sparse_categorical_accuracy

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -80,7 +81,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     """
     place = torch.device(device)
     node = job.topology.nodes[transport.rank]
-    devices = await all_gather_object(transport, device)
+    devices, hosts = zip(*await all_gather_object(transport, [device, socket.gethostname()]), strict=True)
     uses_devices = any(devices[node.rank] != CPU for node in job.topology.nodes if node.worker)
     plan = await run_on_all(transport, partial(_plan_exchange, job, uses_devices))
     if uses_devices and any(devices[node.rank] == CPU for node in job.topology.nodes if node.worker):
@@ -94,7 +95,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         module = await borrow_model(transport, job, loan)
         if job.loop is None:
             await run_on_all(transport, partial(refuse_unused_methods, job, module))
-            attach_stand_ins(module, loan)
+            worker_hosts = {node.rank: hosts[node.rank] for node in job.topology.nodes if node.worker}
+            attach_stand_ins(module, transport.rank, worker_hosts, loan)
             if transport.rank == 0:
                 warn_of_hooks(job, module)
         await run_on_all(transport, partial(shape_and_place, job, module, train_data.sample, place))

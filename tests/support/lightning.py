@@ -11,11 +11,12 @@ from tests.support.script_objects import Batches
 
 
 class _Double(nn.Module):
-    global_rank = local_rank = 0
     logger = None
     loggers = ()
     on_train_epoch_start = on_train_end = validation_step = None
     trainer = property(lambda self: self._trainer)
+    global_rank = property(lambda self: self._trainer.global_rank)
+    local_rank = property(lambda self: self._trainer.local_rank)
     current_epoch = property(lambda self: self._trainer.current_epoch)
     global_step = property(lambda self: self._trainer.global_step)
 

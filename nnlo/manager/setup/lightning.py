@@ -1,10 +1,10 @@
-"""Lets a Lightning module count epochs and steps without a `Trainer`, and names the hooks that are not called."""
+"""Lets a Lightning module know its epoch, step and rank without a `Trainer`, and names the hooks not called."""
 
 from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from types import SimpleNamespace
 from typing import Any
@@ -22,19 +22,35 @@ _HOOKS = ("on_", "configure_", "optimizer_", "lr_scheduler_", "backward", "setup
 
 
 class TrainerStandIn:
-    """What a Lightning module reads of its `_trainer`. All but the two counters answers as without a `Trainer`.
+    """What a Lightning module reads of its `_trainer`. All but counters and ranks answers as without a `Trainer`.
+
+    As in Lightning, only the ranks that train are counted. A rank that only validates or runs callbacks has the
+    number 0, like the first worker.
+
+    Args:
+        module: The Lightning module.
+        rank: This rank.
+        hosts: The host of each rank that trains.
 
     Attributes:
         locate: Gives the place in the training outside a step, as in a callback.
         count_steps: Gives the optimizer's steps before a place.
     """
 
-    def __init__(self, module: Any) -> None:
+    sanity_checking = False
+    progress_bar_callback = None  # `self.print` asks for it
+
+    def __init__(self, module: Any, rank: int, hosts: Mapping[int, str]) -> None:
         self._earlier = vars(module)["_trainer"]
         self.locate: Callable[[], WorkerInfo] = WorkerInfo
         self.count_steps: Callable[[WorkerInfo], int] = lambda place: 0
-        for name in ("global_rank", "local_rank", "logger", "loggers"):
-            setattr(self, name, getattr(module, name))
+        earlier_hosts = [host for other, host in hosts.items() if other < rank]
+        self.global_rank = len(earlier_hosts) if rank in hosts else 0
+        self.local_rank = earlier_hosts.count(hosts[rank]) if rank in hosts else 0
+        self.is_global_zero = self.global_rank == 0
+        self.world_size = len(hosts)
+        self.logger = module.logger
+        self.loggers = module.loggers
         # `to_onnx` and `to_torchscript` reach the module's batch hooks by way of these three.
         self.lightning_module = module
         self.profiler = SimpleNamespace(profile=nullcontext)
@@ -77,14 +93,14 @@ def list_stand_ins(module: nn.Module) -> list[TrainerStandIn]:
     return [trainer for trainer in trainers if isinstance(trainer, TrainerStandIn)]
 
 
-def attach_stand_ins(module: nn.Module, loan: ExitStack) -> None:
-    """Give each Lightning module in the model a stand-in, until `loan` is closed."""
+def attach_stand_ins(module: nn.Module, rank: int, hosts: Mapping[int, str], loan: ExitStack) -> None:
+    """Give each Lightning module in the model a `TrainerStandIn`, until `loan` is closed."""
     if list_stand_ins(module):  # two roles of a process share the model
         return
     for part in filter(_find_base, module.modules()):
         if getattr(part, "fabric", None) is None:
             loan.callback(setattr, part, "_trainer", vars(part)["_trainer"])
-            vars(part)["_trainer"] = TrainerStandIn(part)
+            vars(part)["_trainer"] = TrainerStandIn(part, rank, hosts)
             warnings.filterwarnings("ignore", r".*self\.log\(\).*barebones")
             loan.callback(_remove_filter, warnings.filters[0])
 

@@ -429,3 +429,19 @@ def test_a_build_may_read_searched_options_from_its_keywords():
     assert result.best_params["learning_rate"] == 0.03
     assert (float(optimizer.learning_rate), optimizer.weight_decay) == pytest.approx((0.03, 0.25))
     assert result.best_model.evaluate(X, ONE_HOT, 4, verbose=0) == pytest.approx(result.best_value, 1e-5)
+
+
+@pytest.mark.parametrize("from_logits", [False, True])
+@pytest.mark.parametrize("loss", [None, "binary_crossentropy"])
+def test_several_binary_outputs_get_a_binary_accuracy(from_logits, loss):
+    labels = (X[:, :3] > 1).astype("float32")
+    model = make(None if from_logits else "sigmoid")
+    model.compile("sgd", keras.losses.BinaryCrossentropy(from_logits))
+    history = nnlo.fit(model, (X, labels), (X, labels), loss=loss, **QUIET)
+    decisions = model.predict(X, verbose=0) > (0 if from_logits else 0.5)
+    assert history["epochs"][-1]["val_acc"] == pytest.approx((decisions == labels).mean())
+
+
+def test_the_refusal_of_tensorboard_names_the_option():
+    with pytest.raises(OptionsError, match="give tensorboard="):
+        nnlo.fit(make(), (X, CLASSES), callbacks=[keras.callbacks.TensorBoard()])

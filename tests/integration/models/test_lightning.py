@@ -5,7 +5,8 @@ import pytest
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from tests.support.lightning import fit_recording
+from nnlo.manager.setup.lightning import TrainerStandIn
+from tests.support.lightning import Net, fit_recording
 
 
 def test_the_counters_go_on_after_a_resume(tmp_path):
@@ -43,3 +44,8 @@ def test_one_warning_names_what_is_not_called(caplog):
 def test_the_missing_trainer_names_the_way_out():
     with pytest.raises(OptionsError, match=r"trainer\.max_epochs: give the module the value"):
         fit_recording(lambda model: model.trainer.max_epochs)
+
+
+def test_local_ranks_count_the_workers_of_a_host():
+    trainers = [TrainerStandIn(Net(), rank, {1: "a", 2: "b", 3: "a"}) for rank in range(4)]
+    assert [(trainer.global_rank, trainer.local_rank) for trainer in trainers] == [(0, 0), (0, 0), (1, 0), (2, 1)]
