@@ -129,8 +129,20 @@ def set_metadata(state: Mapping[str, Any], metadata: Mapping[str, Any]) -> None:
     vars(state)["_metadata"] = metadata
 
 
+def is_initialized(optimizer: Optimizer) -> bool:
+    """Whether an optimizer has the tables of step hooks from `Optimizer.__init__`, which wrappers often leave out."""
+    return hasattr(optimizer, "_optimizer_step_pre_hooks") or runs_step_hooks(optimizer)
+
+
+def runs_step_hooks(optimizer: Optimizer) -> bool:
+    """Whether `Optimizer.__init__` has made the step of the optimizer's class call the hooks."""
+    return hasattr(type(optimizer).step, "hooked")
+
+
 def list_step_hooks(optimizer: Optimizer) -> list[int]:
     """The ids of the hooks that run before and after an optimizer's step."""
+    if not is_initialized(optimizer):
+        return []
     return [*_read(optimizer, "_optimizer_step_pre_hooks"), *_read(optimizer, "_optimizer_step_post_hooks")]
 
 

@@ -18,6 +18,8 @@ from nnlo.comm.base import Transport
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.errors import OptionsError
 from nnlo.model import user_code
+from nnlo.optim.saved_state import load_optimizer, save_optimizer
+from nnlo.optim.wrappers import is_wrapper, keep_containers
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.tensors.named import view_bytes
 from nnlo.tensors.sharded import is_sharded
@@ -65,7 +67,8 @@ async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> Non
     """
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     shapes = [tuple(parameter.shape) for parameter in parameters]
-    all_shapes, have_state = zip(*await all_gather_tensors(transport, (shapes, bool(optimizer.state))), strict=True)
+    has_state = bool(getattr(optimizer, "state", None))
+    all_shapes, have_state = zip(*await all_gather_tensors(transport, (shapes, has_state)), strict=True)
     may_divide = count_group_ranks() and type(optimizer) not in vars(torch.optim).values() and any(have_state[1:])
     if may_divide or any(map(is_sharded, parameters)) or any(other != shapes for other in all_shapes):
         return
@@ -79,7 +82,9 @@ async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> Non
         tensors.append(_find_room(wanted, None))
         return tensors[-1]
 
-    own = optimizer.state_dict()
+    # A wrapper's `state_dict` may lack its slow weights. With a process group, its attributes may belong to the rank.
+    sends_attributes = is_wrapper(optimizer) and not count_group_ranks()
+    own = save_optimizer(optimizer, parameters) if sends_attributes else optimizer.state_dict()
     outline = map_leaves(own, _is_dense, describe) if transport.rank == 0 else None
     first = (await all_gather_tensors(transport, outline if can_pickle(outline) else None))[0]
     if first is None:
@@ -87,8 +92,11 @@ async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> Non
     if transport.rank:
         first = map_leaves(first, lambda part: isinstance(part, Tensor) and part.is_meta, allocate)
     await broadcast_tensors(transport, tensors, 0)
-    if transport.rank and (any(have_state) or _list_numbers(first) != _list_numbers(own)):
-        optimizer.load_state_dict(first)
+    if transport.rank and sends_attributes:
+        load_optimizer(optimizer, first, parameters)
+    elif transport.rank and (any(have_state) or _list_numbers(first) != _list_numbers(own)):
+        with keep_containers(optimizer):
+            optimizer.load_state_dict(first)
 
 
 def _list_numbers(optimizer_state: dict[str, Any]) -> list[Any]:

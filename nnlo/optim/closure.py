@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
 from nnlo.errors import OptionsError, describe_with_location
-from nnlo.optim.module_optimizer import ModuleOptimizer, place_state
+from nnlo.optim.module_optimizer import ModuleOptimizer
 
 
 class ClosureOptimizer(ModuleOptimizer):
@@ -67,24 +65,3 @@ class ClosureOptimizer(ModuleOptimizer):
                 f"optimizer '{self._name}' cannot step ({describe_with_location(error)}): correct its settings, or "
                 "choose one whose step() takes dense gradients"
             ) from error
-
-    def _list_inner(self) -> dict[str, Optimizer]:
-        """The optimizers that this one wraps, as SAM does, by the names of its attributes."""
-        return {name: value for name, value in vars(self.optimizer).items() if isinstance(value, Optimizer)}
-
-    def state_dict(self) -> dict[str, Any]:
-        inner = {
-            name: [optimizer.state.get(parameter, {}) for parameter, _ in self._parameters]
-            for name, optimizer in self._list_inner().items()
-        }
-        return {**super().state_dict(), "inner": inner}
-
-    def adopt_state(self, state: dict[str, Any]) -> None:
-        shared = [inner for inner in self._list_inner().values() if inner.param_groups is self.optimizer.param_groups]
-        super().adopt_state(state)
-        for optimizer in shared:
-            optimizer.param_groups = self.optimizer.param_groups
-        for name, optimizer in self._list_inner().items():
-            for (parameter, _), saved in zip(self._parameters, state["inner"][name], strict=True):
-                if saved:
-                    optimizer.state[parameter] = place_state(saved, parameter, optimizer.defaults)

@@ -12,8 +12,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.errors import OptionsError
-from nnlo.optim.module_optimizer import place_state
 from nnlo.optim.optimizer_set import as_list
+from nnlo.optim.saved_state import join_slices, load_optimizer, place_state
+from nnlo.optim.wrappers import drives_any, named_optimizers
 from nnlo.torch_compat import detach_schedulers, has_scheduler, mark_stepped
 
 
@@ -43,7 +44,8 @@ class OptimizerInstances:
         self.__name__ = f"{type(self.optimizers[0]).__name__} object"
         self._given = given
         self._model = model
-        if any(scheduler.optimizer not in self.optimizers for scheduler in schedulers):
+        self._trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        if not all(drives_any(scheduler, self.optimizers) for scheduler in schedulers):
             raise OptionsError("the scheduler belongs to another optimizer: give optimizer=scheduler.optimizer")
         if {parameter for group in self._list_groups() for parameter in group["params"]} - set(model.parameters()):
             raise OptionsError(
@@ -73,40 +75,30 @@ class OptimizerInstances:
     def load_trained(self, has_slices: bool) -> None:
         """Give the script's optimizers the final rates, and the first peer's state with any other servers' slices."""
         if self.trained:
-            state, *others = (self.trained[peer] for peer in sorted(self.trained))
-            for other in others if has_slices else ():
-                state["optimizer"]["state"] |= other["optimizer"]["state"]
+            states = [self.trained[peer] for peer in sorted(self.trained)]
+            state = join_slices(states) if has_slices else states[0]
             for optimizer, saved in zip(self.optimizers, state.get("optimizers", [state]), strict=True):
-                self._load_optimizer(optimizer, saved)
+                load_optimizer(optimizer, saved, self._trainable)
+                for part in named_optimizers(optimizer).values():
+                    mark_stepped(part)
         for group, settings in zip(self._list_groups(), self.settings, strict=False):
             group.update(settings)
-
-    def _load_optimizer(self, optimizer: Optimizer, saved: dict[str, Any]) -> None:
-        changes = saved["optimizer"]["param_groups"]
-        groups = [group | changed for group, changed in zip(optimizer.param_groups, changes, strict=True)]
-        optimizer.load_state_dict({**saved["optimizer"], "param_groups": groups})
-        vars(optimizer).update(saved["attributes"])
-        mark_stepped(optimizer)
-        parameters = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
-        for name, states in saved.get("inner", {}).items():
-            inner = getattr(optimizer, name)
-            for parameter, state in zip(parameters, states, strict=True):
-                if state:
-                    inner.state[parameter] = place_state(state, parameter, inner.defaults)
 
 
 def _copy_optimizer(optimizer: Optimizer, copies: dict[int, Any]) -> None:
     """Add a copy to the memo of `deepcopy`, which by itself would drop an optimizer's hooks and attributes."""
     twin = copies[id(optimizer)] = object.__new__(type(optimizer))
+    for inner in named_optimizers(optimizer).values():
+        if id(inner) not in copies:
+            _copy_optimizer(inner, copies)
     for value in vars(optimizer).values():
-        if isinstance(value, Optimizer) and id(value) not in copies:
-            _copy_optimizer(value, copies)
-        elif isinstance(value, OrderedDict):  # hooks stay the user's own objects
+        if isinstance(value, OrderedDict):  # hooks stay the user's own objects
             copies.update({id(hook): hook for hook in value.values() if callable(hook)})
     vars(twin).update(copy.deepcopy(vars(optimizer), copies))
     detach_schedulers(twin)
     if inspect.isfunction(vars(twin).get("step")):
         raise OptionsError("the optimizer's step was replaced: give a function of the model that makes the optimizer")
+    state = vars(twin).get("state", {})
     for group in twin.param_groups:
-        for parameter in twin.state.keys() & group["params"]:
-            twin.state[parameter].update(place_state(twin.state[parameter], parameter, group))
+        for parameter in state.keys() & group["params"]:
+            state[parameter].update(place_state(state[parameter], parameter, group))

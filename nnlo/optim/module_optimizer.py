@@ -14,6 +14,7 @@ from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.muon import Muon
+from nnlo.optim.saved_state import list_attributes, load_optimizer, place_state, save_optimizer
 from nnlo.optim.user_function import call_with_model
 from nnlo.tensors.missing import MissingFinder
 from nnlo.tensors.named import (
@@ -26,14 +27,12 @@ from nnlo.tensors.named import (
     without_values,
 )
 from nnlo.tensors.structure import map_tensors
-from nnlo.torch_compat import list_step_hooks
+from nnlo.torch_compat import list_step_hooks, runs_step_hooks
 
 #: The settings of a group that schedules change.
 _SCHEDULED = ("lr", "momentum", "betas")
 #: torch's classes whose state is tensors that start at 0, except for NAdam's "mu_product".
 _ZERO_STATE = ("Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD")
-#: The state that torch keeps on the host, unless a group is "fused" or "capturable".
-_HOST_STATE = ("step", "mu_product")
 
 
 @contextmanager
@@ -113,7 +112,7 @@ class ModuleOptimizer(FlatOptimizer):
             for parameter, _ in self._parameters:
                 parameter.data = without_values(parameter)
         self._put_aside: list[tuple[Tensor, Tensor | None]] = []
-        self._given_attributes = dict(vars(optimizer))
+        self._given_attributes = list_attributes(optimizer)
         self._given_groups = [dict(group) for group in optimizer.param_groups]
         return optimizer
 
@@ -153,7 +152,7 @@ class ModuleOptimizer(FlatOptimizer):
         others = named_tensors(self._module).items() if _has_hooks(self.optimizer) else ()
         before = {name: as_bytes(tensor).clone() for name, tensor in others if name not in trained}
         step = type(self.optimizer).step
-        if not before and getattr(step, "hooked", False):
+        if not before and runs_step_hooks(self.optimizer):
             step = step.__wrapped__  # type: ignore[attr-defined]
         vector = self._copy_weights()
         gradient = torch.randn(layout.numel, generator=torch.Generator().manual_seed(0)).to(vector)
@@ -263,12 +262,14 @@ class ModuleOptimizer(FlatOptimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """Of settings and attributes, only those that the optimizer has changed itself: others may be given anew."""
-        state = self.optimizer.state_dict()
+        saved = save_optimizer(self.optimizer, [parameter for parameter, _ in self._parameters])
+        state = saved["optimizer"]
         groups = zip(state["param_groups"], self._given_groups, strict=True)
-        numbers = {key: value for key, value in vars(self.optimizer).items() if isinstance(value, int | float | Tensor)}
-        return {
+        attributes = saved["attributes"]
+        containers = {path: value for path, value in attributes.items() if isinstance(value, list | tuple | dict)}
+        return saved | {
             "optimizer": {**state, "param_groups": [_find_changed(group, given) for group, given in groups]},
-            "attributes": _find_changed(numbers, self._given_attributes),
+            "attributes": _find_changed(attributes, self._given_attributes) | containers,
             "factor": self.factor,
             **({"evaluations": self.evaluations} if self.evaluations else {}),
         }
@@ -288,30 +289,11 @@ class ModuleOptimizer(FlatOptimizer):
         self._finder.log.void()  # the next step may use a restored sum
         self._set_rates(state["factor"])
         self.evaluations = state.get("evaluations", 0)
-        merged = [{**group, **changed} for group, changed in zip(groups, saved["param_groups"], strict=True)]
         existing = dict(self.optimizer.state) if self.has_known_state else {}
-        self.optimizer.load_state_dict({**saved, "param_groups": merged})
-        # torch has copied the settings, and converted the state to the type of the parameters.
-        for loaded, group, changed in zip(self.optimizer.param_groups, groups, saved["param_groups"], strict=True):
-            loaded.update({key: value for key, value in group.items() if key not in changed})
-            for parameter, number in zip(loaded["params"], changed["params"], strict=True):
-                if number in saved["state"]:
-                    self.optimizer.state[parameter].update(place_state(saved["state"][number], parameter, loaded))
+        load_optimizer(self.optimizer, state, [parameter for parameter, _ in self._parameters])
         for parameter, tensors in existing.items():  # they may lie in shared memory
             loaded = self.optimizer.state[parameter]
             loaded.update({name: value.copy_(loaded.get(name, value)) for name, value in tensors.items()})
-        for name, value in state["attributes"].items():
-            device = getattr(getattr(self.optimizer, name, None), "device", self._parameters[0][0].device)
-            vars(self.optimizer)[name] = value.to(device, copy=True) if isinstance(value, Tensor) else value
-
-
-def place_state(saved: Mapping[str, Any], parameter: Tensor, group: Mapping[str, Any]) -> dict[str, Any]:
-    """The saved state of a parameter, with each tensor on the device where torch's optimizers create it."""
-    on_host = () if group.get("fused") or group.get("capturable") else _HOST_STATE
-    return {
-        name: value if name in on_host else map_tensors(value, lambda tensor: tensor.to(parameter.device))
-        for name, value in saved.items()
-    }
 
 
 def _has_hooks(optimizer: torch.optim.Optimizer) -> bool:

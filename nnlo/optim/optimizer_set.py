@@ -17,9 +17,11 @@ from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, explain_creation
+from nnlo.optim.wrappers import read_defaults
 from nnlo.tensors.gradients import GradientVector
 from nnlo.tensors.named import find_parameter
 from nnlo.tensors.structure import map_tensors
+from nnlo.torch_compat import runs_step_hooks
 
 #: Given the number of an optimizer, its gradient, shape (k,), and the loss of its closure or None, replaces the
 #: gradient by its mean over the workers, and returns that of the loss.
@@ -59,8 +61,8 @@ class _AllGroups(Optimizer):
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         super().__init__([torch.zeros(1)], {})
-        first = optimizers[0].defaults
-        self.defaults = {key: first[key] for key in first if all(key in other.defaults for other in optimizers)}
+        first, *others = map(read_defaults, optimizers)
+        self.defaults = {key: first[key] for key in first if all(key in other for other in others)}
         self.param_groups = [dict(group) for optimizer in optimizers for group in optimizer.param_groups]
 
 
@@ -101,8 +103,15 @@ class OptimizerSet(FlatOptimizer):
         with explain_creation(self._name):
             given = self._create()
         for index, optimizer in enumerate(as_list(given)):
-            optimizer.register_step_pre_hook(partial(self._before_step, index))
+            if runs_step_hooks(optimizer):
+                optimizer.register_step_pre_hook(partial(self._before_step, index))
+            else:
+                optimizer.step = partial(self._call_step, index, optimizer, optimizer.step)
         return given
+
+    def _call_step(self, index: int, optimizer: Optimizer, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        args, kwargs = self._before_step(index, optimizer, (optimizer, *args), kwargs)
+        return step(*args[1:], **kwargs)
 
     def _select(self, index: int, module: nn.Module) -> Any:
         return as_list(self.given)[index]

@@ -11,6 +11,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from nnlo.errors import OptionsError
 from nnlo.optim.optimizer_set import as_list
+from nnlo.optim.wrappers import drives_any
 from nnlo.torch_compat import detach_schedulers
 
 _OPTIMIZER_KEYS = ("optimizer", "lr_scheduler", "monitor")
@@ -84,7 +85,7 @@ def _read_config(name: str, given: Any, optimizers: list[Any], monitor: str | No
     entries = given if isinstance(given, Mapping) else {"scheduler": given}
     _check_keys(name, entries, _SCHEDULER_KEYS)
     scheduler = entries.get("scheduler")
-    if not hasattr(scheduler, "step") or getattr(scheduler, "optimizer", None) not in optimizers:
+    if not hasattr(scheduler, "step") or not drives_any(scheduler, optimizers):
         raise OptionsError(
             f"optimizer '{name}' returns {type(scheduler).__name__} as a scheduler: return an lr_scheduler for the "
             "optimizer beside it"

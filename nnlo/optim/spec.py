@@ -22,6 +22,7 @@ from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.optim.muon import Muon, create_muon
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.scheduler_config import drop_schedulers
+from nnlo.optim.wrappers import read_defaults
 from nnlo.options import flag_of, to_python_number
 from nnlo.registry import Registry
 from nnlo.tensors.named import find_parameter
@@ -113,6 +114,8 @@ class OptimizerKind:
 def check_optimizer(optimizer: GivenOptimizer) -> GivenOptimizer:
     """Return a name, a class or a function as it is. Raises OptionsError for anything else."""
     if not (isinstance(optimizer, str) or callable(optimizer)):
+        if hasattr(optimizer, "step") and not isinstance(optimizer, torch.optim.Optimizer):
+            raise OptionsError(f"optimizer: {type(optimizer).__name__} is no torch.optim.Optimizer: make it a subclass")
         raise OptionsError(
             f"optimizer must be a name, a class or a function of the model, not {type(optimizer).__name__}: give, for "
             "example, lambda model: torch.optim.Adam(model.parameters())"
@@ -321,14 +324,15 @@ class OptimizerSpec:
                 f"optimizer '{self.name}' returns {wrong[0] if wrong else 'an empty list'}: return one "
                 "torch.optim.Optimizer, or a list of them"
             )
-        own_names = {key: alias for alias, key in SETTING_ALIASES.items() if alias in optimizers[0].defaults}
+        defaults = read_defaults(optimizers[0])
+        own_names = {key: alias for alias, key in SETTING_ALIASES.items() if alias in defaults}
         for setting, value in () if self.kind else self.settings.items():
-            key = setting if setting in optimizers[0].defaults else own_names.get(setting, setting)
+            key = setting if setting in defaults else own_names.get(setting, setting)
             heirs = [
                 group
                 for optimizer in optimizers
                 for group in optimizer.param_groups
-                if key in group and group[key] == optimizer.defaults.get(key)
+                if key in group and group[key] == read_defaults(optimizer).get(key)
             ]
             if not heirs:
                 raise OptionsError(f"'{key}' would change no group of optimizer '{self.name}': set it in that function")

@@ -1,12 +1,15 @@
-"""A script's objects, and a Lightning module's counters, on real ranks."""
+"""A script's objects and random numbers, and a Lightning module's counters and ranks, on real ranks."""
 
 import tempfile
 
 import pytest
+import torch
 from torch.testing import assert_close
 
+import nnlo
 from tests.support.lightning import fit_recording
 from tests.support.script_objects import Script
+from tests.support.wrappers import Delegating, WithList
 
 
 def body_split_batches_resume_and_finish(comm):
@@ -37,3 +40,41 @@ def body_lightning_counts(comm):
 
 def body_the_slices_of_servers_are_joined(comm):
     assert_close(Script().fit(2, n_servers=2, comm=comm).state(), Script().loop(2).state())
+
+
+@pytest.mark.parametrize("splits", [True, False])
+def body_a_wrapper_and_nested_schedulers_resume(comm, splits):
+    kind, options = (WithList, {"split_batches": True}) if splits else (Delegating, {"n_processes": 2})
+    with tempfile.TemporaryDirectory() as folder:
+        options |= {"checkpoint": comm.bcast(folder), "restore": "auto", "comm": comm}
+        for epochs in (1, 3):
+            script = Script("nested", kind).loop(comm.rank)
+            group = script.optimizer.param_groups[0]
+            assert_close(script.fit(epochs, **options).loop(2).state(), Script("nested", kind).loop(epochs + 2).state())
+            assert script.optimizer.param_groups[0] is group
+
+
+@pytest.mark.parametrize("splits", [True, False])
+def body_lightning_numbers_the_ranks_that_train(comm, splits):
+    def read(model):
+        trainer = model.trainer
+        return model.global_rank, model.local_rank, trainer.is_global_zero, trainer.world_size, trainer.sanity_checking
+
+    servers = 0 if splits else 1
+    rank = comm.rank - servers
+    expected = {(rank, rank, rank == 0, comm.size - servers, False)} if rank >= 0 else set()
+    assert set(fit_recording(read, epochs=1, split_batches=splits, comm=comm)) == expected
+
+
+@pytest.mark.parametrize("rows", [2, 7])
+def body_predictions_have_new_noise_and_keep_the_ranks_alike(comm, rows):
+    def draw():
+        model = torch.nn.Identity()
+        return nnlo.predict(model, torch.zeros(rows, 1), step=lambda _, x: torch.rand_like(x), batch=2, comm=comm)
+
+    torch.manual_seed(0)
+    first = draw()
+    assert len(torch.cat([first, draw()]).unique()) == 2 * rows
+    assert len(set(comm.allgather(torch.rand(()).item()))) == 1
+    torch.manual_seed(0)
+    assert torch.equal(draw(), first)

@@ -5,6 +5,7 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 import nnlo
+from tests.support.wrappers import LatePhase, Phases
 
 SCHEDULERS = {
     "step": lambda optimizer: lr_scheduler.StepLR(optimizer, 1, 0.5),
@@ -13,6 +14,10 @@ SCHEDULERS = {
     "sequential": lambda optimizer: lr_scheduler.SequentialLR(
         optimizer, [lr_scheduler.LinearLR(optimizer), lr_scheduler.ExponentialLR(optimizer, 0.5)], [2]
     ),
+    "nested": Phases,
+    "nested late": LatePhase,
+    "inner": lambda optimizer: lr_scheduler.StepLR(optimizer.inner, 1, 0.5),
+    "to zero": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: float(step < 5)),
 }
 
 
@@ -60,4 +65,5 @@ class Script:
 
     def state(self):
         rates = [group["lr"] for group in self.optimizer.param_groups]
-        return self.model.state_dict(), self.optimizer.state_dict()["state"], rates, self.scheduler.last_epoch
+        state = getattr(self.optimizer, "inner", self.optimizer).state_dict()["state"]
+        return self.model.state_dict(), state, rates, self.scheduler.last_epoch

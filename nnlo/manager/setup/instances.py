@@ -9,7 +9,7 @@ from nnlo.comm.base import Transport
 from nnlo.logs import LOG
 from nnlo.manager.sharing import all_gather_tensors, can_pickle
 from nnlo.optim.groups import OptimizedModel
-from nnlo.storage.checkpoint.serialize import load_object_state
+from nnlo.storage.checkpoint.schedulers import SchedulerState, filter_entries
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
@@ -59,7 +59,7 @@ async def share_trained_state(transport: Transport, job: Job) -> None:
     is_first = transport.id == min((peer for peers in holders for peer in peers), default=None)
     for trained in await all_gather_tensors(transport, instances.trained if is_first or _has_slices(job) else {}):
         instances.trained |= trained
-    states = [{key: part for key, part in state.items() if can_pickle(part)} for state in instances.scheduler_states]
+    states = [filter_entries(state, can_pickle) for state in instances.scheduler_states]
     gathered = await all_gather_tensors(transport, (instances.settings, states))
     instances.settings, instances.scheduler_states = gathered[0]
 
@@ -69,5 +69,6 @@ def load_trained_state(job: Job) -> None:
     if (instances := job.instances) is None:
         return
     instances.load_trained(_has_slices(job))
-    for scheduler, state in zip(instances.schedulers, instances.scheduler_states, strict=False):
-        load_object_state(scheduler, state)
+    schedulers = [SchedulerState(scheduler) for scheduler in instances.schedulers]
+    for scheduler, state in zip(schedulers, instances.scheduler_states, strict=False):
+        scheduler.load_state_dict(state)

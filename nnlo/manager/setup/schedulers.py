@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from typing import Any
 
 from torch import nn
@@ -19,6 +18,7 @@ from nnlo.optim.module_optimizer import explain_creation
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.scheduler_config import SchedulerConfig, split_schedulers
 from nnlo.optim.user_function import undo_changes
+from nnlo.optim.wrappers import named_optimizers
 from nnlo.runtime.rng import isolated_rng
 from nnlo.torch_compat import mark_stepped
 from nnlo.training.job import Job
@@ -64,12 +64,14 @@ def _call_function(job: Job, spec: OptimizerSpec, module: nn.Module) -> tuple[li
 def _create_schedulers(job: Job, spec: OptimizerSpec, module: nn.Module, target: Optimizer) -> list[SchedulerConfig]:
     """New schedulers that act on `target`, since their own optimizers get its parameter groups."""
     optimizers, configs = _call_function(job, spec, module)
-    remaining = iter(target.param_groups)
+    own_groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    shared = {}
+    for group, own in zip(target.param_groups, own_groups, strict=True):
+        group.update({key: value for key, value in own.items() if key == "lr" or key not in group})
+        shared[id(own)] = group
     for optimizer in optimizers:
-        shared = list(islice(remaining, len(optimizer.param_groups)))
-        for group, own in zip(shared, optimizer.param_groups, strict=True):
-            group.update({key: value for key, value in own.items() if key == "lr" or key not in group})
-        optimizer.param_groups = shared
-        optimizer.state.clear()
-        mark_stepped(optimizer)
+        for part in named_optimizers(optimizer).values():
+            part.param_groups[:] = [shared.get(id(own), own) for own in part.param_groups]
+            vars(part).get("state", {}).clear()
+            mark_stepped(part)
     return configs

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import count
 from numbers import Real
 from typing import Any, NoReturn
 
@@ -28,13 +27,16 @@ from nnlo.model.user_code import user_code
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.optim.plain_state import to_plain_state_dict
+from nnlo.optim.saved_state import number_parameters
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
+from nnlo.optim.wrappers import drives_any
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.plan import Backend
-from nnlo.storage.checkpoint.serialize import Tree, load_object_state, serialize
+from nnlo.storage.checkpoint.schedulers import SchedulerState
+from nnlo.storage.checkpoint.serialize import Tree, serialize
 from nnlo.torch_compat import list_step_hooks, mark_stepped
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.job import Job
@@ -104,6 +106,9 @@ class TrainingController:
         self._fingerprint: ModelFingerprint | None = None
         self.attributes = AttributeWatcher(job, context)
         self.schedulers = self._build_schedulers()
+        self._scheduler_states = self._track_schedulers()
+        self._highest_lr: float | None = None  # of all groups, in the steps of this epoch until one is above 0
+        self._warns_of_zero_lr = bool(self.schedulers)
         self._first_rates = [_plain(group.get("lr")) for group in self.optimizer.param_groups] if self._initial else []
         self.is_stepwise = (
             any(config.interval == "step" for config in self.schedulers)
@@ -133,7 +138,7 @@ class TrainingController:
             rate = self._job.algorithm.rate
             optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0 if math.isnan(rate) else rate)
         mark_stepped(optimizer)
-        optimizer.state = _AbsentState()
+        vars(optimizer)["state"] = _AbsentState()
         copy_state = weakref.WeakMethod(self._copy_optimizer_state)  # a cycle would keep shared memory open
         after_training = partial(type(optimizer).state_dict, weakref.proxy(optimizer))
         vars(optimizer)["state_dict"] = lambda: (copy_state() or after_training)()
@@ -151,8 +156,7 @@ class TrainingController:
                 "manager.optimizer.state_dict() has only the settings, since other ranks hold the state: save it with "
                 "checkpoint='folder', checkpoint_interval=1, keep_best='val_loss'"
             )
-        numbers = count()
-        groups = [group | {"params": [next(numbers) for _ in group["params"]]} for group in self.optimizer.param_groups]
+        groups = number_parameters(self.optimizer)
         return to_plain_state_dict(groups, stepper, self._job.torch_optimizer, self._context.optimized)
 
     def set_lr(self, lr: float) -> None:
@@ -178,16 +182,20 @@ class TrainingController:
             built = self._job.scheduler(self.optimizer)
         if isinstance(built, list) and built and isinstance(built[0], SchedulerConfig):
             configs = built
-        elif getattr(built, "optimizer", None) is self.optimizer and hasattr(built, "step"):
+        elif drives_any(built, [self.optimizer]) and hasattr(built, "step"):
             configs = [SchedulerConfig(built, self._job.config.scheduler_interval)]
         else:
             raise OptionsError("scheduler: the function must return an lr_scheduler for the optimizer that it is given")
         for config in configs:
             config.monitor = self._find_monitor(config) if config.is_plateau else None
-            if self._job.config.checkpoints.checkpoint:
-                with user_code("scheduler, state_dict"):
-                    serialize(config.scheduler.state_dict())
         return configs
+
+    def _track_schedulers(self) -> list[SchedulerState]:
+        with user_code("scheduler, state_dict"):
+            states = [SchedulerState(config.scheduler) for config in self.schedulers]
+            if self._job.config.checkpoints.checkpoint:
+                serialize([state.state_dict() for state in states])
+        return states
 
     def _find_monitor(self, config: SchedulerConfig) -> str:
         """What a plateau scheduler follows: by default the loss or, in mode "max", the first score."""
@@ -229,6 +237,8 @@ class TrainingController:
         factor = control.factor_at(self._job, lr_samples, self._epoch_samples)
         if control.groups:
             self.applied_lr = control.groups[0]["lr"] * factor
+        if self._warns_of_zero_lr and not self._highest_lr:
+            self._highest_lr = max(group.get("lr") or 0.0 for group in control.groups or self._initial)
         return factor * control.lr_ratio
 
     def end_step(self, rounds: int) -> None:
@@ -241,10 +251,21 @@ class TrainingController:
 
     def end_epoch(self) -> None:
         """Step the schedulers that go by epochs and need no validation."""
+        if self._highest_lr == 0:
+            self._warn_of_zero_lr()
+        self._highest_lr = None
         for config in self.schedulers:
             if config.interval == "epoch" and config.monitor is None:
                 self._step_scheduler(config)
                 self.publish()
+
+    def _warn_of_zero_lr(self) -> None:
+        self._warns_of_zero_lr = False
+        if self._job.config.scheduler_interval == "epoch":
+            fix = "if the scheduler counts steps, as a warm-up often does, give --scheduler-interval step"
+        else:
+            fix = "make the schedule as long as the run or, if it counts epochs, give --scheduler-interval epoch"
+        LOG.warning("a whole epoch had the learning rate 0: %s", fix)
 
     def report_epoch(self, entry: Mapping[str, Any]) -> None:
         """Step the plateau schedulers with an epoch's entry in the history."""
@@ -394,7 +415,7 @@ class TrainingController:
     def state_dict(self) -> Tree:
         """The controller's part of a checkpoint. The keys are part of the file format."""
         names = [slot.name for slot in self._context.layout.parameters]
-        schedulers = [config.scheduler.state_dict() for config in self.schedulers]
+        schedulers = [scheduler.state_dict() for scheduler in self._scheduler_states]
         return {
             "groups": list(self.control.groups),
             "initial_lrs": [group.get("lr") for group in self._initial],
@@ -417,8 +438,8 @@ class TrainingController:
             self._parameters[slot.name].requires_grad_(slot.name not in state["frozen"])
         self._watches_callbacks |= bool(state["frozen"])
         schedulers = [] if state["scheduler"] is None else [state["scheduler"], *state.get("further_schedulers", ())]
-        for config, saved in zip(self.schedulers, schedulers, strict=False):
-            load_object_state(config.scheduler, saved)
+        for scheduler, saved in zip(self._scheduler_states, schedulers, strict=False):
+            scheduler.load_state_dict(saved)
         for config, waited in zip(self.schedulers, state.get("schedulers_waited", ()), strict=False):
             config.waited = waited
         self.applied_lr = state["applied_lr"]

@@ -12,6 +12,7 @@ from torch import Tensor
 from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer
+from nnlo.optim.saved_state import join_slices
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.slices import LayoutSlice
 
@@ -90,9 +91,8 @@ class OptimizerStates:
     def join(self, states: Sequence[Tree]) -> Tree:
         """Join the states of the slices. If their step counts differ, as after a lost update, the first one counts."""
         if isinstance(self._first, _SliceModuleOptimizer):
-            entries = {number: entry for state in states for number, entry in state["optimizer"]["state"].items()}
-            return {**states[0], "optimizer": {**states[0]["optimizer"], "state": dict(sorted(entries.items()))}}
-        entries = {}
+            return join_slices(states)
+        entries: Tree = {}
         skipped = torch.zeros(sum(slot.size > 0 for slot in self._model.layout.parameters), dtype=torch.int64)
         for part, pieces, state in reversed(list(zip(self._slices, self._pieces, states, strict=True))):
             skipped[self._skip_counters(part)] = state.get("skipped", 0)

@@ -78,15 +78,16 @@ def load_algorithm_state(state: State, saved: State) -> None:
             state[name] = value
 
 
-def load_object_state(owner: Any, saved: Tree) -> None:
+def load_object_state(owner: Any, saved: Tree, shared: Collection[object] = ()) -> None:
     """Give a user's object a copy of its saved `state_dict`, with the classes of containers that it has now.
 
     A tree has only plain dicts and tuples, where the object may need a Counter, a defaultdict or a named tuple.
+    The objects in `shared` are not copied.
     """
     current = None
     with suppress(Exception):  # an object need not have a state before it is loaded
         current = owner.state_dict()
-    owner.load_state_dict(_with_classes(copy.deepcopy(saved), current))
+    owner.load_state_dict(_with_classes(copy.deepcopy(saved, {id(part): part for part in shared}), current))
 
 
 def _with_classes(saved: Tree, current: Any) -> Any:

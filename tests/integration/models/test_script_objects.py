@@ -10,6 +10,7 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from tests.support.script_objects import Batches, Script
+from tests.support.wrappers import WRAPPERS, Uninitialized
 
 
 class Counting(torch.optim.Adam):
@@ -120,3 +121,59 @@ def test_lbfgs_and_a_new_scheduler_go_on_in_a_second_fit():
         for batch in Batches():
             plain.step(partial(closure, *batch))
     assert_close(*(model.state_dict() for model in models))
+
+
+@pytest.mark.parametrize("scheduler", ["nested", "nested late"])
+def test_groups_and_nested_schedulers_stay_the_scripts_own(scheduler):
+    script = Script(scheduler)
+
+    def list_objects():
+        return [script.optimizer.param_groups, *script.optimizer.param_groups, *script.scheduler.phases]
+
+    before = list_objects()
+    assert_close(script.fit(2).fit(1).loop(2).state(), Script(scheduler).loop(5).state())
+    assert list(map(id, list_objects())) == list(map(id, before))
+
+
+@pytest.mark.parametrize("kind", WRAPPERS)
+@pytest.mark.parametrize("scheduler", ["nested", "inner"])
+def test_a_wrapper_resumes_and_goes_on_in_a_loop(kind, scheduler, tmp_path):
+    for epochs in (1, 3, 3):
+        script = Script(scheduler, kind).fit(epochs, checkpoint=tmp_path, restore="auto")
+        assert_close(script.loop(2).state(), Script(scheduler, kind).loop(epochs + 2).state())
+
+
+def test_a_manual_step_averages_for_a_wrapper_without_hooks():
+    def step(model, batch, optimizer):
+        optimizer.zero_grad()
+        loss = (model(batch[0]) - batch[1]).square().mean()
+        loss.backward()
+        optimizer.step()
+        return loss
+
+    script = Script(kind=Uninitialized).fit(2, loss=None, step=step, split_batches=True, comm=VirtualWorld(3))
+    assert_close(script.loop(1).state(), Script(kind=Uninitialized).loop(3).state())
+
+
+def test_a_wrapper_of_another_class_is_refused():
+    with pytest.raises(OptionsError, match=r"Plain is no torch\.optim\.Optimizer"):
+        Script().fit(1, optimizer=type("Plain", (), {"step": None})(), scheduler=None)
+
+
+@pytest.mark.parametrize("mode", ["downpour", "allreduce", "dsgd"])
+def test_an_epoch_at_the_rate_zero_gets_a_warning(mode, caplog):
+    Script("from zero").fit(2, mode=mode, comm=VirtualWorld(3))
+    assert caplog.text.count("learning rate 0:") == caplog.text.count("give scheduler_interval='step'") == 1
+
+
+@pytest.mark.parametrize(("epochs", "warnings"), [(1, 0), (3, 1)])
+def test_steps_at_the_rate_zero_get_a_warning_if_they_fill_an_epoch(epochs, warnings, caplog):
+    Script("to zero", interval="step").fit(epochs)
+    assert caplog.text.count("give scheduler_interval='epoch'") == warnings
+
+
+@pytest.mark.parametrize("collect", [list, tuple, lambda loaders: dict(zip("ab", loaders, strict=True))])
+def test_several_validation_loaders_are_refused(collect):
+    loaders = collect([torch.utils.data.DataLoader(Batches.x)] * 2)
+    with pytest.raises(OptionsError, match=f"val_data is a {type(loaders).__name__} of validation loaders"):
+        nnlo.fit(Script().model, Batches(), loaders, loss="mse")

@@ -1,0 +1,65 @@
+"""Optimizers that hold other optimizers, as Lookahead and SAM do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from torch.optim import Optimizer
+
+
+def named_optimizers(optimizer: Optimizer) -> dict[str, Optimizer]:
+    """The optimizer, by the name "", and all optimizers within it, by the paths of their attributes."""
+    found: dict[str, Optimizer] = {}
+
+    def visit(path: str, value: object) -> None:
+        if isinstance(value, Optimizer) and value not in found.values():
+            found[path] = value
+            for name, attribute in vars(value).items():
+                visit(join_path(path, name), attribute)
+        elif isinstance(value, list | tuple):
+            for index, item in enumerate(value):
+                visit(f"{path}.{index}", item)
+
+    visit("", optimizer)
+    return found
+
+
+def join_path(path: str, name: str) -> str:
+    """The path of an attribute of the optimizer at `path`."""
+    return f"{path}.{name}" if path else name
+
+
+def is_wrapper(optimizer: Optimizer) -> bool:
+    """Whether the optimizer holds another one."""
+    return len(named_optimizers(optimizer)) > 1
+
+
+def read_defaults(optimizer: Optimizer) -> dict[str, Any]:
+    """The optimizer's `defaults`, or the inner optimizer's if a wrapper has none."""
+    return next((part.defaults for part in named_optimizers(optimizer).values() if hasattr(part, "defaults")), {})
+
+
+def drives_any(scheduler: object, optimizers: Iterable[object]) -> bool:
+    """Whether a scheduler sets the rates of one of the optimizers, directly or through an inner optimizer."""
+    own = getattr(getattr(scheduler, "optimizer", None), "param_groups", ())
+    groups = {id(group) for optimizer in optimizers for group in getattr(optimizer, "param_groups", ())}
+    return bool(own) and groups.issuperset(map(id, own))
+
+
+@contextmanager
+def keep_containers(optimizer: Optimizer) -> Iterator[None]:
+    """Let `load_state_dict` fill `state` and the group dicts, which scripts and wrappers hold, and not replace them."""
+    parts = named_optimizers(optimizer).values()
+    before = [(part, part.param_groups, vars(part).get("state")) for part in parts]
+    yield
+    for part, groups, state in before:
+        for group, loaded in zip(groups, part.param_groups, strict=True):
+            group.update(loaded)
+        if "param_groups" in vars(part):
+            part.param_groups = groups
+        if state is not None and part.state is not state:
+            state.clear()
+            state.update(part.state)
+            part.state = state
