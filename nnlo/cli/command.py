@@ -267,7 +267,9 @@ def _add_switch(group: Any, field: dataclasses.Field[Any], default: Any) -> None
     yes = flag_of(field.name)
     no = flag_of("no_" + field.name)
     text = _escape_percent(field.metadata["help"])
-    if default:
+    if field.metadata["off_only"]:
+        group.add_argument(no, dest=field.name, action="store_false", help=text)
+    elif default:
         group.add_argument(yes, dest=field.name, action=argparse.BooleanOptionalAction, help=f"{text} (default {yes})")
     else:
         group.add_argument(yes, dest=field.name, action="store_true", help=text)

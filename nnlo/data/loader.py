@@ -190,7 +190,7 @@ class IndexedLoader(BatchLoader):
         return self._assemble(pieces)
 
     def batch_size(self, k: int) -> int:
-        start, stop = self._order.span(k)
+        start, stop = self._order.batch_span(k)
         return stop - start
 
     def make_placeholder(self, epoch: int, k: int, fault: str) -> Batch:

@@ -57,6 +57,12 @@ def find_share(k: int, batches: int, workers: int) -> tuple[int, int]:
     return divmod(k - longer, size)
 
 
+def interleave_shares(k: int, batches: int, workers: int) -> int:
+    """The position of batch k in an epoch whose steps each take one batch of every `even_share`."""
+    worker, step = find_share(k, batches, workers)
+    return step * workers + worker
+
+
 @dataclass(frozen=True)
 class BatchLocator:
     """Says where in the training a worker's batch is, by its epoch and number.
@@ -76,6 +82,11 @@ class BatchLocator:
     sharers: int = 1
     is_lockstep: bool = False
     count_batches: Callable[[int], int] | None = None
+
+    @property
+    def stride(self) -> int:
+        """The number of workers that take consecutive batches of the pool in each step."""
+        return self.sharers if self.is_lockstep else 1
 
     def __call__(self, epoch: int, k: int) -> WorkerInfo:
         batches = self.batches

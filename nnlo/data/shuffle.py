@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from nnlo.data.base import Span
 from nnlo.data.cut import ALL_ROWS, cut_batch
 from nnlo.data.index import slice_spans
-from nnlo.data.scheduler import BatchSpan
+from nnlo.data.scheduler import BatchSpan, even_share, interleave_shares
 
 #: Multiples of this number, modulo 1, are spread evenly however few of them are taken.
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
@@ -71,6 +71,10 @@ class SampleOrder(ABC):
         """The positions [start, stop) in an epoch's order of `count` batches from number `first`."""
         return self._start(first), self._start(first + count)
 
+    def batch_span(self, k: int) -> Span:
+        """The positions [start, stop) of the batch that is assigned as number k."""
+        return self.span(k)
+
     def _start(self, k: int) -> int:
         return k * self.batch if k < self.batches else self.samples
 
@@ -99,7 +103,7 @@ class SampleOrder(ABC):
 
     def _positions(self, k: int) -> list[Span]:
         """Where the samples of batch k are in an epoch's order."""
-        return [self.span(k)]
+        return [self.batch_span(k)]
 
     @abstractmethod
     def _pieces_between(self, epoch: int, start: int, stop: int) -> list[WindowSlice]:
@@ -185,6 +189,35 @@ class WindowShuffle(SampleOrder):
     def _permute_samples(self, epoch: int, window: int) -> NDArray[np.int64]:
         low, high = self.bounds(window)
         return np.random.default_rng([self.seed, epoch, window + 1]).permutation(high - low)
+
+
+class FileOrder(WindowShuffle):
+    """The batches of a training in the order of the file list.
+
+    With a `stride`, they are numbered so that this many workers in lockstep take consecutive batches in each step.
+    """
+
+    def __init__(self, samples: int, batch: int, buffer: int, stride: int) -> None:
+        super().__init__(samples, batch, buffer, seed=0)
+        self._stride = stride
+
+    def batch_span(self, k: int) -> Span:
+        return self.span(interleave_shares(k, self.batches, self._stride) if k < self.batches else k)
+
+    def windows_of(self, batches: BatchSpan, rows: slice = ALL_ROWS) -> Iterable[int]:
+        for worker in range(self._stride):
+            first, stop = even_share(self.batches, worker, self._stride)
+            if shared := range(max(first, batches.first), min(stop, batches.stop)):
+                start = self.batch_span(shared[0])[0]
+                yield from self._windows_between(batches.epoch, start, self.batch_span(shared[-1])[1])
+
+    def _permute_windows(self, epoch: int) -> tuple[list[int], list[int]]:
+        windows = list(range(self.num_windows))
+        return windows, [self.bounds(window)[1] for window in windows]
+
+    def _permute_samples(self, epoch: int, window: int) -> NDArray[np.int64]:
+        low, high = self.bounds(window)
+        return np.arange(high - low)
 
 
 class StratifiedShuffle(WindowShuffle):

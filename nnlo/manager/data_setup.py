@@ -53,7 +53,7 @@ _PIECE_BYTES = 4 << 20
 _SPLIT_FILES = 16
 _SPLIT_SAMPLES = 4096
 _SPLIT_SKEW = 0.1
-#: Checkpoints name the order of a dataset by this, followed by the `stride` of its loader.
+#: Checkpoints name the order of a dataset, or of unshuffled files, by this and the `stride` of the loader.
 DATASET_ORDER = "dataset, stride "
 
 
@@ -70,6 +70,7 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
     if data.makes_batches:
         plan = await plan_generator(transport, job, data, unsharded_copy(job, data), is_classification(job))
     elif isinstance(data, DatasetData):
+        data.shuffles = data.shuffles and not job.config.keeps_order
         plan = await _plan_dataset(transport, job, data)
     else:
         data.file_names = job.train_files
@@ -158,7 +159,7 @@ async def _plan_order(
     own_index = parts[data.worker] if parts else index
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker if parts else 0)
     locator = _make_locator(job, data, pools)
-    stride = locator.sharers if locator.is_lockstep else 1
+    stride = locator.stride
     make_loader = partial(DatasetLoader, data, DatasetOrder(data, own_index, seed), stride=stride, locator=locator)
     is_worker = job.topology.nodes[transport.rank].worker
     order = DatasetOrder(data, own_index if is_worker else index, seed, trains=False)
@@ -194,7 +195,7 @@ def _plan_sampler(job: Job, data: DatasetData, index: SampleIndex, sample: Probe
         order = SampledOrder(sampler, mix_seed(seed, data.worker), turn=(data.worker, data.num_workers))
         pools = tuple(len(range(node, whole.batches, data.num_workers)) for node in range(data.num_workers))
     locator = replace(_make_locator(job, data, pools), count_batches=order.count_batches)
-    stride = locator.sharers if locator.is_lockstep else 1
+    stride = locator.stride
     share = (0, whole.batches)
     if job.topology.nodes[rank].worker:
         share = even_share(whole.batches, data.worker, data.num_workers)
@@ -296,8 +297,9 @@ def _warn_of_uneven_split(job: Job, data: Data, *parts: SampleIndex) -> None:
         spans = [(number * part.samples // count, number * part.samples // count + 1) for number in range(count)]
         try:
             labels += read_label_groups(data, part, [spans], classifies=True)
-        except (DataError, OSError):  # the rank that needs these samples reports it
-            return
+        except (DataError, OSError) as error:
+            raise_if_io_error("--train-data", error)
+            return  # the rank that needs these samples reports it
     if label_skew(labels, classifies=True) > _SPLIT_SKEW:
         LOG.warning(
             "%s holds out runs of consecutive samples, whose classes are far from the classes left to train on: "

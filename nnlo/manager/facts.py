@@ -28,11 +28,14 @@ def describe_world(world: World) -> Facts:
 def describe_data(data: Data) -> Facts:
     """The facts about the kind of the training data."""
     sampler = data.sampler if isinstance(data, DatasetData) else None
+    is_loader = isinstance(data, DatasetData) and data.loader is not None
     return {
         terms.DATASET: isinstance(data, DatasetData),
         terms.ARRAYS: isinstance(data, DatasetData) and isinstance(data.dataset, ArrayDataset),
         terms.GENERATOR: data.makes_batches,
         terms.SAMPLER: sampler is not None,
+        terms.OWN_ORDER: is_loader or data.makes_batches,
+        terms.SHUFFLING_LOADER: isinstance(data, DatasetData) and is_loader and data.shuffles and sampler is None,
         "--batch all": data.is_full_batch,
         "--preload-data": data.preloading > 0,
         "data_class": type(data).__name__,

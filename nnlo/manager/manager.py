@@ -117,6 +117,7 @@ class MPIManager:
         report: Writes an HTML report.
         export: Other formats to write the model in: "onnx", "torchscript" or "torch-export".
         val_data: The validation data, in the same forms as `data`; None if `data` reads the files of `val_list`.
+        shuffle: False to train on arrays, datasets and files in their order.
         shuffle_buffer: The number of samples that are shuffled together; None for all up to 256 MiB, else 32 MiB.
         train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
             on; a `nnlo.data.fold.Fold` is the fold to validate on.
@@ -223,6 +224,7 @@ class MPIManager:
         report: bool = False,
         export: Sequence[str] = (),
         val_data: Any = None,
+        shuffle: bool | None = None,
         shuffle_buffer: int | None = None,
         train_split: float | Fold | None = None,
         data_split: str | None = None,
@@ -570,6 +572,7 @@ def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, A
         **algo.recorded(),
         **weighting_of(data).recorded(),
         "batch": data.requested_batch,
+        **({"shuffle": False} if config.keeps_order else {}),
         "epochs": config.training.epochs,
         "rounds": config.training.rounds,
         "schedule": config.schedule.recorded(),

@@ -70,7 +70,6 @@ OTHER_WORDS = {
         ", in batches and not epochs; each epoch is validated too, unless the value is 0",
     ),
     "initial_epoch": ("restore", f"{_CHECKPOINT}; it also loads the weights and the optimizer's state"),
-    "shuffle": ("train_data", " as a DataLoader with shuffle=False to keep the order; arrays and files are shuffled"),
     "class_weight": ("class_weights", "; unlike in Keras, they weight validation too, and are divided by their mean"),
     "warmup_steps": ("warmup", ", in epochs and not steps; the learning rate decays afterwards only with a schedule"),
     "resume_from_checkpoint": ("restore", _CHECKPOINT),

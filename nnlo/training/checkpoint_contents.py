@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.algos import Pattern
+from nnlo.compatibility import OWN_ORDER
 from nnlo.compress import CodecSpec
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
@@ -37,6 +38,7 @@ _FINGERPRINT_LABELS = {
     "samples": "{} training samples",
     "split": "{}",
     "batch": "--batch {}",
+    "in_order": "the samples in their order (--no-shuffle): {}",
     "grain": "another --shuffle-buffer ({} batches)",
     "seed": "--seed {}",
     "compress": "--compress {}",
@@ -97,6 +99,7 @@ def fingerprint(
         "samples": samples,
         "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
         "batch": job.data.requested_batch,
+        **({"in_order": True} if job.config.keeps_order and not job.config.facts[OWN_ORDER] else {}),
         "grain": grain,
         **job.seeds.recorded(),
         "files": files,
@@ -235,7 +238,7 @@ def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool
 
 
 def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
-    saved = {"sharded": False, "split_batches": False, **saved}
+    saved = {"sharded": False, "split_batches": False, "in_order": False, **saved}
     if _has_rebatched(saved, current) and not saved["split_batches"]:
         current = {**current, "batch": ANY, "samples": ANY}
     for name, template in _FINGERPRINT_LABELS.items():

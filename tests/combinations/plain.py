@@ -26,7 +26,7 @@ _KNOWN = {
     *("batch", "epochs", "rounds", "seed", "shuffle_buffer", "sync_every", "synchronous", "n_masters", "n_processes"),
     *("optimizer", "lr", "momentum", "weight_decay", "clip_norm", "clip_value"),
     *("schedule", "warmup", "scheduler_interval", "ema"),
-    *("features_name", "labels_name", *_WEIGHING),
+    *("features_name", "labels_name", "shuffle", *_WEIGHING),
 }
 
 
@@ -62,7 +62,7 @@ def list_steps(case, trained):
     per_step = workers * case.get("sync_every", 1)
     batches = [list(range(start, min(start + size, ROWS))) for start in range(0, ROWS, size)]
     epochs = case.get("rounds") or case["epochs"]
-    is_ordered = case["source"] in ("loader", "stream", "generator", "sampler")
+    is_ordered = case["source"] in ("loader", "stream", "generator", "sampler") or "shuffle" in case
     if is_ordered or (per_step >= len(batches) and case.get("net") not in WITH_BUFFERS):
         by_epoch = [batches] * epochs
     elif workers == 1 and "n_processes" not in case:

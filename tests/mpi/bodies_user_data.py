@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging.handlers
 import random
+import tempfile
+from pathlib import Path
 from typing import TYPE_CHECKING
 from unittest import mock
 
@@ -17,7 +19,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from tests.support import hooks
+from tests.support import hooks, in_order
 from tests.support.plain_steps import NORM_CASES, check_sync_batch_norm
 from tests.support.samplers import LOADERS, ROWS, SAMPLES, X, Y, entropy, make_model
 
@@ -220,3 +222,10 @@ def body_hooks_and_settings_outside_the_model_reach_all_ranks(comm: MPI.Intracom
     options = {"optimizer": create, "loss": loss, "callbacks": [hooks.AfterEpoch(change)], **mode}
     hooks.fit(model, data, val_data=data, epochs=2, comm=comm, **options)
     torch.testing.assert_close(model.state_dict(), plain.state_dict())
+
+
+@pytest.mark.parametrize("options", [{"batch": 5, "synchronous": True}, {"batch": 10, "split_batches": True}])
+def body_files_in_their_order_give_the_weights_of_plain_torch(comm: MPI.Intracomm, options) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        files = in_order.write_files(Path(folder))
+        in_order.assert_plain_steps(in_order.fit(files, comm=comm, **options), 10)

@@ -19,7 +19,7 @@ from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, make_batch, mix_seed
-from nnlo.data.scheduler import BatchLocator, BatchSpan, find_share
+from nnlo.data.scheduler import BatchLocator, BatchSpan, interleave_shares
 from nnlo.data.shuffle import count_training_batches
 from nnlo.observer import Observer
 
@@ -143,8 +143,7 @@ class DatasetLoader(BatchLoader):
         self.draws_random_numbers = self.may_draw and not self.data.indexes_arrays and not self.data.processes.count
 
     def _position(self, epoch: int, k: int) -> int:
-        worker, step = find_share(k, self.order.count_batches(epoch), self.stride)
-        return step * self.stride + worker
+        return interleave_shares(k, self.order.count_batches(epoch), self.stride)
 
     def _rows(self, epoch: int, k: int) -> Any:
         rows = self.order.rows(epoch, self._position(epoch, k))

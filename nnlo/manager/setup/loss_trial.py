@@ -17,7 +17,7 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.errors import describe_error
-from nnlo.io_errors import suppress_unless_io_error
+from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
 from nnlo.manager.setup.probe import StepFacts, has_sample_rows
 from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable, preserve_members
 from nnlo.model.checks import run_step
@@ -120,6 +120,7 @@ def observe_joining(
         try:
             findings = _try_joining(trial, module, data, sample) if trial.can_restore else _judge_by_probe(facts)
         except Exception as error:
+            raise_if_io_error("--train-data", error)
             return LossFindings(obstacle=f"its trial fails ({describe_error(error)})")
         if findings.obstacle or not _collates_labels_by_part(job, module):
             return findings

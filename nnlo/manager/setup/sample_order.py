@@ -15,7 +15,7 @@ from nnlo.data.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.plan import FileSource, TrainingDataPlan
-from nnlo.data.shuffle import StratifiedShuffle, StreamedShuffle, WindowShuffle
+from nnlo.data.shuffle import FileOrder, StratifiedShuffle, StreamedShuffle, WindowShuffle
 from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.errors import DataError
 from nnlo.io_errors import raise_if_io_error
@@ -49,7 +49,12 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
     stored = []
     if context.resuming or job.config.replay.replay is not None:
         stored = await run_and_broadcast(transport, partial(_stored_order, job, context))
-    if source is None:
+    if source is not None and job.config.keeps_order:
+        stride = context.train_data.locator.stride
+        make_loader = partial(_make_ordered_loader, source, stride=stride)
+        plan = replace(context.train_data, make_loader=make_loader, order=f"{DATASET_ORDER}{stride}")
+        context = replace(context, train_data=plan)
+    if source is None or job.config.keeps_order:
         return _keep_stride(context, stored[0] if stored else None)
     if stored == [None]:
         if source.largest_part > source.buffer and await _measure_skew(transport, job, context, None) > HARMFUL_SKEW:
@@ -61,8 +66,13 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
     return replace(context, train_data=plan)
 
 
+def _make_ordered_loader(source: FileSource, dtype: torch.dtype, stride: int) -> IndexedLoader:
+    order = FileOrder(source.index.samples, source.data.batch_size, source.order.buffer, stride)
+    return IndexedLoader(source.data, source.index, order, dtype)
+
+
 def _keep_stride(context: RankContext, stored: str | None) -> RankContext:
-    """The context in which a dataset's batches are numbered as in the run that is resumed, whatever the workers."""
+    """The context in which the batches are numbered as in the run that is resumed, whatever the workers."""
     if stored is None or not stored.startswith(DATASET_ORDER):
         return context
     make_loader = partial(context.train_data.make_loader, stride=int(stored.removeprefix(DATASET_ORDER)))  # type: ignore[call-arg]

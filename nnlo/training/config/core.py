@@ -85,6 +85,11 @@ class DataArguments(Options):
         metavar="N",
         at_least=1,
     )
+    shuffle: bool | None = option(
+        None,
+        help="train on arrays, datasets and files in their order, instead of a new random order in each epoch",
+        off_only=True,  # --shuffle is a released abbreviation of --shuffle-buffer
+    )
     shuffle_buffer: int | None = option(
         None,
         help="number of samples to shuffle together (default all if they fit into 256 MiB, else 32 MiB of them)",
@@ -96,6 +101,9 @@ class DataArguments(Options):
         for name in ("train_data", "val_data"):
             if self.data is not None and getattr(self, name) is not None:
                 raise OptionsError(f"--data {self.data} has files of its own: drop it, or {flag_of(name)}")
+
+    def recorded(self) -> dict[str, Any]:
+        return {name: value for name, value in super().recorded().items() if name != "shuffle" or value is False}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -115,6 +115,11 @@ class RunConfig:
         check_callbacks(self.callbacks)
         check_rules(self.facts)
 
+    @property
+    def keeps_order(self) -> bool:
+        """Whether the user has turned shuffling off."""
+        return self.data.shuffle is False
+
     @classmethod
     def of(cls, *layers: Mapping[str, Any], **keywords: Any) -> RunConfig:
         """Build and check a configuration; what is not given has its default.
