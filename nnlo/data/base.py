@@ -21,7 +21,7 @@ from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
-from nnlo.io_errors import retry_io
+from nnlo.io_errors import report_io_error
 from nnlo.logs import LOG
 from nnlo.tensors.structure import Inputs, count_samples, list_arrays
 
@@ -185,7 +185,10 @@ class Data:
     def checked_batches(self) -> Iterator[tuple[Any, Any]]:
         """One epoch of `generate_data`, as `split_batch` gives it. Raises DataError for an invalid batch."""
         source = f"generate_data() of {type(self).__name__}"
-        batches = self.generate_data()
+        with report_io_error(source):
+            yield from self._check_batches(source, self.generate_data())
+
+    def _check_batches(self, source: str, batches: Any) -> Iterator[tuple[Any, Any]]:
         if not isinstance(batches, Iterable):
             raise DataError(f"{source} returns {type(batches).__name__}: it must yield (x, y) batches")
         if self.sample_keys and self.makes_batches:
@@ -271,8 +274,8 @@ class Data:
         return self.schema.stamps.guard(file) if self.schema else nullcontext()
 
     def _load(self, file: str) -> tuple[Arrays, Arrays]:
-        with self._guard(file):
-            loaded = retry_io(file, lambda: self.load_data(file))
+        with self._guard(file), report_io_error(file):
+            loaded = self.load_data(file)
         x, y = check_pair(file, self.weight_source.attach(loaded) if self.weight_source else loaded)
         self._check_weights(file, y)
         return self._convert(file, fill_masked(x), fill_masked(y, self.ignore_label))

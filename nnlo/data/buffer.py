@@ -21,8 +21,8 @@ from torch import Tensor
 from nnlo.data.base import Array, Arrays, Data, Span, as_list, copy_rows, slice_rows
 from nnlo.data.index import SampleIndex, slice_spans
 from nnlo.data.shuffle import SampleOrder, WindowSlice, identity_order
-from nnlo.errors import DataError
-from nnlo.io_errors import raise_if_io_error, retry_io
+from nnlo.errors import DataError, FileSystemError
+from nnlo.io_errors import raise_if_io_error
 
 Tensors: TypeAlias = "Tensor | list[Tensor]"
 
@@ -170,6 +170,8 @@ class ShuffleBuffer:
     def _read(self, window: int, evicted: PendingWindow | None) -> WindowMemory:
         try:
             memory = evicted.result() if evicted else None
+        except FileSystemError:
+            raise
         except Exception:  # reading the replaced window has failed, so it has no memory
             memory = None
         begin, end = self._order.bounds(window)
@@ -204,7 +206,7 @@ class ShuffleBuffer:
         count = _count_samples(spans)
         resolution = resolution or max(1, count // _SKIP_RESOLUTION)
         try:
-            return retry_io(file, partial(self._fill, file, spans, memory, offset)), ""
+            return self._fill(file, spans, memory, offset), ""
         except (DataError, OSError) as error:
             raise_if_io_error(file, error)
             if not self._data.skips:

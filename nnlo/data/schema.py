@@ -15,6 +15,8 @@ from nnlo.errors import DataError
 
 #: One array in the form of a sample, such as "float (28, 28)": its type and its shape.
 _ARRAY_FORM = re.compile(r"\b(float|bool|u?int(?:8|16|32|64)|complex(?:64|128)) (\([\d, ]*\))")
+#: The most names of an enum that a message lists.
+_LISTED_NAMES = 10
 
 
 @dataclass(frozen=True)
@@ -26,6 +28,7 @@ class FileLayout:
         members: For each group that is read as a list, or each matrix with named columns, the names in order.
         fields: For each compound dataset that a function of the user's gets, its fields in order.
         enums: For each dataset or column of an enum type, the number of each name.
+        categories: The same for each that holds the codes of categories.
         unwritten: A text on each dataset with rows that were never written.
         hint: Which option may help if the samples do not fit the model.
         sources: The real paths of the files that hold its features, if these are virtual or an external link.
@@ -40,6 +43,7 @@ class FileLayout:
     hint: str = ""
     sources: list[str] = field(default_factory=list)
     missing_labels: list[str] = field(default_factory=list)
+    categories: dict[str, dict[str, int]] = field(default_factory=dict)
 
 
 def describe_repeated_source(files: Sequence[str], layouts: Sequence[FileLayout]) -> str:
@@ -61,7 +65,7 @@ class Schema:
         form: The types and shapes of a sample in that file.
         layout: The layout of that file.
         others: The other forms that occur.
-        enums: All numberings of enums that occur, each with its dataset or column and its first file.
+        enums: All numberings of enums and categories that occur, each with its dataset or column and its first file.
         stamps: The state of each file when it was inspected.
     """
 
@@ -108,15 +112,12 @@ class Schema:
             where = f" in {layout.datasets}" if layout.datasets else ""
             raise DataError(f"{file}: samples of form {form}{where}, while {self.file} has {self.form}")
         enums = self.enums
-        for column, numbers in layout.enums.items():
+        for column, numbers in (layout.categories | layout.enums).items():
             earlier = [(other, source) for name, other, source in enums if name == column]
             for other, source in earlier:
-                pairs = {*numbers.items(), *other.items()}
-                if not len(pairs) == len({name for name, _ in pairs}) == len({number for _, number in pairs}):
-                    raise DataError(
-                        f"{file}: the enum of {column} has {_describe_enum(numbers)}, "
-                        f"but {_describe_enum(other)} in {source}"
-                    )
+                if conflict := describe_conflict(numbers, other):
+                    kind = "enum" if column in layout.enums else "list of categories"
+                    raise DataError(f"{file}: the {kind} of {column} has {conflict} in {source}")
             if all(numbers != other for other, _ in earlier):
                 enums += ((column, numbers, file),)
         return replace(self, others=self.others | {form}, enums=enums)
@@ -126,5 +127,16 @@ def _without_real_types(form: str) -> str:
     return _ARRAY_FORM.sub(lambda match: ("complex " if "complex" in match[1] else "") + match[2], form)
 
 
-def _describe_enum(numbers: Mapping[str, int]) -> str:
-    return ", ".join(f"{name}={numbers[name]}" for name in sorted(numbers, key=numbers.__getitem__))
+def describe_conflict(numbers: Mapping[str, int], other: Mapping[str, int]) -> str:
+    """Two numberings as text, if they give a name two numbers or a number two names; else an empty string."""
+    pairs = {*numbers.items(), *other.items()}
+    if len(pairs) == len({name for name, _ in pairs}) == len({number for _, number in pairs}):
+        return ""
+    return f"{_describe_numbering(numbers, other)}, but {_describe_numbering(other, numbers)}"
+
+
+def _describe_numbering(numbers: Mapping[str, int], other: Mapping[str, int]) -> str:
+    """The names with their numbers; of many, the first that differ from `other`."""
+    listed = sorted(numbers, key=lambda name: (numbers[name] == other.get(name), numbers[name]))[:_LISTED_NAMES]
+    more = f" and {len(numbers) - len(listed)} more" if len(listed) < len(numbers) else ""
+    return ", ".join(f"{name}={numbers[name]}" for name in sorted(listed, key=numbers.__getitem__)) + more

@@ -29,6 +29,7 @@ from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.h5 import H5Data
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
+from nnlo.io_errors import report_io_error
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.structure import is_array, list_arrays
 
@@ -53,6 +54,7 @@ def as_data(source: Any, batch_size: BatchSize | None = None, name: str = "data"
     return open_data(source, SampleKeys(), batch_size, name)
 
 
+@report_io_error("reading the data")
 def open_data(source: Any, keys: SampleKeys, batch_size: BatchSize | None = None, name: str = "data") -> Data:
     """As `as_data`, with the features and the labels that `keys` choose."""
     if batch_size == "all":

@@ -29,7 +29,7 @@ from nnlo.data.loader import Batch, adopt_batch, join_sides, take_samples
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import FileLayout, Schema, describe_repeated_source
 from nnlo.errors import DataError, FileSystemError, OptionsError
-from nnlo.io_errors import retry_io
+from nnlo.io_errors import report_io_error
 from nnlo.logs import LOG
 from nnlo.manager.setup.file_consistency import check_same_files
 from nnlo.model import user_code
@@ -134,7 +134,8 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
 
 def _inspect(data: Data, file: str) -> FileSummary:
     try:
-        return retry_io(file, lambda: FileSummary(*data.inspect_file(file), data.describe_file(file)))
+        with report_io_error(file):
+            return FileSummary(*data.inspect_file(file), data.describe_file(file))
     except FileSystemError:
         raise
     except MissingDatasetError as error:

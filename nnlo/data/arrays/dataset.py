@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import copy
 from collections import UserDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeGuard
 
 import numpy as np
 from torch.utils.data import Dataset
 
 from nnlo.data.arrays.rows import as_array, common_length, count_array_rows, is_array_like, is_column
-from nnlo.data.arrays.tables import is_table, name_columns, stack_features, stack_labels
+from nnlo.data.arrays.tables import is_table, iterate_items, name_columns, stack_features, stack_labels
 from nnlo.data.base import is_pair
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.errors import OptionsError
+from nnlo.io_errors import suppress_unless_io_error
 from nnlo.tensors.structure import Inputs, map_leaves
 
 #: Where the lengths allow both, a list of up to this many arrays is several inputs, and a longer list the rows of one.
@@ -56,7 +57,7 @@ def list_leaves(arrays: Any) -> list[Any]:
 def holds_arrays(source: Any) -> bool:
     """Whether a source consists of arrays with a row for each sample; a list is one of samples, unless it is a pair."""
     if _is_mapping(source):
-        return any(map(_has_rows, source.values()))
+        return any(map(_has_rows, _iterate_values(source)))
     if isinstance(source, (tuple, Inputs)):
         parts = source[:1] if len(source) == 2 and source[1] is None else source
         are_samples = len(parts) > _MOST_INPUTS and not any(map(is_array_like, parts))
@@ -71,7 +72,7 @@ def holds_arrays(source: Any) -> bool:
 def _has_rows(part: Any) -> bool:
     """Whether an object has rows, or consists of such objects. A sample such as (image, 3) does not."""
     if _is_mapping(part):
-        return bool(part) and all(map(_has_rows, part.values()))
+        return bool(part) and all(map(_has_rows, _iterate_values(part)))
     if isinstance(part, (tuple, list)):
         return len(set(map(_has_rows, part[:_MOST_INPUTS]))) == 1
     if isinstance(part, (str, bytes, type, np.generic, Dataset)):
@@ -81,15 +82,18 @@ def _has_rows(part: Any) -> bool:
 
 def _is_indexed(part: Any) -> bool:
     """Whether the first item of an object is a number, a text or a row, as that of a graph or a dataset is not."""
-    try:
+    with suppress_unless_io_error("reading the data"):  # each class has its own error for an index that it refuses
         return np.isscalar(part[0]) or is_array_like(part[0]) or isinstance(part[0], list)
-    except Exception:  # each class has its own error for an index that it does not take
-        return False
+    return False
 
 
 def _is_mapping(part: Any) -> TypeGuard[Mapping[Any, Any]]:
     """Whether an object maps names to arrays. One of scipy's sparse matrices is a dict too."""
     return isinstance(part, Mapping) and not hasattr(type(part), "tocsr")
+
+
+def _iterate_values(mapping: Mapping[Any, Any]) -> Iterator[Any]:
+    return (part for _, part in iterate_items(mapping))
 
 
 def _has_names(part: Any) -> bool:
@@ -133,7 +137,7 @@ def _choose_features(table: Any, keys: SampleKeys, name: str) -> Any:
 def _list_common_counts(container: Any) -> list[int]:
     """The numbers of samples that all parts of a tuple, a list or a mapping may have, the likeliest first."""
     has_names = _is_mapping(container) or isinstance(container, Inputs) or hasattr(container, "_fields")
-    parts = container.values() if _is_mapping(container) else container
+    parts = _iterate_values(container) if _is_mapping(container) else container
     first, *others = [_list_counts(part, has_names) for part in parts] or [[]]
     return [count for count in first if all(count in counts for counts in others)]
 
@@ -178,7 +182,7 @@ def _convert_parts(source: Any, samples: int | None, name: str) -> Any:
 
     if _is_mapping(source):
         mapping = copy.copy(source) if isinstance(source, (dict, UserDict)) else {}  # others may stand for a file
-        for key, part in source.items():
+        for key, part in iterate_items(source):
             mapping[key] = convert(part, f"'{key}' of {name}")
         return mapping
     if isinstance(source, (tuple, list)):

@@ -10,12 +10,15 @@ from contextlib import suppress
 from numbers import Number
 from typing import Any, TypeAlias
 
+import h5py
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import suppress_unless_io_error
 
 #: Numbers of samples in a dataset, shape (n,).
 Rows: TypeAlias = NDArray[np.int64]
@@ -61,6 +64,18 @@ class _IndexedArray(LazyArray):
         is_consecutive = span.stop - span.start == len(distinct)
         with _READ_LOCK:
             return np.asanyarray(self._array[span if is_consecutive else distinct])[places]
+
+
+class _VirtualArray(LazyArray):
+    """A virtual dataset of h5py."""
+
+    def __init__(self, dataset: h5py.Dataset) -> None:
+        super().__init__(len(dataset))
+        self._dataset = VirtualDataset(dataset)
+
+    def take(self, rows: Rows) -> Any:
+        with _READ_LOCK:
+            return self._dataset.take(rows)
 
 
 class _RowSequence(LazyArray):
@@ -139,11 +154,13 @@ def as_array(part: Any, name: str) -> Any:
         return part
     if not hasattr(type(part), "__getitem__") or getattr(part, "shape", None) == ():
         return np.asarray(part)
+    if type(part) is h5py.Dataset and part.is_virtual:
+        return _VirtualArray(part)
     return _IndexedArray(part) if _takes_row_lists(part) else _RowSequence(part, name)
 
 
 def _takes_row_lists(array: Any) -> bool:
-    with suppress(Exception):  # each library has its own error for an index that it does not take
+    with suppress_unless_io_error("reading the data"):  # each library has its own error for an index that it refuses
         ends = np.unique([0, array.shape[0] - 1])
         return tuple(np.shape(array[ends])) == (len(ends), *array.shape[1:])
     return False

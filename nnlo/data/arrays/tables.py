@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
+
+import h5py
 
 from nnlo.data.arrays.rows import LazyArray, Rows, StackedColumns, as_array, is_array_like
 from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.hdf5.files import find_member
 from nnlo.errors import OptionsError
 
 
@@ -31,10 +34,17 @@ def _list_fields(part: Any) -> Sequence[str]:
     return getattr(getattr(part, "dtype", None), "names", None) or ()
 
 
+def iterate_items(mapping: Any) -> Iterator[tuple[Any, Any]]:
+    """Like `mapping.items()`, which for a group of h5py takes an I/O error for a missing member."""
+    if isinstance(mapping, h5py.Group):
+        return ((name, find_member(mapping, name)) for name in mapping)
+    return iter(mapping.items())
+
+
 def list_columns(table: Any) -> list[tuple[Any, Any]]:
     """The name and the values of each column of a table or a mapping. A name may occur twice."""
     if hasattr(type(table), "items"):
-        return list(table.items())
+        return list(iterate_items(table))
     if not (fields := _list_fields(table)):
         return [(name, table[name]) for name in getattr(table, "column_names", table.columns)]
     records = as_array(table, "the table")

@@ -19,6 +19,8 @@ from nnlo.tensors.structure import is_array, list_arrays, map_leaves
 _PER_SAMPLE = -1
 #: The place of the batch itself. That of its second part is "/1", and so on.
 _TOP = ""
+#: A full batch, which shows that the samples lie along the first axis, is expected among so many first batches.
+FIRST_BATCHES = 16
 
 
 @dataclass

@@ -6,7 +6,7 @@ import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence, Sized
 from concurrent.futures import Future
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -27,8 +27,8 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.loader import iterate_isolated
-from nnlo.errors import DataError
-from nnlo.io_errors import retry_io
+from nnlo.errors import DataError, FileSystemError
+from nnlo.io_errors import report_io_error
 from nnlo.observer import PartKeys
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo, get_worker_info
@@ -84,6 +84,7 @@ class _MapReader(_Reader):
     has_position = False
 
     def __post_init__(self) -> None:
+        self.io_error: FileSystemError | None = None
         self.subset_rows: Rows | None = None
         base = self.dataset
         while type(base) is Subset:
@@ -110,10 +111,20 @@ class _MapReader(_Reader):
             raise DataError(f"{fault}: keep all samples in it, and choose among them with a sampler")
 
     def read(self, rows: Any, seed: int | None, epoch: int | None = None) -> Any:
-        return self._retry(partial(self._read, rows, seed, epoch))
+        with self._reading():
+            return self._read(rows, seed, epoch)
 
-    def _retry(self, read: Callable[[], Any]) -> Any:
-        return retry_io(f"reading a batch of {type(self.dataset).__name__}", read)
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Raises FileSystemError from the first I/O error on, since that may hit a batch that is never taken."""
+        if self.io_error:
+            raise self.io_error
+        try:
+            with report_io_error(f"reading a batch of {type(self.dataset).__name__}"):
+                yield
+        except FileSystemError as error:
+            self.io_error = error
+            raise
 
     def _read(self, rows: Any, seed: int | None, epoch: int | None) -> Any:
         if self.indexes_arrays:
@@ -133,10 +144,7 @@ class _MapReader(_Reader):
 
     def take_fingerprints(self, batches: list[Any]) -> list[list[float]]:
         """The `fingerprint` of the samples of each batch, which are read under one seed and not collated."""
-        return list(self._retry(partial(self._take_fingerprints, batches)))
-
-    def _take_fingerprints(self, batches: list[Any]) -> list[list[float]]:
-        with isolated_rng(0), WorkerContext(WorkerInfo):
+        with self._reading(), isolated_rng(0), WorkerContext(WorkerInfo):
             if self.indexes_arrays:
                 return [fingerprint(self._read(rows, None, None)) for rows in batches]
             if self.subset_rows is None or self.takes_batches:
@@ -145,8 +153,8 @@ class _MapReader(_Reader):
 
     def collate_in_halves(self, rows: Any) -> list[Any]:
         """The batch of these samples, and those of their two halves. The samples are read once."""
-        with WorkerContext(WorkerInfo), isolated_rng(0):
-            samples = self._retry(partial(self._get_samples, rows))
+        with self._reading(), WorkerContext(WorkerInfo), isolated_rng(0):
+            samples = self._get_samples(rows)
             half = len(rows) // 2
             return [self.collate_fn(copy.deepcopy(part)) for part in (samples, samples[:half], samples[half:])]
 
@@ -293,6 +301,7 @@ class DatasetData(Data):
     def close_files(self) -> None:
         self.processes.close()
         self._reader.epoch = None
+        self._reader.io_error = None
         if self.sampler:
             self.sampler.reset()
 

@@ -13,8 +13,9 @@ import h5py
 import numpy as np
 
 from nnlo.data.base import Array, Span
-from nnlo.data.hdf5.files import list_filters
+from nnlo.data.hdf5.files import guard_shared_buffer, list_filters
 from nnlo.data.hdf5.netcdf import Packing
+from nnlo.data.hdf5.virtual import VirtualDataset
 
 #: HDF5 keeps decompressed chunks of a dataset up to this size in all, in bytes.
 CACHED_CHUNK = 1 << 20
@@ -33,6 +34,7 @@ class StoredArray:
         dtype: The type of its elements as they are stored.
         key: The field of a compound dataset, or the column of a matrix; None for the whole dataset.
         packing: How to unpack its values; None to leave them as they are.
+        virtual: Reads the dataset, if that is virtual.
     """
 
     dataset: h5py.Dataset
@@ -41,6 +43,7 @@ class StoredArray:
     dtype: np.dtype[Any]
     key: str | int | None = None
     packing: Packing | None = None
+    virtual: VirtualDataset | None = None
 
     @classmethod
     def of(cls, dataset: h5py.Dataset, samples_last: bool, field: str | None = None) -> StoredArray:
@@ -67,7 +70,7 @@ class StoredArray:
         if self.packing is None:
             return self.dtype
         dtype: np.dtype[Any] = self.packing.unpack(np.empty(0, self.dtype)).dtype
-        if dtype.kind != "f" and self.packing.missing:
+        if dtype.kind != "f" and (self.packing.missing or self.packing.valid):
             for piece in self._split([(0, self.shape[0])]):
                 if read_arrays([self], [piece])[0].dtype.kind == "f":
                     return np.dtype(np.float64)
@@ -75,7 +78,7 @@ class StoredArray:
 
     def can_fill(self, spans: Sequence[Span], target: Array) -> bool:
         """Whether HDF5 can read these spans straight into `target`, and that is the fastest way."""
-        if self.axis or self.key is not None or self.packing or self.dataset.dtype.shape:
+        if self.axis or self.key is not None or self.packing or self.virtual or self.dataset.dtype.shape:
             return False
         return (
             (self.dtype.name == target.dtype.name or self.dtype.kind == target.dtype.kind == "f")
@@ -91,12 +94,13 @@ class StoredArray:
         memory_type = h5py.h5t.py_create(target.dtype)
         corner = (0,) * (len(self.shape) - 1)
         offset = 0
-        for start, stop in spans:
-            part = target[offset : offset + stop - start]
-            if part.size:
-                file_space.select_hyperslab((start, *corner), part.shape)
-                self.dataset.id.read(h5py.h5s.create_simple(part.shape), file_space, part, memory_type)
-            offset += stop - start
+        with guard_shared_buffer(self.dataset):
+            for start, stop in spans:
+                part = target[offset : offset + stop - start]
+                if part.size:
+                    file_space.select_hyperslab((start, *corner), part.shape)
+                    self.dataset.id.read(h5py.h5s.create_simple(part.shape), file_space, part, memory_type)
+                offset += stop - start
 
     def _split(self, spans: Sequence[Span]) -> Iterator[Span]:
         """The spans, cut at boundaries of chunks into pieces of about TABLE_BYTES."""
@@ -121,8 +125,9 @@ def read_arrays(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[Ar
     for position, array in enumerate(arrays):
         by_dataset[array.dataset, array.axis].append(position)
     values: dict[int, Array] = {}
-    for indices in by_dataset.values():
-        values.update(zip(indices, _read_dataset([arrays[position] for position in indices], spans), strict=True))
+    for (dataset, _), indices in by_dataset.items():
+        with guard_shared_buffer(dataset):
+            values.update(zip(indices, _read_dataset([arrays[position] for position in indices], spans), strict=True))
     return [array.packing.unpack(values[i]) if array.packing else values[i] for i, array in enumerate(arrays)]
 
 
@@ -132,6 +137,9 @@ def _read_dataset(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[
     if not first.shape[0]:
         return [np.empty(array.shape, array.dtype) for array in arrays]
     spans = [(min(start, first.shape[0]), min(stop, first.shape[0])) for start, stop in spans]
+    if first.virtual:  # all spans are read together, so that each source is opened once
+        wanted = np.concatenate([np.arange(start, stop) for start, stop in spans])
+        spans = [(0, len(wanted))]
     source = first.dataset
     if all(array.key is not None for array in arrays):
         spans = list(first._split(spans))
@@ -141,11 +149,14 @@ def _read_dataset(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[
     parts: list[list[Array]] = [[] for _ in arrays]
     for group in _group_by_chunk(spans, first.rows_at_once):
         begin = group[0][0]
-        if first.axis:
-            slab = source[..., begin : group[-1][1]]
-            slab = slab.transpose(*order, *range(len(order), slab.ndim))
+        whole = slice(begin, group[-1][1])
+        slab: Any
+        if first.virtual:
+            slab = first.virtual.take(wanted[whole], first.axis)
         else:
-            slab = source[begin : group[-1][1]]
+            slab = source[..., whole] if first.axis else source[whole]
+        if first.axis:
+            slab = slab.transpose(*order, *range(len(order), slab.ndim))
         for array, array_parts in zip(arrays, parts, strict=True):
             if array.key is None:
                 picked = slab

@@ -15,7 +15,7 @@ import h5py
 
 from nnlo.data.hdf5.netcdf import Packing, read_packing
 from nnlo.errors import DataError
-from nnlo.io_errors import find_io_error, is_file
+from nnlo.io_errors import find_io_error, is_file, raise_if_io_error
 from nnlo.runtime.forks import reset_in_children
 
 #: The most names listed in the error for a missing dataset.
@@ -56,10 +56,10 @@ def check_sources(file: str, dataset: h5py.Dataset, is_unpacked: bool) -> None:
         is_unpacked: Whether its values are unpacked when they are read.
 
     Raises:
-        DataError: If a source is missing, for which HDF5 would return zeros, or is packed in a way of its own.
+        DataError: If a source is missing, or is packed in a way of its own.
     """
     for source, path, name in find_sources(dataset):
-        if _is_pattern(source):
+        if is_pattern(source):
             continue
         what = f"{file}: '{dataset.name.lstrip('/')}' has samples in {source.file_name} ('{name}')"
         try:
@@ -69,7 +69,7 @@ def check_sources(file: str, dataset: h5py.Dataset, is_unpacked: bool) -> None:
         except KeyError:
             raise DataError(f"{what}, which {_NOT_FOUND}") from None
         if packing is not None and packing != read_packing(file, dataset):
-            raise DataError(f"{what}, with a scale_factor, add_offset or fill value of its own: list the sources")
+            raise DataError(f"{what}, with a scale_factor, add_offset or missing values of its own: list the sources")
 
 
 @cache
@@ -85,11 +85,16 @@ def find_sources(dataset: h5py.Dataset) -> Iterator[tuple[Any, str | None, str]]
     """Each source of a virtual dataset, the path at which HDF5 finds its file (else None), and its dataset's name."""
     if dataset.is_virtual:
         for source in dataset.virtual_sources():
-            paths = () if _is_pattern(source) else _source_paths(dataset, source.file_name.replace("%%", "%"))
-            yield source, next(filter(is_file, paths), None), source.dset_name.replace("%%", "%").lstrip("/")
+            path = None if is_pattern(source) else find_source_file(dataset, source.file_name.replace("%%", "%"))
+            yield source, path, source.dset_name.replace("%%", "%").lstrip("/")
 
 
-def _is_pattern(source: Any) -> bool:
+def find_source_file(dataset: h5py.Dataset, name: str) -> str | None:
+    """The path at which HDF5 finds the file of a virtual dataset's source; None if there is no such file."""
+    return next(filter(is_file, _source_paths(dataset, name)), None)
+
+
+def is_pattern(source: Any) -> bool:
     """Whether a source stands for any number of datasets, of which HDF5 takes as many as there are."""
     return any("%b" in name.replace("%%", "") for name in (source.file_name, source.dset_name))
 
@@ -158,15 +163,33 @@ def open_file(file: str) -> h5py.File:
     """
     if not is_file(file):
         raise DataError(f"{file}: {'is a folder' if os.path.isdir(file) else 'no such file'}")
+    access = h5py.h5p.create(h5py.h5p.FILE_ACCESS)
+    access.set_file_locking(False, ignore_when_disabled=False)
+    access.set_sieve_buf_size(0)  # see `guard_shared_buffer`
     try:
         try:
-            return h5py.File(file, "r", locking=False)
+            return h5py.File(h5py.h5f.open(os.fsencode(file), h5py.h5f.ACC_RDONLY, access))
         except OSError as error:
             if "locking flag" not in str(error):
                 raise
             return h5py.File(file, "r")
     except OSError as error:
         raise DataError(f"{file}: cannot be read: {describe_error(error)}") from None
+
+
+@contextmanager
+def guard_shared_buffer(dataset: h5py.Dataset) -> Iterator[None]:
+    """A context for reading a dataset, which raises FileSystemError for an I/O error if the script has its file open.
+
+    After a failed read, HDF5's sieve buffer gives other rows to all handles of a dataset. `open_file` turns that
+    buffer off, but the first handle of a file decides.
+    """
+    try:
+        yield
+    except OSError as error:
+        if dataset.file.id.get_access_plist().get_sieve_buf_size():
+            raise_if_io_error(dataset.file.filename, error)
+        raise
 
 
 class OpenFileRegistry:

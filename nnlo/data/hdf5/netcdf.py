@@ -2,35 +2,44 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+from typing import Any
 
 import h5py
 import numpy as np
+from numpy.typing import NDArray
 
-from nnlo.data.base import Array
 from nnlo.errors import DataError
 
 
 @dataclass(frozen=True)
 class Packing:
-    """How stored numbers become values: `stored * scale + offset`, and NaN for those in `missing`.
+    """How stored numbers become values: `stored * scale + offset`, and NaN for missing and invalid numbers.
 
     Attributes:
         scale: `scale_factor`; None if the dataset has neither that nor `add_offset`.
         offset: `add_offset`.
         missing: `_FillValue` and `missing_value`, as stored.
         unsigned: Whether signed integers stand for unsigned ones (`_Unsigned`).
+        valid: The least and the greatest valid number, before scaling; None if all are valid.
+        not_missing: A number that stays even if it is not valid.
     """
 
     scale: float | None
     offset: float
     missing: tuple[float, ...]
     unsigned: bool
+    valid: tuple[float, float] | None
+    not_missing: int | None
 
-    def unpack(self, stored: Array) -> Array:
+    def unpack(self, stored: NDArray[Any]) -> NDArray[Any]:
         """The values of stored numbers. Integers stay integers unless they are scaled or one of them is missing."""
         missing = np.isin(stored, self.missing)
-        values = stored.view(stored.dtype.str.replace("i", "u")) if self.unsigned else stored
+        values = _as_unsigned(stored) if self.unsigned else stored
+        if self.valid:
+            invalid = (values < self.valid[0]) | (values > self.valid[1])
+            missing |= invalid if self.not_missing is None else invalid & (values != self.not_missing)
         if self.scale is not None:
             values = values.astype(np.float64) * self.scale + self.offset
         return np.where(missing, np.nan, values) if missing.any() else values
@@ -65,16 +74,46 @@ def read_packing(file: str, dataset: h5py.Dataset, not_missing: int | None = Non
             missing = [float(dtype.type(value)) for value in missing]
     missing = [value for value in missing if not np.isnan(value) and (value != not_missing or scale or offset)]
     unsigned = dtype.kind == "i" and read_text(dataset, "_Unsigned").lower() == "true"
-    if not (scale or offset or missing or unsigned):
+    valid = _read_valid_range(dataset, unsigned)
+    if not (scale or offset or missing or unsigned or valid):
         return None
     if not (scale or offset):
-        return Packing(None, 0.0, tuple(missing), unsigned)
-    return Packing(scale[0] if scale else 1.0, offset[0] if offset else 0.0, tuple(missing), unsigned)
+        return Packing(None, 0.0, tuple(missing), unsigned, valid, not_missing)
+    return Packing(scale[0] if scale else 1.0, offset[0] if offset else 0.0, tuple(missing), unsigned, valid, None)
+
+
+def _read_valid_range(dataset: h5py.Dataset, unsigned: bool) -> tuple[float, float] | None:
+    """`valid_range`, or else `valid_min` and `valid_max`; None without any of them."""
+    if both := _read_bounds(dataset, "valid_range", 2, unsigned):
+        return both[0], both[1]
+    low = _read_bounds(dataset, "valid_min", 1, unsigned)
+    high = _read_bounds(dataset, "valid_max", 1, unsigned)
+    if not (low or high):
+        return None
+    return low[0] if low else -math.inf, high[0] if high else math.inf
+
+
+def _read_bounds(dataset: h5py.Dataset, attribute: str, count: int, unsigned: bool) -> list[float]:
+    """So many bounds in the stored type. As in netCDF4, an attribute that this type cannot hold does not count."""
+    if attribute not in dataset.attrs:
+        return []
+    given = np.ravel(dataset.attrs[attribute])
+    if given.dtype.kind not in "iuf" or given.size != count:
+        return []
+    with np.errstate(over="ignore", invalid="ignore"):
+        stored = given.astype(dataset.dtype.base)
+    bounds = _as_unsigned(stored) if unsigned else stored
+    fits = ~np.isnan(stored) if stored.dtype.kind == "f" else (given == stored) | (given == bounds)
+    return list(bounds.tolist()) if fits.all() else []
+
+
+def _as_unsigned(integers: NDArray[Any]) -> NDArray[Any]:
+    return integers.view(integers.dtype.str.replace("i", "u"))
 
 
 def read_text(node: h5py.HLObject, attribute: str) -> str:
     """An attribute as text, without unpickling it; empty if there is none."""
-    value = node.attrs.get(attribute, "")
+    value = node.attrs[attribute] if attribute in node.attrs else ""  # noqa: SIM401  # `get` hides I/O errors
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
@@ -15,13 +14,16 @@ from numpy.lib.recfunctions import repack_fields
 
 from nnlo.data.base import Array, Arrays, Span
 from nnlo.data.hdf5.arrays import StoredArray
+from nnlo.data.hdf5.categories import read_categories
 from nnlo.data.hdf5.files import check_filters, check_sources, describe_names, find_member, find_sources, open_member
 from nnlo.data.hdf5.missing import MissingDatasetError
 from nnlo.data.hdf5.netcdf import read_packing, read_text
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, open_table
 from nnlo.data.hdf5.unwritten import find_unwritten
+from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.data.schema import FileLayout
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import find_io_error, report_io_error
 from nnlo.options import split_words
 
 Adaptor: TypeAlias = Callable[[Arrays], Arrays]
@@ -109,7 +111,10 @@ class ArraySelection:
         elif fields and not self.members and (stored_fields := values[0].dtype.names):
             order = [name for name in dict.fromkeys((*fields, *stored_fields)) if name in stored_fields]
             result = result if order == list(stored_fields) else repack_fields(values[0][order])
-        return result if self.spec.adaptor is None else self.spec.adaptor(result)
+        if self.spec.adaptor is None:
+            return result
+        with report_io_error(f"the function for '{self.spec.name}'"):
+            return self.spec.adaptor(result)
 
     def _stack(self, values: list[Array]) -> Array:
         """Columns side by side on the last axis. Features become floats; a single label stays as it is."""
@@ -204,14 +209,14 @@ class _ArrayFinder:
         if spec.adaptor is None:
             for name, array in zip(selection.members or spec.columns or [""], selection.arrays, strict=True):
                 self._check_numbers(spec, name, array)
-        for dataset in {id(array.dataset): array.dataset for array in selection.arrays}.values():
+        virtual = {}
+        for key, dataset in {id(array.dataset): array.dataset for array in selection.arrays}.items():
             check_filters(self.file, dataset)
             check_sources(self.file, dataset, is_unpacked=spec.adaptor is None)
-        if spec.adaptor is not None:
-            return selection
-        arrays = [
-            replace(array, packing=read_packing(self.file, array.dataset, not_missing)) for array in selection.arrays
-        ]
+            virtual[key] = VirtualDataset(dataset) if dataset.is_virtual else None
+        arrays = [replace(array, virtual=virtual[id(array.dataset)]) for array in selection.arrays]
+        if spec.adaptor is None:
+            arrays = [replace(array, packing=read_packing(self.file, array.dataset, not_missing)) for array in arrays]
         return replace(selection, arrays=arrays)
 
     def _select_several(self, spec: ArraySpec, not_missing: int | None) -> ArraySelection:
@@ -248,9 +253,12 @@ class _ArrayFinder:
         for name in ("/", *self.handle):
             node = find_member(self.handle, name)
             if isinstance(node, h5py.Group) or (isinstance(node, h5py.Dataset) and node.dtype.names):
-                tables[name] = {}
-                with suppress(DataError):  # raised again if this is the table to read
+                try:
                     tables[name] = self._table(name)
+                except DataError as error:
+                    if find_io_error(error):
+                        raise
+                    tables[name] = {}  # the error is raised again if this is the table to read
         return tables
 
     def describe_contents(self, spec: ArraySpec) -> str:
@@ -328,12 +336,14 @@ def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> 
         for member, array in zip(selection.members or selection.spec.columns or [""], selection.arrays, strict=True):
             types = {field: array.dtype[field] for field in array.dtype.names or ()} or {member: array.dtype}
             for field, dtype in types.items():
+                if selection.spec.columns:  # their table may have another name in each file
+                    what = f"the column '{field}'"
+                else:
+                    what = f"'{field}' in '{name}'" if field else f"'{name}'"
                 if numbers := h5py.check_enum_dtype(dtype.base):
-                    if selection.spec.columns:  # their table may have another name in each file
-                        what = f"the column '{field}'"
-                    else:
-                        what = f"'{field}' in '{name}'" if field else f"'{name}'"
                     layout.enums[what] = {str(key): int(number) for key, number in numbers.items()}
+                elif codes := read_categories(handle.filename, array.dataset):
+                    layout.categories[what] = codes
     for dataset, axis in {array.dataset: array.axis for selection in selections for array in selection.arrays}.items():
         if (point := find_unwritten(dataset)) is not None:
             what = f"'{dataset.name.lstrip('/')}' of shape {dataset.shape}"

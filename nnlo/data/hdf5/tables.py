@@ -8,7 +8,7 @@ import h5py
 import numpy as np
 
 from nnlo.data.hdf5.arrays import StoredArray
-from nnlo.data.hdf5.files import check_filters, find_member, open_member
+from nnlo.data.hdf5.files import check_filters, find_member, guard_shared_buffer, open_member
 from nnlo.data.hdf5.netcdf import read_text
 from nnlo.errors import DataError
 
@@ -48,7 +48,8 @@ def block_columns(dataset: h5py.Dataset) -> list[str]:
     encoding = read_text(dataset.parent, "encoding")
     encoding = "utf-8" if encoding in ("", "N.") else encoding  # "N." is a pickled None
     check_filters(dataset.file.filename, dataset.file[f"{name}_items"])
-    items = dataset.file[f"{name}_items"][()].tolist()
+    with guard_shared_buffer(dataset):
+        items = dataset.file[f"{name}_items"][()].tolist()
     return [item.decode(encoding, "replace") if isinstance(item, bytes) else str(item) for item in items]
 
 

@@ -10,6 +10,8 @@ import numpy as np
 from h5py import h5d, h5s
 
 from nnlo.data.hdf5.files import find_sources, open_file
+from nnlo.data.hdf5.regions import find_unlimited_axis
+from nnlo.io_errors import find_io_error
 
 Point: TypeAlias = tuple[int, ...]
 #: The first and the last point of a region.
@@ -47,8 +49,10 @@ def _find_missing_chunk(dataset: h5py.Dataset, box: Box) -> Point | None:
     grid = (-(-np.array(dataset.shape) // chunk)).tolist()
     try:
         count = dataset.id.get_num_chunks()
-    except (OSError, RuntimeError):  # a damaged index is reported by the reads that it affects, which may be skipped
-        return None
+    except (OSError, RuntimeError) as error:
+        if find_io_error(error):
+            raise
+        return None  # a damaged index is reported by the reads that it affects, which may be skipped
     if count == math.prod(grid):
         return None
     offsets: list[Point] = []
@@ -79,9 +83,7 @@ def _find_gap(dataset: h5py.Dataset, box: Box) -> Point | None:
 
 def _bounds(space: Any) -> Box | None:
     """The box around a selection; None if it takes whatever its dataset has."""
-    if space.get_select_type() != h5s.SEL_HYPERSLABS:
-        return None
-    if space.is_regular_hyperslab() and any(h5s.UNLIMITED in part for part in space.get_regular_hyperslab()):
+    if space.get_select_type() != h5s.SEL_HYPERSLABS or find_unlimited_axis(space) is not None:
         return None
     low, high = space.get_select_bounds()
     return low, high

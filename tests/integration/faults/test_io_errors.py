@@ -6,7 +6,11 @@ import builtins
 import errno
 import io
 import itertools
+import json
 import os
+import shutil
+import subprocess
+import sys
 import threading
 from pathlib import Path
 from unittest import mock
@@ -21,10 +25,12 @@ import nnlo
 from nnlo import io_errors
 from nnlo.data.h5 import H5Data
 from nnlo.data.lists import read_list
+from nnlo.data.sources import as_data
 from nnlo.errors import DataError, FileSystemError
 from nnlo.runtime import supervision
 from nnlo.runtime.status import StatusFile, describe_ending, read_status
 from nnlo.storage.checkpoint import store
+from tests.support import failing_io
 
 X = np.random.default_rng(0).random((16, 3), np.float32)
 Y = np.arange(16) % 2
@@ -131,13 +137,17 @@ class Flaky(Dataset):
 
 
 @pytest.mark.parametrize("processes", [0, 1])
-def test_a_dataset_is_asked_again_with_the_same_draws(processes):
-    def train_on(calls):
-        return train(DataLoader(Flaky(calls), 4, num_workers=processes))
-
-    assert train_on(ALWAYS[::11]) == train_on(())
+def test_a_dataset_is_not_asked_again(processes, sleep):
     with pytest.raises(FileSystemError):
-        train_on(ALWAYS[30:])
+        train(DataLoader(Flaky({30}), 4, num_workers=processes))
+    assert not sleep.called
+
+
+def test_a_dataset_is_not_read_after_an_error_that_nobody_has_taken():
+    data = as_data(Flaky({0}), 4)
+    for rows in ([0], [1]):
+        with pytest.raises(FileSystemError):
+            data.read_batch(rows)
 
 
 def test_an_error_in_a_process_of_torchs_loader_has_the_same_cause():
@@ -189,7 +199,8 @@ def test_the_best_checkpoint_is_not_pruned(checkpoints):
     assert checkpoints.list_names() == ["000001", "000002"]
 
 
-def test_a_supervised_search_repeats_the_trial(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_supervised", [False, True])
+def test_a_search_ends_and_repeats_the_trial_when_it_resumes(is_supervised, tmp_path, monkeypatch):
     numbers = []
 
     def objective(trial):
@@ -201,11 +212,31 @@ def test_a_supervised_search_repeats_the_trial(tmp_path, monkeypatch):
     def search():
         nnlo.search(objective, {"x": (0.0, 1.0)}, trials=3, checkpoint="cp", opt_restore=True, verbose=False)
 
-    Path("cp").mkdir()
-    StatusFile(tmp_path / "cp", "boss-1").begin()
-    monkeypatch.setenv("NNLO_ATTEMPT", f"boss-1:{tmp_path / 'cp'}")
-    monkeypatch.setattr(supervision, "_start_watching", mock.Mock())
+    if is_supervised:
+        Path("cp").mkdir()
+        StatusFile(tmp_path / "cp", "boss-1").begin()
+        monkeypatch.setenv("NNLO_ATTEMPT", f"boss-1:{tmp_path / 'cp'}")
+        monkeypatch.setattr(supervision, "_start_watching", mock.Mock())
     with pytest.raises(FileSystemError):
         search()
     search()
     assert [number - numbers[0] for number in numbers] == [0, 1, 1, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="needs LD_PRELOAD and a C compiler")
+def test_an_error_at_any_open_or_read_gives_no_other_samples(tmp_path):
+    script = Path(failing_io.__file__)
+    subprocess.run(["cc", "-shared", "-fPIC", script.with_suffix(".c"), "-o", "failing.so", "-ldl"], check=True)
+    variables = os.environ | {"LD_PRELOAD": str(tmp_path / "failing.so"), "PYTHONPATH": str(script.parents[2])}
+    endings = json.loads(subprocess.check_output([sys.executable, "-m", failing_io.__name__, "read"], env=variables))
+    for form in failing_io.PATHS:
+        assert endings[form].keys() == {"right"} and len(endings[form]["right"]) > 10
+    for form in failing_io.OPEN:
+        assert endings[form].keys() == {"right", "FileSystemError"}
+
+
+@pytest.mark.parametrize("call", [0, 5, 25, 40])
+def test_no_probe_hides_an_error_of_a_dataset(call):
+    with pytest.raises(FileSystemError):
+        train(Flaky({call}), batch=4, checkpoint="cp", model_accuracy=True)

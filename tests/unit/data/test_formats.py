@@ -284,3 +284,25 @@ def test_a_virtual_dataset_that_grows_with_its_source():
         handle["labels"] = Y
     assert first_unwritten_row("a.h5") is None
     assert_reads(H5Data(4), "a.h5", X, Y)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "attributes", "expected"),
+    [
+        ("i2", {"valid_min": 0}, [np.nan, 0, 5, 9]),
+        ("f4", {"valid_max": 5.1}, [-2, 0, 5, np.nan]),
+        (">i2", {"valid_range": [0, 5], "valid_max": 0, "scale_factor": 2.0}, [np.nan, 0, 10, np.nan]),
+        ("i1", {"valid_range": np.int8([1, -2]), "_Unsigned": "true"}, [254, np.nan, 5, 9]),
+        ("i1", {"valid_range": [0, 250], "_Unsigned": "true"}, [np.nan, 0, 5, 9]),
+        ("i1", {"valid_range": [0.5, 4.5], "valid_min": "0", "valid_max": 256}, [-2, 0, 5, 9]),
+    ],
+)
+def test_numbers_outside_the_valid_range_are_missing(dtype, attributes, expected):
+    file = write("a.h5", {"features": attributes}, features=np.array([-2, 0, 5, 9], dtype), labels=Y[:4])
+    np.testing.assert_array_equal(H5Data(4).read_rows(file, 0, 4)[0], expected)
+    assert H5Data(4).inspect_file(file)[1].startswith("float") == np.isnan(expected).any()
+
+
+def test_the_ignored_label_may_lie_outside_the_valid_range():
+    file = write("a.h5", {"labels": {"valid_min": 0}}, features=X[:2], labels=np.array([-1, 1]))
+    np.testing.assert_array_equal(H5Data(4, ignore_label=-1).read_rows(file, 0, 2)[1], [-1, 1], strict=True)

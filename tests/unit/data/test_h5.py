@@ -313,13 +313,12 @@ def test_files_without_the_right_to_write(tmp_path):
         os.chmod(tmp_path, 0o755)
 
 
-def test_locks_are_not_asked_for(tmp_path, monkeypatch):
-    path, asked, real = pieces(tmp_path, 1)[0], [], h5py.File
-    monkeypatch.setattr(
-        h5py, "File", lambda *args, **options: asked.append((args[1], options)) or real(*args, **options)
-    )
-    H5Data(1).count_file(path)
-    assert asked == [("r", {"locking": False})]
+def test_locks_are_not_asked_for(tmp_path):
+    path = pieces(tmp_path, 1)[0]
+    data = H5Data(1)
+    data.count_file(path)
+    with h5py.File(path, "r", locking=False) as handle:  # HDF5 refuses other locking than that of an open handle
+        assert handle.id.fileno == data._handles[path].id.fileno and data._handles[path].mode == "r"
 
 
 @pytest.mark.parametrize("loss", ["mse", f"{__name__}:broken"])

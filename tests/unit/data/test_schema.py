@@ -241,3 +241,33 @@ def test_a_source_that_is_listed_too_gets_a_warning(is_virtual, warnings):
     assert not warnings
     manager("data").train()
     assert len(warnings) == 1 and warnings[0].startswith("data/all.h5 takes its samples from data/part.h5")
+
+
+def write_categorical(file, categories, name="kind/codes"):
+    with h5py.File(file, "w") as handle:
+        handle.update({"features": X, f"obs/{name}": Y % 2})
+        if name == "kind/codes":
+            handle["obs/kind/categories"] = list(categories)
+        else:
+            handle["obs/__categories/kind"] = list(categories)
+            handle["obs/kind"].attrs["categories"] = handle["obs/__categories/kind"].ref
+    return file
+
+
+@pytest.mark.parametrize("name", ["kind/codes", "kind"])
+def test_categories_are_compared(name, capsys):
+    data = H5Data(8, labels_name=f"obs/{name}")
+    first = write_categorical("a.h5", "abc", name)
+    manager([first, write_categorical("fewer.h5", "ab", name)], data=data).train()
+    message = f"the list of categories of 'obs/{name}' has b=0, c=1, but a=0, b=1, c=2 in a.h5"
+    assert_both_refuse(message, capsys, [first], [write_categorical("b.h5", "bc", name)], data=data)
+
+
+def test_categories_are_compared_between_the_sources_of_virtual_codes():
+    layout = h5py.VirtualLayout((2, len(Y)), Y.dtype)
+    layout[0] = h5py.VirtualSource(write_categorical("a.h5", range(30)), "obs/kind/codes", Y.shape)
+    layout[1] = h5py.VirtualSource(write_categorical("b.h5", [*range(29), 77]), "obs/kind/codes", Y.shape)
+    with h5py.File(write("all.h5", features=X[:2]), "a") as handle:
+        handle.create_virtual_dataset("labels", layout)
+    with pytest.raises(DataError, match=r"source b\.h5 has .* 77=29 and 20 more, but .* 29=29 and 20 more"):
+        H5Data(8).describe_file("all.h5")
