@@ -36,6 +36,7 @@ DATASET = "arrays or a map-style dataset"
 GENERATOR = "an IterableDataset or generate_data()"
 SAMPLER = "a sampler"
 OWN_ORDER = "a DataLoader, an IterableDataset or generate_data()"
+SHUFFLE = "shuffle=True"
 SHUFFLING_LOADER = "a DataLoader that shuffles"
 VALIDATION = "validation data"
 VALIDATION_STEP = "a validation step"
@@ -312,7 +313,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(f"{_SPLIT} | --data-split | --classes | --batch all", beside=SAMPLER,
              message="{subject} and the {sampler} both choose the samples to train on: drop one"),
         Rule("--no-shuffle", _CLASH, beside=f"--shuffle-buffer | {SHUFFLING_LOADER} | {SAMPLER}"),
-        _unread("--shuffle | --no-shuffle", "on a DataLoader or a generator, which has its own order",
+        _unread(f"{SHUFFLE} | --no-shuffle", "on a DataLoader or a generator, which has its own order",
                 beside=OWN_ORDER),
         Rule("--sample-weights-name", without=TRAINING_FILES,
              message="--sample-weights-name names a dataset in HDF5 files, and no such paths are given: give "

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from nnlo.adapter import is_keras, keras_adapter
-from nnlo.compatibility import FOLDER, Facts, check_rules
+from nnlo.compatibility import FOLDER, SHUFFLE, Facts, check_rules
 from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
 from nnlo.errors import OptionsError
@@ -162,6 +162,7 @@ class RunConfig:
             facts |= section.facts()
         facts |= {FOLDER: folder is not None, "--export": bool(exports), "--n-fold": fold is not None}
         facts["--tensorboard"] = options.get("tensorboard") is not None
+        facts[SHUFFLE] = sections["data"].shuffle is True
         defaults = options.keys() - overrides.keys() - set(layers[0] if layers else ())
         if "num_epochs" in keywords:  # which `MPIManager` requires, also with `rounds`
             defaults.add("epochs")
