@@ -63,9 +63,13 @@ class Backoff:
                 return result
         seconds = time.thread_time() - began
         if seconds > WORK_FACTOR * self._quickest_burst:
-            self._sleep = max(FIRST_SLEEP, min(self._sleep, MAX_SHORT_SLEEP) / WORK_FACTOR)
+            self.shorten()
         self._quickest_burst = min(self._quickest_burst, seconds)
         return None
+
+    def shorten(self) -> None:
+        """Make the next pauses shorter, since data have moved and more will follow."""
+        self._sleep = max(FIRST_SLEEP, min(self._sleep, MAX_SHORT_SLEEP) / WORK_FACTOR)
 
     def seconds(self) -> float:
         """The length of the next pause; each call makes the following one longer."""

@@ -59,6 +59,19 @@ class Waitable(ABC):
         """Whether a wait for this ends."""
 
 
+class Condition(Waitable):
+    """Ready while `holds()` is true, which only this thread changes."""
+
+    wakes = True
+
+    def __init__(self, holds: Callable[[], object]) -> None:
+        self._holds = holds
+
+    @property
+    def ready(self) -> bool:
+        return bool(self._holds())
+
+
 #: Waits until one of the sources is ready, and returns the ready ones.
 WaitFunction = Callable[[Sequence[Waitable]], Awaitable[list[Waitable]]]
 
@@ -286,6 +299,9 @@ class Transport(ABC):
 
     def enable_busy_poll(self) -> None:  # noqa: B027
         """From now on, poll more often while waiting: no other rank needs this one's core."""
+
+    def use_native_collectives(self) -> None:  # noqa: B027
+        """From now on, leave all collectives between hosts to MPI, in every group. All ranks call this together."""
 
     def check_liveness(self) -> None:  # noqa: B027
         """Raise an error if this rank cannot continue, as others or the launcher are gone; for loops without `wait`."""

@@ -43,3 +43,5 @@ LONG_WAITS = 56
 COORDINATOR_OFFSET = 1 << 10
 #: The messages of the fault-tolerant all-gather; channels use lower tags.
 GATHERED = 1 << 14
+#: The segments of collectives: this tag and the next ones are for the pieces that are open at a time.
+FIRST_PIECE = GATHERED + 1

@@ -18,6 +18,7 @@ from nnlo.comm.mpi.world import MpiWorld
 from nnlo.comm.torch_group import create_torch_group
 from nnlo.errors import OptionsError, TrialFailed
 from tests.support import transport_bodies as bodies
+from tests.support.placed_ranks import finish
 
 LIMIT = 1000
 
@@ -45,11 +46,6 @@ def run_with_small_counts(comm, *mains):
     with patch.object(large_messages, "MAX_BYTES", LIMIT):
         for main in mains:
             MpiWorld(SmallCounts(comm), transport="mpi").run(main)
-
-
-async def finish(transport, source):
-    while not source.ready:
-        await transport.wait([source])
 
 
 def noise(rank, count):

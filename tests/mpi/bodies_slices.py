@@ -11,8 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.errors import TrialFailed
-from tests.support import loops, peer_runs, transport_bodies
+from tests.support import loops, peer_runs
 from tests.support.jobs import labelled, same_bits
 from tests.support.sliced_means import train_by_equations
 
@@ -31,24 +30,6 @@ def body_the_bits_are_those_of_the_virtual_clock(comm, route):
     if run is not None:
         virtual = peer_runs.run(VirtualWorld(comm.size), "cpu", algo, make=lambda: nn.Linear(8, 5000))
         assert same_bits(run.state, virtual.state)
-
-
-def body_a_failed_trial_completes_collectives_in_steps(comm):
-    from nnlo.comm.mpi.trial_world import TrialWorld
-
-    async def main(transport):
-        if transport.rank == 0:
-            raise ArithmeticError("on purpose")
-        transport.all_to_all(*torch.ones(2, transport.size, 20_000))
-        transport.all_gather_in_place(torch.ones(transport.size, 20_000))
-        await transport.wait([transport.all_reduce(torch.ones(1))])
-
-    world = TrialWorld(comm)
-    world.transport = "mpi"
-    with mock.patch("nnlo.comm.mpi.collectives._NEEDS_STEPS", True), mock.patch("nnlo.comm.liveness.INTERVAL", 0.05):
-        with pytest.raises(TrialFailed, match="on purpose"):
-            world.run(main)
-        world.run(transport_bodies.rows_reach_their_ranks_and_may_change_at_once)
 
 
 def body_an_own_loop_follows_the_equations(comm):

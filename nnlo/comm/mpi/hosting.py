@@ -14,7 +14,7 @@ from typing import Any, NoReturn, TypeVar
 from torch import Tensor
 
 from nnlo.comm.background import run_now
-from nnlo.comm.base import Channel, SendRequest, Task, Transport, Waitable
+from nnlo.comm.base import Channel, Condition, SendRequest, Task, Transport, Waitable
 from nnlo.comm.messages import Header
 from nnlo.comm.mpi.ft_allgather import pack_parts, unpack_parts
 from nnlo.comm.mpi.progress import ProgressEngine
@@ -108,19 +108,6 @@ class HostingEngine(ProgressEngine):
         super()._lose(peer)
         if peer == FIRST_WORKER and self.needs_coordinator:
             raise PeerLost(COORDINATOR)
-
-
-class Condition(Waitable):
-    """Ready while `holds()` is true, which only this thread changes."""
-
-    wakes = True
-
-    def __init__(self, holds: Callable[[], object]) -> None:
-        self._holds = holds
-
-    @property
-    def ready(self) -> bool:
-        return bool(self._holds())
 
 
 class _LoopbackSend(SendRequest):
@@ -239,6 +226,9 @@ class JointTransport(Transport):
 
     def enable_busy_poll(self) -> None:
         self.workers.enable_busy_poll()
+
+    def use_native_collectives(self) -> None:
+        self.workers.use_native_collectives()
 
     def check_liveness(self) -> None:
         self.workers.check_liveness()

@@ -19,9 +19,10 @@ def is_large(nbytes: int) -> bool:
     return nbytes > MAX_BYTES
 
 
-def split_for_reduction(memory: Tensor) -> Sequence[Tensor]:
-    """Views that cover `memory`, none of which is large."""
-    return torch.split(memory.view(-1), MAX_BYTES // memory.element_size()) if is_large(memory.nbytes) else [memory]
+def split_for_reduction(memory: Tensor, dtype: torch.dtype) -> Sequence[Tensor]:
+    """Views that cover `memory`, none of which is large as `dtype`."""
+    most = MAX_BYTES // dtype.itemsize
+    return torch.split(memory.view(-1), most) if memory.numel() > most else [memory]
 
 
 def call_mpi(method: Callable[..., Any], *arguments: Any, has_rows: bool = False) -> Any:

@@ -68,7 +68,7 @@ class MpiCollective(MpiRequest):
         self._liveness = liveness
         self.comm = comm
         self._peers = peers
-        self.on_complete: Callable[[], None] | None = None
+        self.on_complete: Callable[[], object] | None = None
 
     def complete(self) -> None:
         super().complete()
@@ -95,7 +95,10 @@ class ProgressEngine:
     Attributes:
         host: The connections to the other ranks of this host, if they share memory. All other ranks are reached through
             MPI, on `comm` and communicators derived from it.
-        uses_mpi: Whether there may be such other ranks.
+        host_of: For a peer that shares memory with others, the first of these peers.
+        uses_mpi: Whether there may be ranks that are reached through MPI.
+        uses_native_collectives: Whether MPI's own collectives serve long vectors too.
+        pipelines: Take the next steps of the collectives under way; they are called after each test.
         liveness: Knows the lost ranks, from `failures` if this rank can survive them.
         has_stray_rank: Whether an evicted rank may still be running.
         prefers_shared_store: See `Transport`.
@@ -113,6 +116,9 @@ class ProgressEngine:
     ) -> None:
         self.began = running_time()
         self.host = host
+        self.host_of: dict[int, int] = {}
+        self.uses_native_collectives = False
+        self.pipelines: set[Callable[[], None]] = set()
         self._comm = comm
         self.uses_mpi = host is None or len(host.peers) < comm.size
         self._max_sleep = MAX_SLEEP_WITH_MPI if self.uses_mpi else MAX_SLEEP
@@ -158,18 +164,27 @@ class ProgressEngine:
         """Advance pending communication without waiting."""
         if self.host is not None:
             self.host.wait(0)
-        self._test()
+        while self._test() and self.pipelines:  # the next steps may find their segments there already
+            pass
 
-    def _test(self, backoff: Backoff | None = None) -> None:
-        """Complete operations of MPI that have ended; within a wait, `backoff` says how often to look."""
+    def _test(self, backoff: Backoff | None = None) -> bool:
+        """Complete operations of MPI that have ended, and return whether any has; `backoff` says how often to look."""
+        has_ended = False
         if active := self.active:
-            self._test_some(active, backoff)
+            has_ended = self._test_some(active, backoff)
         elif self.uses_mpi:
             self._comm.Iprobe(self._comm.rank)  # lets MPI make progress; ANY_SOURCE would fail once a rank has died
+        if self.pipelines:
+            for advance in tuple(self.pipelines):
+                advance()
+            if has_ended and backoff:
+                backoff.shorten()
+        return has_ended
 
-    def _test_some(self, active: list[PendingOp], backoff: Backoff | None) -> None:
+    def _test_some(self, active: list[PendingOp], backoff: Backoff | None) -> bool:
         requests = [item.request for item in active]
         test = requests[0].Testsome
+        done = None
         try:
             if backoff is None:
                 done = test(requests)
@@ -177,11 +192,11 @@ class ProgressEngine:
                 done = backoff.poll(partial(test, requests), max(item.nbytes for item in active))
         except self.liveness.errors as error:
             self._handle_error(active, error)
-        else:
-            for index in done or ():
-                active[index].complete()
+        for index in done or ():
+            active[index].complete()
         if self.requests:
             self.requests = [request for request in self.requests if request.is_posted]
+        return bool(done)
 
     def _handle_error(self, active: list[PendingOp], error: Exception) -> None:
         """After an error of MPI, find out which ranks are lost, and complete the operations that can be.
@@ -266,7 +281,7 @@ class ProgressEngine:
     def flush(self, spin: bool) -> None:
         """Wait until all sends of this rank are complete, and all collectives that still can be."""
         backoff = Backoff(spin)
-        while self.pending:
+        while self.pending or self.pipelines:
             self.pause(backoff)
 
     def expect(self, task: Future[Any]) -> None:

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 
 from nnlo.comm.backoff import Backoff
-from nnlo.comm.mpi.blocking import all_gather_variable
+from nnlo.comm.mpi.blocking import all_gather_variable, wait_for_request
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.lifecycle import MPI
 from nnlo.comm.mpi.progress import MpiCollective
@@ -26,6 +26,14 @@ def discard_messages(comms: Iterable[MPI.Intracomm]) -> None:
             call_mpi(comm.Recv, scratch, status.Get_source(), status.Get_tag())
 
 
+def drain(transport: MpiTransport) -> None:
+    """Discard the messages of all groups. The collectives that consist of messages are cancelled first."""
+    for group in transport.mpi_groups().values():
+        group.ring.abandon()
+        group.ring.pipeline.cancel()
+    discard_messages(transport.comms())
+
+
 def list_sends(transport: MpiTransport) -> list[MPI.Request]:
     """The requests of the messages that this rank is still sending."""
     return [item.request for item in transport.engine.pending if not isinstance(item, MpiCollective)]
@@ -33,7 +41,7 @@ def list_sends(transport: MpiTransport) -> list[MPI.Request]:
 
 def count_collectives(transport: MpiTransport) -> dict[str, int]:
     """How many collectives this rank has started on each communicator."""
-    return {name: log.count for name, log in transport.collective_logs().items()}
+    return {name: group.log.count for name, group in transport.mpi_groups().items()}
 
 
 def complete_collectives(
@@ -46,7 +54,8 @@ def complete_collectives(
         control: Another communicator of the same ranks.
         all_counts: Each rank's result of `count_collectives`.
     """
-    logs = transport.collective_logs()
+    drain(transport)
+    logs = {name: group.log for name, group in transport.mpi_groups().items()}
     fewest = {name: min(counts.get(name, 0) for counts in all_counts if name in counts) for name in logs}
     signatures = {name: log.signatures_after(fewest[name]) for name, log in logs.items()}
     others = [json.loads(text) for text in all_gather_variable(control, json.dumps(signatures).encode(), lambda: None)]
@@ -56,5 +65,6 @@ def complete_collectives(
     backoff = Backoff(spin=False)
     while any(isinstance(item, MpiCollective) for item in transport.engine.pending):
         backoff.pause()
-        discard_messages(transport.comms())
+        drain(transport)
         transport.engine.progress()
+    wait_for_request(control.Ibarrier(), lambda: drain(transport))  # others may still be sending segments

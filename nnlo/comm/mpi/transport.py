@@ -15,7 +15,7 @@ from nnlo.comm.background import BackgroundExecutor, ThreadTask
 from nnlo.comm.base import Averaging, Channel, CollectiveTransport, SplitChannel, Task, Transport, Waitable
 from nnlo.comm.mpi.blocking import all_gather_variable, wait_for_request
 from nnlo.comm.mpi.channel import MpiChannel, MpiSplitChannel
-from nnlo.comm.mpi.collectives import CollectiveLog, MpiGroup
+from nnlo.comm.mpi.collectives import MpiGroup
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.lifecycle import MPI, abort_with_code
 from nnlo.comm.mpi.progress import ProgressEngine
@@ -121,6 +121,9 @@ class MpiTransport(CollectiveTransport):
     def enable_busy_poll(self) -> None:
         self.engine.has_own_core = self.size == MPI.COMM_WORLD.size  # nothing is known of ranks outside this group
 
+    def use_native_collectives(self) -> None:
+        self.engine.uses_native_collectives = True
+
     def check_liveness(self) -> None:
         self.engine.liveness.check()
 
@@ -133,7 +136,7 @@ class MpiTransport(CollectiveTransport):
         """Collectives through shared memory if the whole group is on this host, otherwise through MPI."""
         if self.engine.host is not None and self._is_on_one_host:
             return SharedGroup(self.engine.host, self.peers, self.name)
-        return MpiGroup(self.comm, self.peers, self.engine, MPI.IN_PLACE)
+        return MpiGroup(self.comm, self.peers, self.engine, self.name)
 
     def all_reduce(self, memory: Tensor) -> Waitable:
         return self._collectives.all_reduce(memory)
@@ -209,13 +212,13 @@ class MpiTransport(CollectiveTransport):
         """The communicators of this group and of all groups derived from it."""
         return [self.comm, *(comm for group in self._groups for comm in group.comms())]
 
-    def collective_logs(self) -> dict[str, CollectiveLog]:
-        """The logs of MPI collectives of this group and all derived from it, by names that all ranks share."""
+    def mpi_groups(self) -> dict[str, MpiGroup]:
+        """The collectives over MPI of this group and all derived from it, by names that all ranks share."""
         collectives = None if self._is_on_one_host else self._collectives
-        logs = {str(self.name): collectives.log} if isinstance(collectives, MpiGroup) else {}
+        groups = {str(self.name): collectives} if isinstance(collectives, MpiGroup) else {}
         for group in self._groups:
-            logs |= group.collective_logs()
-        return logs
+            groups |= group.mpi_groups()
+        return groups
 
     def discard(self) -> None:
         """Free all resources after a failed run, cancelling pending receives; every rank of the group calls this."""

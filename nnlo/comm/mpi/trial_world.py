@@ -21,7 +21,7 @@ from nnlo.comm.liveness import LivenessMonitor
 from nnlo.comm.mpi.blocking import all_gather_variable
 from nnlo.comm.mpi.lifecycle import MPI, has_ulfm
 from nnlo.comm.mpi.progress import ProgressEngine
-from nnlo.comm.mpi.recovery import FATAL, complete_collectives, count_collectives, discard_messages, list_sends
+from nnlo.comm.mpi.recovery import FATAL, complete_collectives, count_collectives, drain, list_sends
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.mpi.world import HostingWorld, MpiFailures, MpiWorld
 from nnlo.errors import (
@@ -189,7 +189,7 @@ class TrialWorld(MpiWorld):
             transport.engine.host.wait(0)
         if transport.engine.liveness.failures or not (failed or self._has_alarm(transport.engine.liveness)):
             return
-        discard_messages(transport.comms())
+        drain(transport)
 
 
 class HostingTrialWorld(TrialWorld, HostingWorld):

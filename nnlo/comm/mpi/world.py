@@ -14,11 +14,10 @@ from typing import Any, NoReturn, TypeVar
 
 from nnlo.comm import excepthook
 from nnlo.comm.backoff import reduce_timer_slack
-from nnlo.comm.base import Main, Pause, World
+from nnlo.comm.base import Condition, Main, Pause, World
 from nnlo.comm.mpi.blocking import wait_for_request
 from nnlo.comm.mpi.hosting import (
     FIRST_WORKER,
-    Condition,
     CoordinatorTransport,
     HostedCoordinator,
     HostingEngine,
@@ -46,14 +45,14 @@ REMINDER_DELAY = 30.0
 _reported: set[str] = set()
 
 
-def _connect_host(comm: MPI.Intracomm, transport: str, peer: int) -> HostEndpoint | None:
-    """This rank's connections to the others on its host; None if there are no others, or if `transport` is "mpi".
+def _connect_host(comm: MPI.Intracomm, transport: str, peer: int) -> tuple[HostEndpoint | None, dict[int, int]]:
+    """This rank's connections to the others on its host, and `ProgressEngine.host_of`. `peer` is this rank's peer id.
 
-    If the ranks of a host cannot share memory, returns None there and warns or, if `transport` is "shm", raises the
-    same OptionsError on all ranks of `comm`. `peer` is this rank's peer id.
+    There are no connections without other ranks on the host, or if `transport` is "mpi". Nor are there any if the ranks
+    of the host cannot share memory. That gives a warning or, if `transport` is "shm", an OptionsError on all ranks.
     """
     if transport == "mpi":
-        return None
+        return None, {}
     host_comm = comm.Split_type(MPI.COMM_TYPE_SHARED)
     peers = host_comm.allgather(peer)
     token = host_comm.bcast(os.urandom(8).hex())
@@ -71,9 +70,10 @@ def _connect_host(comm: MPI.Intracomm, transport: str, peer: int) -> HostEndpoin
     if host is not None and obstacle:
         host.close()
         host = None
-    if anywhere := _first_obstacle(comm, obstacle):
+    all_peers, hosts, obstacles = zip(*comm.allgather((peer, peers[0] if host else peer, obstacle)), strict=True)
+    if anywhere := next(filter(None, obstacles), ""):
         _report_no_shared_memory(anywhere, comm.rank, transport)
-    return host
+    return host, dict(zip(all_peers, hosts, strict=True))
 
 
 def _first_obstacle(comm: MPI.Comm, own: str) -> str:
@@ -144,8 +144,9 @@ class MpiWorld(World):
             unlink_mpich_memory()
         peers = tuple(range(self._first_peer, self.size))
         failures = MpiFailures(comm, self._first_peer) if has_ulfm() else None
-        host = _connect_host(self.comm, self.transport, peers[comm.rank])
+        host, host_of = _connect_host(self.comm, self.transport, peers[comm.rank])
         engine = self._engine_class(host, comm, failures, direct=self.transport == "auto", rank_in_job=self.rank_in_job)
+        engine.host_of = host_of
         return MpiTransport(comm, peers, self.spin, engine)
 
     def start(self, main: Main[T]) -> Generator[None, Any, T | None]:

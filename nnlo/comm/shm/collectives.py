@@ -20,7 +20,7 @@ from torch import Tensor
 from nnlo.comm.base import Waitable
 from nnlo.comm.shm.host import HostEndpoint
 from nnlo.comm.shm.segments import Bytes
-from nnlo.comm.shm.socket_link import PUBLISHED, SUMMED
+from nnlo.comm.shm.socket_link import COPIED, PUBLISHED, SUMMED, TOTAL
 from nnlo.errors import PeerLost
 from nnlo.tensors.flat import ALIGNMENT
 from nnlo.tensors.ops import write_weighted_mean
@@ -36,7 +36,7 @@ class GroupMemory(Protocol):
 
     def borrow(self, number: int, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor: ...
 
-    def publish(self, kind: int, number: int, memory: Tensor) -> None: ...
+    def publish(self, kind: int, number: int, memory: Tensor, to_first: bool = False) -> None: ...
 
     def published(self, kind: int, number: int) -> dict[int, Bytes]: ...
 
@@ -130,6 +130,52 @@ class ShmMean(ShmSum):
 
     def combine(self, parts: Sequence[Tensor], local: Tensor, copy: Tensor) -> None:
         write_weighted_mean(parts, self._samples, local, copy)
+
+
+class ShmHostSum(ShmCollective):
+    """This host's part in a sum of `memory` over several hosts.
+
+    Each rank adds one slice of all vectors to that of the first rank, which is `total`. Once `is_summed`, the first
+    rank adds what the other hosts have, and calls `hand_out`. It is done when the others have copied the result.
+    """
+
+    def __init__(self, group: GroupMemory, number: int, memory: Tensor) -> None:
+        super().__init__(group, number)
+        self._memory = memory
+        self._has_added = False
+
+    def start(self) -> None:
+        self.total = self._shared = self.publish_in_place(self._memory)
+
+    def advance(self) -> None:
+        group = self.group
+        if not self._has_added and len(published := self.published(PUBLISHED)) == group.size - 1:
+            self._add_slice({rank: _view_like(memory, self._memory) for rank, memory in published.items()})
+        if group.rank == 0:
+            self.done = len(self.published(COPIED)) == group.size - 1
+        elif self.published(TOTAL):
+            self._memory.copy_(self.total)
+            group.publish(COPIED, self.number, self._shared, to_first=True)
+            self.done = True
+
+    def _add_slice(self, published: dict[int, Tensor]) -> None:
+        group = self.group
+        own = slice(*slice_bounds(self._memory.numel(), group.size)[group.rank])
+        self.total, *terms = (published.get(rank, self._shared) for rank in range(group.size))
+        for term in terms:
+            self.total[own].add_(term[own])
+        self._has_added = True
+        if group.rank:
+            group.publish(SUMMED, self.number, self._shared, to_first=True)
+
+    def is_summed(self) -> bool:
+        """On the first rank, whether `total` is the sum over this host."""
+        return len(self.published(SUMMED)) == self.group.size - 1
+
+    def hand_out(self) -> None:
+        """On the first rank, make `total` the result of all ranks."""
+        self.group.publish(TOTAL, self.number, self.total)
+        self._memory.copy_(self.total)
 
 
 class ShmShortSum(ShmCollective):

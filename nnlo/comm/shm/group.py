@@ -21,6 +21,7 @@ from nnlo.comm.shm.collectives import (
     ShmAllocation,
     ShmBroadcast,
     ShmCollective,
+    ShmHostSum,
     ShmMean,
     ShmRows,
     ShmShortMean,
@@ -84,6 +85,10 @@ class SharedGroup(Averaging):
         kind = ShmSum if self.uses_slices(memory.nbytes) else ShmShortSum
         return self._begin(kind(self, self._started, memory))
 
+    def sum_with_other_hosts(self, memory: Tensor) -> ShmHostSum:
+        """Start this host's part of a sum, which the first rank has to carry on."""
+        return self._begin(ShmHostSum(self, self._started, memory))
+
     def uses_slices(self, nbytes: int) -> bool:
         return nbytes * (self.size - 1) > SHORT
 
@@ -143,13 +148,13 @@ class SharedGroup(Averaging):
         """The memory that others have published for a collective, by their ranks in the group."""
         return {rank: memory for (of_kind, rank), memory in self._published[number].items() if of_kind == kind}
 
-    def publish(self, kind: int, number: int, memory: Tensor) -> None:
-        """Tell all others where to read `memory`, which is shared."""
+    def publish(self, kind: int, number: int, memory: Tensor, to_first: bool = False) -> None:
+        """Tell all others, or only the first rank, where to read `memory`, which is shared."""
         location = self.host.segments.find(memory)
         assert location is not None
         segment, start = location
         notice = NOTICE.pack(kind, self._name, segment.number, start, self._finished << NUMBER_BITS | number)
-        for link in self._links:
+        for link in self._links[:1] if to_first else self._links:
             link.send_notice(notice, segment)
 
     def borrow(self, number: int, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from nnlo.comm.base import Doorbell
 from nnlo.comm.shm.segments import Segments, map_segment
-from nnlo.comm.shm.socket_link import ELSEWHERE, NOTICE, OPEN, PUBLISHED, SUMMED, WAKE, Inbox, SocketLink
+from nnlo.comm.shm.socket_link import COLLECTIVE_KINDS, ELSEWHERE, NOTICE, OPEN, WAKE, Inbox, SocketLink
 from nnlo.errors import ProtocolError
 
 GREETING = struct.Struct("<I")
@@ -109,11 +109,19 @@ class HostEndpoint:
         if peer not in self._links:
             self._links[peer] = SocketLink(peer)
             if self.rank > peer:
-                connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-                connection.connect(self._address(peer))
-                connection.send(GREETING.pack(self.rank))
-                self._register(self._links[peer], connection)
+                self._connect(self._links[peer])
         return self._links[peer]
+
+    def _connect(self, link: SocketLink) -> None:
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        try:
+            connection.connect(self._address(link.peer))
+            connection.send(GREETING.pack(self.rank))
+        except ConnectionError:  # that rank has ended
+            connection.close()
+            self.on_disconnect(link.peer)
+        else:
+            self._register(link, connection)
 
     def can_reach(self, peer: int) -> bool:
         """Whether that rank can be connected to: what looks like one host may have separate network namespaces."""
@@ -242,7 +250,7 @@ def _dispatch(link: SocketLink, kind: int, notice: bytes, number: int, start: in
         inbox.on_open(link.segments[number][:nbytes])
     elif kind == ELSEWHERE:
         inbox.on_message(kind, link.segments[number][start : start + nbytes], nbytes)
-    elif kind in (PUBLISHED, SUMMED):
+    elif kind in COLLECTIVE_KINDS:
         inbox.on_message(kind, link.segments[number][start:], nbytes)
     else:
         inbox.on_message(kind, memoryview(notice)[NOTICE.size :], nbytes)

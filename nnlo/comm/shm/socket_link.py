@@ -16,8 +16,10 @@ from nnlo.errors import ProtocolError
 #: size.
 NOTICE = struct.Struct("<BQQQQ")
 #: Kinds: an inbox is open; a message follows, is in the receiver's inbox, or is in a segment of the sender's; a rank
-#: publishes its data for a collective, or its slice of the sum; a rank wakes the other, or hands it its doorbell.
-OPEN, INLINE, IN_PLACE, ELSEWHERE, PUBLISHED, SUMMED, WAKE = range(7)
+#: publishes its data for a collective, or its slice of the sum; a rank wakes the other, or hands it its doorbell; the
+#: sum over all hosts is there, or has been copied.
+OPEN, INLINE, IN_PLACE, ELSEWHERE, PUBLISHED, SUMMED, WAKE, TOTAL, COPIED = range(9)
+COLLECTIVE_KINDS = (PUBLISHED, SUMMED, TOTAL, COPIED)
 WAKE_NOTICE = NOTICE.pack(WAKE, 0, 0, 0, 0)
 
 

@@ -26,12 +26,14 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
     """
     if context.plan.pattern is not Pattern.COLLECTIVE:
         return context
+    if wanted == "mpi-native":
+        transport.use_native_collectives()
     is_worker = job.topology.nodes[transport.rank].role is Role.WORKER
     kinds = set(await all_gather_object(transport, context.device.type if is_worker else None)) - {None}
     if wanted != "torch" and (kinds == {"cpu"} or job.topology.workers == 1):
         return context
     routed = partial(_with_route, context)
-    if wanted == "mpi":
+    if wanted in ("mpi", "mpi-native"):
         return routed("through the host and MPI")
     kind = min(kinds)
     backend = default_backend(kind)

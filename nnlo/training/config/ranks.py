@@ -12,7 +12,7 @@ from nnlo.options import Options, option, split_words
 #: The mode of --split-batches.
 SPLIT_MODE = "allreduce"
 _TEAM_BACKENDS = ("mpi", "gloo", "nccl")
-_COLLECTIVE_BACKENDS = ("auto", "mpi", "torch")
+_COLLECTIVE_BACKENDS = ("auto", "mpi", "mpi-native", "torch")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,7 +73,8 @@ class RanksArguments(Options):
     collective_backend: str = option(
         "auto",
         help="library that combines the workers' updates in allreduce, local and --exchange collective: torch is "
-        "torch.distributed on the workers' devices (NCCL, XCCL; gloo on CPUs), and auto uses it for GPUs where it can",
+        "torch.distributed on the workers' devices (NCCL, XCCL; gloo on CPUs), and auto uses it for GPUs where it can; "
+        "mpi sums long vectors in a ring of the hosts, and mpi-native leaves them to the MPI library's own collectives",
         choices=lambda: _COLLECTIVE_BACKENDS,
         metavar="BACKEND",
     )

@@ -17,7 +17,7 @@ from nnlo.comm.liveness import LivenessMonitor
 from nnlo.comm.mpi.block.gate import Gate
 from nnlo.comm.mpi.blocking import all_gather_variable
 from nnlo.comm.mpi.lifecycle import MPI
-from nnlo.comm.mpi.recovery import complete_collectives, count_collectives, discard_messages, list_sends
+from nnlo.comm.mpi.recovery import complete_collectives, count_collectives, discard_messages, drain, list_sends
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.mpi.world import REMINDER_DELAY
 from nnlo.errors import TrialAborted
@@ -179,7 +179,7 @@ class BlockCall:
         for transport in self.transports:
             if transport.engine.host is not None:
                 transport.engine.host.wait(0)
-            discard_messages(transport.comms())
+            drain(transport)
         if self.error is not None and time.monotonic() > self._reminder_due:
             self._reminder_due = math.inf
             LOG.warning(

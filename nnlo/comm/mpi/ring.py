@@ -1,0 +1,138 @@
+"""The collectives of long vectors between hosts, in which each step sends one segment and receives one.
+
+MPI's non-blocking collectives know nothing of hosts, send whole vectors unless the ranks are a power of two, and may
+send all messages at once, which overflows the queues of slow links.
+
+A sum over H hosts is cut into pieces of H segments. The ranks of a host add a piece in shared memory. The first ranks
+of the hosts pass each segment round their ring twice: to add it up, and to hand out the sum.
+So a host sends 2 (H - 1) / H times the vector. Each element is summed once, in an order that only the sizes and the
+placement decide, so all ranks and all runs get the same bits.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from nnlo.comm.base import Condition, Waitable
+from nnlo.comm.mpi.pipeline import MAX_SEGMENT_BYTES, Pipeline, SendRecv, Steps
+from nnlo.comm.mpi.progress import ProgressEngine
+from nnlo.comm.shm.group import SharedGroup
+from nnlo.comm.shm.segments import Bytes
+
+#: The steps grow with the members of a ring. With shorter segments or more members, their latency outweighs the gain.
+MIN_SEGMENT_BYTES = 16 << 10
+MAX_MEMBERS = 64
+
+
+def suits_ring(nbytes: int, members: int) -> bool:
+    """Whether a collective on `nbytes` in all goes by segments among so many hosts or ranks."""
+    return 1 < members <= MAX_MEMBERS and nbytes >= members * MIN_SEGMENT_BYTES
+
+
+class RingCollectives:
+    """One rank's end of these collectives on `comm`, whose ranks are `peers`; `name` is the same on all of them.
+
+    Attributes:
+        hosts: The ranks of each host. A rank that shares no memory is a host by itself.
+        pipeline: Runs the pieces.
+    """
+
+    def __init__(self, comm: Any, peers: Sequence[int], engine: ProgressEngine, name: tuple[object, ...]) -> None:
+        ranks_by_host: dict[int, list[int]] = {}
+        for rank, peer in enumerate(peers):
+            ranks_by_host.setdefault(engine.host_of.get(peer, peer), []).append(rank)
+        self.hosts = list(ranks_by_host.values())
+        self.pipeline = Pipeline(comm, frozenset(peers), engine)
+        self._rank: int = comm.rank
+        self._place = next(place for place, ranks in enumerate(self.hosts) if self._rank in ranks)
+        self._local_peers = [peers[rank] for rank in self.hosts[self._place]]
+        self._leaders = [ranks[0] for ranks in self.hosts]
+        self._ranks = [rank for ranks in self.hosts for rank in ranks]
+        self._host = engine.host
+        self._name = name
+        self._local_group: SharedGroup | None = None
+
+    def all_reduce(self, memory: Tensor) -> Waitable:
+        """See `CollectiveTransport`."""
+        pieces = memory.view(-1).tensor_split(math.ceil(memory.nbytes / (len(self.hosts) * MAX_SEGMENT_BYTES)))
+        add_up = self._sum_over_hosts if len(self._local_peers) == 1 else self._sum_over_ranks
+        result = self.pipeline.add([partial(add_up, piece) for piece in pieces])
+        result.wakes = self._rank != self._leaders[self._place]
+        return result
+
+    def all_gather_in_place(self, table: Tensor) -> Waitable:
+        """See `CollectiveTransport`. The ring enters and leaves each host once."""
+        pieces = [[columns[rank] for rank in self._ranks] for columns in _split_columns(table)]
+        place = self._ranks.index(self._rank)
+        return self.pipeline.add([partial(_pass_round, self._ranks, place, segments) for segments in pieces])
+
+    def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
+        """See `CollectiveTransport`."""
+        pieces = zip(_split_columns(outgoing), _split_columns(incoming), strict=True)
+        return self.pipeline.add([partial(_exchange_pairwise, self._rank, *piece) for piece in pieces])
+
+    def abandon(self) -> None:
+        """Take no further step in any collective."""
+        self.pipeline.clear()
+        if self._local_group:
+            self._local_group.abandon()
+
+    def _sum_over_ranks(self, piece: Tensor, send_and_receive: SendRecv) -> Steps:
+        if self._local_group is None:
+            assert self._host is not None
+            self._local_group = SharedGroup(self._host, self._local_peers, self._name)
+        host_sum = self._local_group.sum_with_other_hosts(piece)
+        if self._local_group.rank == 0:
+            yield [Condition(host_sum.is_summed)]
+            yield from self._sum_over_hosts(host_sum.total, send_and_receive)
+            host_sum.hand_out()
+        yield [host_sum]
+
+    def _sum_over_hosts(self, piece: Tensor, send_and_receive: SendRecv) -> Steps:
+        """A reduce-scatter, which leaves each host with the sum of the segment at its place, and an allgather."""
+        place = self._place
+        ahead, behind = _neighbours(self._leaders, place)
+        segments = piece.tensor_split(len(self._leaders))
+        arrays = [_as_bytes(segment) for segment in segments]
+        room = torch.empty_like(segments[0])
+        for step in range(1, len(segments)):
+            own = segments[place - step - 1]
+            term = room[: len(own)]
+            yield send_and_receive(arrays[place - step], ahead, _as_bytes(term), behind)
+            own.add_(term)
+        yield from _pass_round(self._leaders, place, arrays, send_and_receive)
+
+
+def _pass_round(ring: Sequence[int], place: int, segments: Sequence[Bytes], send_and_receive: SendRecv) -> Steps:
+    """An allgather among the ranks of `ring`, each of which has the segment at its place."""
+    ahead, behind = _neighbours(ring, place)
+    for step in range(len(ring) - 1):
+        yield send_and_receive(segments[place - step], ahead, segments[place - step - 1], behind)
+
+
+def _exchange_pairwise(rank: int, outgoing: Bytes, incoming: Bytes, send_and_receive: SendRecv) -> Steps:
+    incoming[rank] = outgoing[rank]
+    ranks = range(len(outgoing))
+    for distance in ranks[1:]:
+        ahead, behind = _neighbours(ranks, rank, distance)
+        yield send_and_receive(outgoing[ahead], ahead, incoming[behind], behind)
+
+
+def _neighbours(ring: Sequence[int], place: int, distance: int = 1) -> tuple[int, int]:
+    return ring[(place + distance) % len(ring)], ring[place - distance]
+
+
+def _split_columns(table: Tensor) -> list[Bytes]:
+    """Views that cover the table, and whose rows are segments."""
+    return np.array_split(_as_bytes(table), math.ceil(table[0].nbytes / MAX_SEGMENT_BYTES), axis=1)
+
+
+def _as_bytes(memory: Tensor) -> Bytes:
+    return memory.view(torch.uint8).numpy()
