@@ -124,5 +124,5 @@ def judge_speeds(name: str, speed_of_pair: dict[Pair, Speed], job: Sequence[Rank
         return [Verdict(name, OK, finding)]
     fix = "check that MPI uses the fast network (UCX_NET_DEVICES, FI_PROVIDER), and that ranks have cores of their own"
     if job[pair[0]].host != job[pair[1]].host and len(ranks_by_host(job)) > 2:
-        fix += "; if the network is slow, give allreduce --compress bins:bits=8, or else --collective-backend torch"
+        fix += "; if the network is slow, give allreduce --compress bins:bits=8"
     return [Verdict(name, WARN, finding, fix)]

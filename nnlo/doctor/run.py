@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from nnlo.doctor import fabric, files, memory, network, software
+from nnlo.doctor import fabric, files, memory, network, software, sums
 from nnlo.doctor.hosts import RankInfo, check_cores, check_gpus, check_hosts, ranks_by_host
 from nnlo.doctor.verdict import FAIL, Verdict, merge_verdicts
 from nnlo.errors import NnloError, OptionsError, describe_error
@@ -94,6 +94,7 @@ class CheckRunner:
             self.verdicts.append(run_check("CUDA-aware MPI", memory.check_cuda_aware, loaded_library()))
         can_share = await all_gather_object(transport, cast("MpiTransport", transport).engine.host is not None)
         self.verdicts += memory.check_host_sharing(job, can_share) + await network.check_network(transport, job)
+        self.verdicts += await sums.check_sums(cast("MpiTransport", transport), len(self.hosts))
 
     def _check_rank(self, first_on_host: bool, is_rank_zero: bool) -> list[Verdict]:
         """The checks that a rank makes by itself: the data on the first rank of a host, the output only on rank 0."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -159,6 +160,12 @@ def test_three_hosts_come_to_what_one_process_does(site: Site, expected: Results
     assert found["graph"] == expected["graph"] and found["steps"] == expected["steps"]
     (summed,), (wanted,) = found["collective"], expected["collective"]
     assert summed == pytest.approx(wanted, rel=1e-5)
+
+
+@pytest.mark.parametrize("mpi", ["mpich"])
+def test_the_doctor_times_both_sums(site: Site) -> None:
+    _, said = site.call("run.sh", 5, "nnlo", "doctor")
+    assert re.search(r"4 MiB among 3 hosts take [\d.,]+ ms by nnlo's ring and [\d.,]+ ms by MPI's own", said), said
 
 
 @pytest.mark.parametrize("mpi", ["openmpi"])

@@ -193,7 +193,7 @@ def test_pairs_and_the_slowest_of_them() -> None:
     assert network.choose_pairs(job) == ([(0, 1), (2, 3)], [(0, 2), (2, 4)])
     (told,) = network.judge_speeds("between hosts", {(0, 2): (1e-5, 5e9), (2, 4): (2e-4, 5e7)}, job)
     assert told.status == WARN and told.found == "200 us a message, 0.05 GB/s between rank 2 (b) and rank 4 (c)"
-    assert "--collective-backend torch" in told.fix
+    assert told.fix.endswith("--compress bins:bits=8")
     assert network.judge_speeds("between hosts", {}, job) == []
 
 
