@@ -21,7 +21,7 @@ from nnlo.loop.handover import Handover
 from nnlo.loop.objects import LARGE_ENTRIES
 from nnlo.loop.roles.averaging import GradientMean
 from nnlo.loop.roles.engine import LoopEngine
-from nnlo.loop.roles.step_rendezvous import CALL, RECORD, Call, StepRendezvous
+from nnlo.loop.roles.step_rendezvous import CALL, RECORD, Call, PostponedEnd, Rows, StepRendezvous
 from nnlo.loop.roles.sync_points import IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.manager.sharing import broadcast_tensors
@@ -31,10 +31,14 @@ from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.node_mail import Load
 from nnlo.roles.peers.recovery import NewGroup
 from nnlo.roles.peers.reducers import Exchange, wait_for
-from nnlo.roles.peers.stats import RoundStats, row_size
+from nnlo.roles.peers.stats import NO_FULL_REPORT, RoundStats, row_size
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.named import find_parameter
+
+#: The last columns of a round's record in `allreduce`, after the statistics.
+_READ_AHEAD = -2
+_ARE_AVERAGED = -1
 
 
 class LoopPeer(PeerWorker):
@@ -155,7 +159,8 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     The script averages the gradients and steps, so the layout has no parameters. Its step also averages the buffers.
     The end of the round exchanges statistics, whose last sum says whether the script has stepped, and averages the
-    buffers only if a worker has changed them since.
+    buffers only if a worker has changed them since. The statistics of a routine round travel with the script's next
+    call instead, so rank 0 learns of that round, and of a signal in it, one micro-step later.
 
     Attributes:
         rendezvous: Begins each call of the script.
@@ -163,11 +168,16 @@ class AllreduceWorker(LoopCollectiveWorker):
         rewind: With split batches, takes the script back to its last step after a worker is lost.
         schedule: With split batches, the shares by which the script's batches are cut.
         shard_drafts: The shards that the workers have written for the last checkpoint.
+        has_backward: Whether the script has run a backward pass in this round, as all scripts then have.
     """
 
     shard_drafts: Sequence[Any] = ()
     rewind: Callable[[], None] | None = None
     _mean_buffers: Tensor | None = None  # as they were last averaged in this round
+    has_backward = False
+    _was_routine = False  # the last round that was committed
+    _owed_report = NO_FULL_REPORT  # for a postponed round
+    _unaveraged_samples: int | None = None  # this worker's samples behind buffers that differ between the workers
 
     def __init__(self, handover: Handover, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -209,6 +219,7 @@ class AllreduceWorker(LoopCollectiveWorker):
     async def _compute(self) -> ComputeResult:
         self.mean.bytes_up = self.mean.bytes_down = 0
         self._mean_buffers = None
+        self.has_backward = False
         result = await self._compute_batches()
         if self.rendezvous.lost:
             raise self.rendezvous.lost
@@ -222,6 +233,7 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     async def average_buffers(self, samples: Tensor | int) -> None:
         """Replace the buffers by their mean over the workers, by `samples`, which travel in the same message."""
+        self._unaveraged_samples = None
         self.model.gather_int_buffers()
         buffers = self.model.arena.buffers
         total = torch.cat([buffers, torch.ones(1, dtype=torch.float32, device=buffers.device)]) * samples
@@ -237,24 +249,62 @@ class AllreduceWorker(LoopCollectiveWorker):
     async def _exchange(self, own_stats: RoundStats) -> None:
         own_stats.sums[-1] = float(self._handover.has_stepped)
         self._handover.has_stepped = False
+        own_stats.report_reason = max(own_stats.report_reason, self._owed_report)
+        self._owed_report = NO_FULL_REPORT
         rendezvous = self.rendezvous
         are_averaged = self._mean_buffers is not None and torch.equal(self._mean_buffers, self.model.arena.buffers)
         record = [*own_stats.to_row(), self.schedule.read_ahead, are_averaged]
-        rows: list[list[float]] = []
-        while not rows or any(row[CALL] < Call.END for row in rows):
-            rows = (await rendezvous.meet(Call.END if own_stats.batches else Call.IDLE, record=record)).tolist()
-        self._stats_gather.table.copy_(rendezvous.table[:, RECORD:-2])
-        stats = [RoundStats.from_row(row[RECORD:-2]) for row in rows]
+        if self._may_postpone:
+            rendezvous.postponed = PostponedEnd(record, self._commit_postponed)
+            self._owed_report = own_stats.report_reason
+            return
+        call = Call.END if own_stats.batches else Call.IDLE
+        rows = await rendezvous.meet(call, record=record)
+        while rows[:, CALL].min() < Call.END:
+            rows = await rendezvous.meet(call, record=record)
+        stats = self._read_records(rows[:, RECORD:])
         if rendezvous.is_cut_short and not any(worker.batches for worker in stats):
             rendezvous.is_cut_short = False
             await self._align_scripts([])
-        if self.has_buffers and any(worker.samples for worker in stats) and not all(row[-1] for row in rows):
-            await self.average_buffers(own_stats.samples)
+        if self._unaveraged_samples is not None:
+            await self.average_buffers(self._unaveraged_samples)
         self._commit_round(stats, self.model.update)
         if any(worker.batches for worker in stats):
             self.schedule.advance()
         if self.share_policy.observe(stats):
-            self.schedule.change(self.share_policy.shares, delay=int(max(row[-2] for row in rows)))
+            self.schedule.change(self.share_policy.shares, delay=int(rows[:, _READ_AHEAD].max()))
+
+    @property
+    def _may_postpone(self) -> bool:
+        """Whether the script may go on before this round is committed. All workers come to the same answer.
+
+        It may not if the round can change how the next batches are cut: by automatic shares, or by a lost worker.
+        """
+        if self._workers.size == 1 or self._workers.is_fault_tolerant or self._job.config.ranks.has_automatic_shares:
+            return False
+        if self.rendezvous.is_aborted or self.rendezvous.postponed or (self.has_buffers and self._mean_buffers is None):
+            return False
+        needs_rank_zero = self._control.is_stepwise or self._job.is_last_step(self.progress.version + 1)
+        return self.has_backward and self._was_routine and not needs_rank_zero
+
+    def _read_records(self, records: Rows) -> list[RoundStats]:
+        """Take in the workers' records of a round; returns their statistics."""
+        self._stats_gather.table.numpy()[:] = records[:, :_READ_AHEAD]
+        stats = self._stats_gather.result()
+        if self.has_buffers and any(worker.samples for worker in stats) and not records[:, _ARE_AVERAGED].all():
+            self._unaveraged_samples = stats[self._workers.rank].samples
+        is_routine = all(worker.batches and not (worker.non_finite or worker.report_reason) for worker in stats)
+        self._was_routine = is_routine and self._unaveraged_samples is None
+        return stats
+
+    async def _commit_postponed(self, records: Rows) -> None:
+        """Commit the round before this one, and report it. A full report has to wait for the end of this one."""
+        self._commit_round(self._read_records(records), self.model.update)
+        if self._reporter:
+            await self._reporter.report(self.progress)
+
+    async def _report_round(self) -> bool:
+        return self.rendezvous.postponed is not None or await super()._report_round()
 
     async def _state_dict(self) -> dict[str, Any]:
         """The first worker saves what all have alike. With torch.distributed, optimizers may divide their state."""

@@ -2,13 +2,14 @@
 
 Every call begins with one allgather of the same form, in which each worker says what it is about to do. So none waits
 for what never comes. If a worker is lost or leaves its loop, the others' micro-step is aborted.
+The end of a micro-step is such a call too, but it may be postponed: it then travels with the next call.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import IntEnum
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -62,6 +63,13 @@ _DESCRIPTIONS = {
 }
 
 
+class PostponedEnd(NamedTuple):
+    """This worker's record of a micro-step that has ended; `commit` gets the records of all workers."""
+
+    record: list[float]
+    commit: Callable[[Rows], Awaitable[None]]
+
+
 class StepRendezvous:
     """The allgather that begins each call.
 
@@ -75,7 +83,7 @@ class StepRendezvous:
     Attributes:
         loader: Stands for the loader whose batch the script has; 0 without one.
         short_gradient: A gradient that is short enough to be averaged within `meet`.
-        table: The rows of the last call.
+        postponed: The end of the last micro-step, if it waits for the next call. All workers postpone the same ends.
         waiting: Gives a context for time that is spent on waiting for other workers.
         deferred: A collective that all workers run before their next call, whichever that is.
         lost: The error, if a worker has been lost in this micro-step.
@@ -95,9 +103,13 @@ class StepRendezvous:
         self.waiting = engine.waiting
         self._deadlock_watch = DeadlockWatch(transport, watchdog)
         self._padding = [0.0] * record_size
-        self._row = torch.zeros(RECORD + record_size, dtype=torch.float64)
-        self.table = torch.zeros(transport.size, len(self._row), dtype=torch.float64)
-        self._rows: Rows = self.table.numpy()
+        self._row = torch.zeros(RECORD + 2 * record_size + 1, dtype=torch.float64)
+        self._table = torch.zeros(transport.size, len(self._row), dtype=torch.float64)
+        columns = self._table.numpy()
+        self._rows: Rows = columns[:, : RECORD + record_size]
+        self._postponed_records = columns[:, RECORD + record_size : -1]
+        self._have_postponed = columns[:, -1]
+        self.postponed: PostponedEnd | None = None
         self.loader = 0
         self.short_gradient: GradientVector | None = None
         self.deferred: Callable[[], Awaitable[None]] | None = None
@@ -130,7 +142,7 @@ class StepRendezvous:
                 numbers = np.where(rows[:, CALL] == Call.EVALUATE, rows[:, RECORD], 0).astype(int).tolist()
                 if await self._distributed.share_evaluation(self.transport, numbers):
                     continue
-            if call in (Call.FOLLOW, Call.EVALUATE) or min(calls) == max(calls):
+            if calls[self.transport.rank] in (Call.FOLLOW, Call.EVALUATE) or min(calls) == max(calls):
                 return rows
             if Call.FOLLOW not in calls:
                 break
@@ -148,15 +160,26 @@ class StepRendezvous:
         transport = self.transport
         if transport.size == 1:
             self._rows[0] = row
-        elif self.short_gradient and transport.averaging:
+            return self._rows
+        row = [*row, *self.postponed.record, True] if self.postponed else [*row, *self._padding, False]
+        if self.short_gradient and transport.averaging:
             if row[CALL] == Call.AVERAGE:
                 self.short_gradient.pack()
             vector = self.short_gradient.vector
-            await self.wait([transport.averaging.gather_and_average(row, self.table, vector, row[WEIGHT])])
+            await self.wait([transport.averaging.gather_and_average(row, self._table, vector, row[WEIGHT])])
         else:
             self._row.numpy()[:] = row
-            await self.wait([transport.all_gather(self._row, self.table)])
+            await self.wait([transport.all_gather(self._row, self._table)])
+        await self._commit_postponed()
         return self._rows
+
+    async def _commit_postponed(self) -> None:
+        """While some workers are still in the last micro-step, the call of the others counts as its end."""
+        if (postponed := self.postponed) and self._have_postponed.all():
+            self.postponed = None
+            await postponed.commit(self._postponed_records)
+        elif self._have_postponed.any():
+            self._rows[self._have_postponed > 0, :RECORD] = (0, Call.END, 0)
 
     async def attempt(self, work: Callable[[], Awaitable[T]]) -> T | None:
         """The result of `work`, which involves the other workers; None if the micro-step is aborted, or becomes so."""

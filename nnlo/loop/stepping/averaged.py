@@ -91,6 +91,7 @@ class AveragedStepping(Stepping):
         if micro_step.loss is None:
             self._collectives.warnings.check_losses([stats.sums[0] for stats in worker.progress.stats])
         if worker.mean.is_needed:
+            worker.has_backward = True
             worker.rendezvous.loader = name_loader(next(iter(self.state.iterators.of_last_loss), None))
             self._follow_script(worker.mean)
             self._average_backward(worker.mean, loss, batches, keywords, held_gradients)
