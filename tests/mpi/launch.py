@@ -57,7 +57,8 @@ class Implementation:
 
 
 IMPLEMENTATIONS = {
-    "mpich": Implementation(PREFIX, "libmpi.so.12", "mpichversion", (), {}),
+    # Without the variable, a blocking call keeps its core from the rank that it waits for.
+    "mpich": Implementation(PREFIX, "libmpi.so.12", "mpichversion", (), {"MPIR_CVAR_ENABLE_HEAVY_YIELD": "1"}),
     "openmpi": Implementation(
         PREFIX / "openmpi",
         "libmpi.so.40",
