@@ -26,6 +26,7 @@ from types import TracebackType
 COMMANDS = ("ip", "tc", "nsenter", "unshare", "mount", "umount")
 SUBNET = "10.213.7"
 BURST = "64kb"
+MPIS = {"mpich": Path(sys.prefix), "openmpi": Path(sys.prefix) / "openmpi"}
 
 #: The launcher calls this script instead of ssh: [options] HOST COMMAND.
 ENTER = """#!/bin/bash
@@ -36,8 +37,10 @@ exec nsenter --net=/run/netns/{prefix}$host --uts={folder}/$host unshare --mount
 """
 
 
-def missing() -> str | None:
-    """Why hosts cannot be created here; None if they can."""
+def missing(mpis: Sequence[str] = ()) -> str | None:
+    """Why hosts cannot be created here, or cannot run these MPIs; None if they can."""
+    if "openmpi" in mpis and not MPIS["openmpi"].exists():
+        return "Open MPI is not installed: run make .venv/.openmpi, or give --mpis mpich"
     absent = [name for name in COMMANDS if shutil.which(name) is None]
     if absent:
         return f"hosts need the command {absent[0]}"
@@ -51,9 +54,10 @@ def missing() -> str | None:
 
 
 class Hosts:
-    """The hosts h1 to hN, each with `slots` consecutive ranks."""
+    """The hosts h1 to hN, each with `slots` ranks. These are consecutive, or are dealt to the hosts `in_turn`."""
 
-    def __init__(self, count: int, slots: int = 1) -> None:
+    def __init__(self, count: int, slots: int = 1, in_turn: bool = False) -> None:
+        self._in_turn = in_turn
         self.names = [f"h{place}" for place in range(1, count + 1)]
         self.folder = Path(tempfile.mkdtemp(prefix="nnlo-hosts-"))
         self._slots, self._prefix = slots, f"nnlo{self.folder.name.rpartition('-')[2]}"  # several can exist at once
@@ -121,7 +125,12 @@ class Hosts:
         told = subprocess.run([binary, "--version"], capture_output=True, text=True, check=True).stdout
         openmpi = "Open MPI" in told
         form = "{} slots={}\n" if openmpi else "{}:{}\n"
-        listed.write_text("".join(form.format(name, self._slots) for name in self.names))
+        slots = self._slots
+        if self._in_turn and openmpi:
+            options = [*options, "--map-by", "node"]
+        elif self._in_turn:
+            slots = 1  # MPICH goes round the list
+        listed.write_text("".join(form.format(name, slots) for name in self.names))
         library = prefix / "lib" / "libmpi.so.40"
         how = openmpi_flags(enter, listed, library) if openmpi else mpich_flags(enter, listed)
         line = [*how[0], str(binary), *how[1], *options, "-np", str(ranks), *program]

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 import tempfile
 from collections.abc import Callable
 from functools import partial
@@ -27,7 +26,7 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from hosts import BURST, Hosts, missing
+from hosts import BURST, MPIS, Hosts, missing
 from large import build_model, make_texts, token_loss
 from launch import PYTHON, figures
 from paired import medians, repeated
@@ -45,7 +44,6 @@ WORDS = 64
 WIDTH = 416
 SLEEP = 0.01
 ALONE = "no communication"
-MPIS = {"mpich": Path(sys.prefix), "openmpi": Path(sys.prefix) / "openmpi"}
 
 Workload = tuple[nn.Module, TensorDataset, TimedLoss]
 Rounds = dict[str, list[dict[str, float]]]
@@ -148,10 +146,8 @@ def main() -> None:
     if arguments.rank:
         run_rank(*json.loads(arguments.rank))
         return
-    if reason := missing():
+    if reason := missing(arguments.mpis):
         parser.error(reason)
-    if "openmpi" in arguments.mpis and not MPIS["openmpi"].exists():
-        parser.error("Open MPI is not installed: run make test, or give --mpis mpich")
     results = {}
     for name in arguments.tables:
         table = TABLES[name]

@@ -1,11 +1,12 @@
 """Speed with split batches: `fit` and an own loop against DDP, with the same ranks and the same global batch.
 
-python benchmarks/split.py                    # all rows; those with hosts need root
-python benchmarks/split.py --rows two four    # one host
+python benchmarks/split.py                                # all rows; those with hosts need root
+python benchmarks/split.py --rows two four                # one host
+python benchmarks/split.py --rows 3 6 3x2 --mpis openmpi  # some hosts, with one MPI
 
 A perceptron of 4 MB trains on 32 samples for each rank, and each batch sleeps, as if an accelerator computed it. The
 programs take turns within one job. A figure is the median step on the slowest rank, without the first steps, and then
-the median of the rounds. The hosts are network namespaces (`hosts.py`).
+the median of the rounds. The hosts are network namespaces (`hosts.py`). One host uses the environment's own MPI.
 """
 
 from __future__ import annotations
@@ -19,72 +20,84 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 import torch.nn.functional as F
-from hosts import BURST, Hosts, missing
+from hosts import BURST, MPIS, Hosts, missing
 from launch import PYTHON, figures, ranks_of
 from links import make_perceptron
 from paired import medians, repeated
 from programs import UNTIMED_STEPS, TimedLoss, train_by_ddp, train_by_fit, train_by_loop
 from quick import parse_with_quick
 from scaling_report import table
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 
 from nnlo.comm import world_comm
 from nnlo.runtime.memory import keep_freed_memory
 
 PART = 32
 LAYERS = 6
-PROGRAMS = {"fit": train_by_fit, "own loop": train_by_loop}
+#: The loss is a mean of torch's, which `fit` keeps local, but cannot recognise within `TimedLoss`.
+PROGRAMS = {"fit": partial(train_by_fit, gather_loss=False), "own loop": train_by_loop}
 
 
 class Row(NamedTuple):
-    """The ranks, the seconds that a batch sleeps, and the rate of each host's link; no rate stands for one host."""
+    """`rate` is that of each host's link. With `in_turn`, consecutive ranks lie on different hosts."""
 
     title: str
     ranks: int
-    sleep: float
-    rate: str | None = None
+    hosts: int = 1
+    rate: str = "100mbit"
+    sleep: float = 0.1
+    in_turn: bool = False
+    fp16: bool = False
 
 
 ROWS = {
-    "two": Row("2 ranks of one host, 0.1 s", 2, 0.1),
-    "four": Row("4 ranks of one host, 0.1 s", 4, 0.1),
-    "eight": Row("8 hosts at 1 Gbit/s, 0.4 s", 8, 0.4, "1gbit"),
+    "two": Row("2 ranks of one host", 2),
+    "four": Row("4 ranks of one host", 4),
+    **{str(hosts): Row(f"{hosts} hosts at 100 Mbit/s", hosts, hosts) for hosts in range(2, 9)},
+    "3x2": Row("3 hosts with 2 ranks each at 100 Mbit/s", 6, 3),
+    "3x2-turns": Row("3 hosts with 2 ranks each, placed in turn, at 100 Mbit/s", 6, 3, in_turn=True),
+    "8-fp16": Row("8 hosts at 100 Mbit/s, fp16", 8, 8, fp16=True),
+    "3-fast": Row("3 hosts at 1 Gbit/s", 3, 3, "1gbit"),
+    "8-fast": Row("8 hosts at 1 Gbit/s, sleep of 0.4 s", 8, 8, "1gbit", 0.4),
 }
 
 
-def run_rank(names: list[str], sleep: float, steps: int, folder: str) -> None:
+def run_rank(names: list[str], sleep: float, fp16: bool, steps: int, folder: str) -> None:
     """One process of a job; the first prints the seconds of each program's step."""
     comm = world_comm()
     keep_freed_memory()  # which nnlo would do only for the programs after its first
     batch = PART * comm.size
+    codec = {"compress": "fp16"} if fp16 else {}
     results = {}
     for name in ("DDP", *names):
         model, data, _ = make_perceptron(LAYERS, (UNTIMED_STEPS + steps + 1) * batch)
         loss = TimedLoss(F.mse_loss, sleep)
         if name == "DDP":
             dist.init_process_group("gloo", f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
-            train_by_ddp(model, data, PART, loss)
+            train_by_ddp(model, data, PART, loss, fp16_compress_hook if fp16 else None)
             dist.destroy_process_group()
         else:
-            PROGRAMS[name](model, data, batch, loss, split_batches=True)
+            PROGRAMS[name](model, data, batch, loss, split_batches=True, **codec)
         results[name] = {"seconds": max(comm.allgather(loss.median_seconds(steps)))}
     if comm.rank == 0:
         print(json.dumps(results))
 
 
-def run_job(row: Row, arguments: argparse.Namespace) -> list[tuple[str, dict[str, float]]]:
+def run_job(row: Row, mpi: str, arguments: argparse.Namespace) -> list[tuple[str, dict[str, float]]]:
     with tempfile.TemporaryDirectory() as folder:
-        task = json.dumps([arguments.programs, row.sleep, arguments.steps, folder])
-        if row.rate is None:
+        task = json.dumps([arguments.programs, row.sleep, row.fp16, arguments.steps, folder])
+        if row.hosts == 1:
             return list(ranks_of(__file__, row.ranks, task).items())
-        with Hosts(row.ranks) as hosts:
+        with Hosts(row.hosts, row.ranks // row.hosts, row.in_turn) as hosts:
             hosts.limit(row.rate, arguments.burst)
-            command = hosts.mpirun(row.ranks, [PYTHON, __file__, "--rank", task])
+            command = hosts.mpirun(row.ranks, [PYTHON, __file__, "--rank", task], MPIS[mpi])
             return list(figures(command, GLOO_SOCKET_IFNAME="eth0").items())
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--mpis", nargs="+", choices=MPIS, default=list(MPIS))
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=list(PROGRAMS))
     parser.add_argument("--burst", default=BURST, help="how much a link lets pass at once, in tc's notation")
     parser.add_argument("--rounds", type=int, default=3)
@@ -96,15 +109,18 @@ def main() -> None:
         run_rank(*json.loads(arguments.rank))
         return
     rows = [ROWS[name] for name in arguments.rows]
-    if any(row.rate for row in rows) and (reason := missing()):
+    if any(row.hosts > 1 for row in rows) and (reason := missing(arguments.mpis)):
         parser.error(reason)
-    results = {row.title: repeated(partial(run_job, row, arguments), arguments.rounds) for row in rows}
+    results = {}
     lines = []
     for row in rows:
-        speeds = {name: PART * row.ranks / middle["seconds"] for name, middle in medians(results[row.title]).items()}
-        ratios = [f"{speeds[name] / speeds['DDP']:.2f}" for name in arguments.programs]
-        lines.append([row.title, f"{speeds['DDP']:.0f}", *ratios])
-    print(table(["ranks and sleep", "DDP, samples/s", *arguments.programs], lines))
+        for mpi in arguments.mpis if row.hosts > 1 else [""]:
+            title = f"{row.title}, {mpi}" if mpi else row.title
+            results[title] = repeated(partial(run_job, row, mpi, arguments), arguments.rounds)
+            speeds = {name: PART * row.ranks / middle["seconds"] for name, middle in medians(results[title]).items()}
+            ratios = [f"{speeds[name] / speeds['DDP']:.2f}" for name in arguments.programs]
+            lines.append([title, f"{speeds['DDP']:.0f}", *ratios])
+    print(table(["ranks", "DDP, samples/s", *arguments.programs], lines))
     if arguments.out:
         arguments.out.write_text(json.dumps(results, indent=1))
 
