@@ -6,6 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import h5py
+
+from nnlo.data.hdf5.files import find_member
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.options import split_words
@@ -84,9 +87,9 @@ class SampleKeys:
             x = self.take_features(batch)
         elif isinstance(batch, Mapping):
             x = {key: batch[key] for key in batch if key not in self.labels}
-        usual = [key for key in LABEL_NAMES if key not in self.features and get_entry(batch, key) is not None]
+        usual = [key for key in LABEL_NAMES if key not in self.features and _find_entry(batch, key) is not None]
         names = self.labels or usual[:1]
-        if not names or not (self.needs_labels or all(get_entry(batch, key) is not None for key in names)):
+        if not names or not (self.needs_labels or all(_find_entry(batch, key) is not None for key in names)):
             return x
         return x, _take_labels(batch, names)
 
@@ -96,6 +99,10 @@ class SampleKeys:
         if self.labels:
             y = _take_labels(y if _has_names(y) else x, self.labels)
         return self.take_features(x) if self.features else x, y
+
+
+def _find_entry(container: Any, name: str) -> Any:
+    return find_member(container, name) if isinstance(container, h5py.Group) else get_entry(container, name)
 
 
 def _has_names(part: Any) -> bool:
@@ -110,7 +117,7 @@ def _take_labels(container: Any, names: Sequence[str]) -> Any:
 
 
 def _take(container: Any, names: Sequence[str], flag: str) -> list[Any]:
-    entries = [get_entry(container, name) for name in names]
+    entries = [_find_entry(container, name) for name in names]
     for name, entry in zip(names, entries, strict=True):
         if entry is None:
             keys = container.keys() if hasattr(container, "keys") else getattr(container, "_fields", ())

@@ -183,7 +183,7 @@ def _read_stored(dataset: h5py.Dataset, grid: Grid, dtype: np.dtype[Any]) -> NDA
     if has_short_rows and tuple(map(len, grid[1:])) != dataset.shape[1:]:
         whole_row = [np.arange(length) for length in dataset.shape[1:]]
         pieces = np.array_split(grid[0], -(-len(grid[0]) // _SHORT_ROWS_AT_ONCE))
-        columns = (slice(None), *np.ix_(*grid[1:]))
+        columns: tuple[Any, ...] = (slice(None), *np.ix_(*grid[1:]))
         return np.concatenate([_read_stored(dataset, [rows, *whole_row], dtype)[columns] for rows in pieces])
     hyperslabs = list(map(_list_hyperslabs, grid))
     if math.prod(map(len, hyperslabs)) > _MOST_RUNS:

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, Dataset
 
 import nnlo
 from nnlo import io_errors
+from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.h5 import H5Data
 from nnlo.data.lists import read_list
 from nnlo.data.sources import as_data
@@ -119,6 +120,13 @@ def test_a_column_that_cannot_be_read_is_not_missing(monkeypatch):
     monkeypatch.setattr(h5py.h5o, "open", mock.Mock(side_effect=error))
     with pytest.raises(FileSystemError):
         H5Data(4, feature_columns="labels", label_columns="labels").inspect_file("samples")
+
+
+def test_labels_of_an_open_file_that_cannot_be_read_are_not_missing(monkeypatch):
+    error = KeyError("Unable to synchronously open object (file read failed: errno = 5, error message = ...)")
+    with h5py.File("samples") as file, pytest.raises(OSError, match="Input/output error"):
+        monkeypatch.setattr(h5py.h5o, "open", mock.Mock(side_effect=[file["features"].id, error]))
+        SampleKeys(features=("features",)).select(file)
 
 
 class Flaky(Dataset):
