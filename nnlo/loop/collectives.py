@@ -103,7 +103,7 @@ class Collectives:
         """The workers have joined the results of the pass that they are reading, or have read last."""
         self.state.iterators.unjoined = None
         if iterator := self.fetcher.find_reading():
-            iterator.depth_at_join = iterator.prefetch_depth
+            iterator.note_join()
 
     def tell_servers(self, call: str, value: Tree = None) -> Tree:
         """Before the training, pass a call from the first worker's script to the servers'; returns its value there."""
@@ -136,17 +136,19 @@ class Collectives:
         worker = self.driver.worker
         samples = count_rows(batch)
         if torch.is_grad_enabled():
-            splitter.drawn_size = max(splitter.drawn_size, splitter.ready_size or samples)
-            metadata = splitter.describe_part(samples, splitter.drawn_size, worker)
+            full = splitter.choose_full_size(samples, iterators.drawn_size, worker.world_size)
+            iterators.drawn_size = max(iterators.drawn_size, samples)
+            metadata = splitter.describe_part(samples, full, worker)
             assert metadata.rows is not None
             self.progress.warnings.check_part(metadata.share, splitter.schedule.current)
             part = take_part(batch, metadata.rows, samples)
             iterators.drawn.is_advanced = True
             iterators.append(iterators.drawn, part, metadata)
+            self.progress.warnings.check_drawn_size()
         else:
             full = max(samples, worker.world_size)
             part = take_part(batch, splitter.cut(samples, full, worker)[worker.rank], samples)
-            queue = BatchQueue() if splitter.drawn_size else iterators.drawn  # a script may draw all batches this way
+            queue = BatchQueue() if iterators.drawn_size else iterators.drawn  # a script may draw all batches this way
             queue.take(iterators.append(queue, part, splitter.describe_part(samples, full, worker)))
             self._split_evaluation = self._moment
         return part
@@ -222,7 +224,7 @@ class Collectives:
             iterator = None if is_validation else self.fetcher.find_training()
         weight = 1
         if iterator is not None:
-            iterator.depth_at_join = iterator.prefetch_depth
+            iterator.note_join()
             weight = iterator.current.samples
         elif is_validation and state.iterators.unjoined is not None:
             weight = state.iterators.unjoined.queue.samples

@@ -144,6 +144,7 @@ class CountedLoop(EpochPolicy):
     def _begin_phase(self) -> None:
         progress = self._progress
         state = self._state
+        state.values.note(f"phase {progress.phases}")
         if self._handover.stage is Stage.SETUP:
             state.start = self._start
         if self._handover.stage is Stage.SETUP and self._count:

@@ -47,7 +47,7 @@ def build_loop_manager(
     stepping.begin_training()
     objects.begin_training()
     if options.get("checkpoint"):
-        state.save_values()
+        state.values.begin_training()
         with user_code("checkpoint: state_dict() of a prepared object"):
             SerializedTree(split_shards(objects.state_dict(), {}))
     data = None

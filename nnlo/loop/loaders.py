@@ -25,6 +25,7 @@ from nnlo.loop.data.orders import find_rows
 from nnlo.loop.data.reading import BatchMetadata, is_plain
 from nnlo.loop.data.shards import RoundRobinShard
 from nnlo.loop.data.source import FIRST, LoaderSource, ShardingOptions
+from nnlo.loop.diagnostics.comparison import OWN_SHUFFLE
 from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import name_loader
@@ -180,7 +181,7 @@ class Fetcher:
         """The samples in the current batch of a loader, or of any loader."""
         for iterator in (self.find_reading(), self.find_training(), *reversed(self._open if source else ())):
             if iterator and source in (None, iterator.source):
-                return iterator.current.samples
+                return iterator.ask_current().samples
         if source is not None:
             return source.last_batch.samples if source.last_batch else 0
         repeated = self._iterators.repeated
@@ -232,6 +233,8 @@ class Fetcher:
         if progress.policy.epoch is not None:
             iterator.earlier_reads = 0 if iterator.epoch is None else self._iterators.reads[source.key] - partners
             self._iterators.reads[source.key] += 1
+            if not (progress.micro_steps or iterator.is_threaded):
+                self._state.values.note("epoch")
         if saved := self._find_saved(iterator, partners):
             self._resume(iterator, saved)
             return
@@ -260,7 +263,7 @@ class Fetcher:
         if source.trains and self._rendezvous.is_lockstep:
             iterator.shard.cut_last_step(source.least_part)
             # A prefetcher may come to the last step before the first backward pass.
-            if iterator.use is Use.RESUMING or source.prefetch_depth or iterator.is_threaded:
+            if iterator.use is Use.RESUMING or source.prefetch_depth or iterator.is_threaded or iterator.is_grouped:
                 iterator.pad_every_step()
 
     def _find_saved(self, iterator: LoaderIterator, partners: int) -> Tree | None:
@@ -344,6 +347,7 @@ class Fetcher:
                     self._warnings.check_part(metadata.share, self.splitter.schedule.current)
                 batch = batch if self._driver.device.type == "cpu" else to_device(batch, self._driver.device)
                 iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
+                iterator.source.groups.fetches += not iterator.evaluates
                 if iterator.use is Use.READING and iterator.shard.ends_within(iterator.queue.fetched):
                     iterator.source.count_whole_pass(iterator.seeds)
                 return [batch]
@@ -363,8 +367,10 @@ class Fetcher:
                 engine.restart_timer()
         is_next_pass = not queue.fetched and iterators.lead is None and handover.micro_step is None
         is_next = self._has_trained and (iterator.is_trained or is_next_pass)
-        skips = iterator is iterators.lead and queue.is_advanced and len(queue.waiting) > iterator.prefetch_depth
-        if not (is_next or skips):
+        skipped = iterators.end_group(iterator)
+        may_skip = iterator is iterators.lead and queue.is_advanced and not iterator.is_grouped
+        skips = may_skip and len(queue.waiting) > iterator.prefetch_depth
+        if not (is_next or skips or skipped):
             return
         self._has_trained = False
         self._state.count_step()
@@ -377,10 +383,12 @@ class Fetcher:
             if iterator.prefetch_depth:
                 self._warnings.check_guess(iterator)
             queue.take(iterator.current)
+            skipped.append(queue.taken)
+        for batch in skipped:
             if handover.stage is Stage.TRAINING and not progress.is_halted:
-                handover.micro_step = MicroStep(queue.taken.samples)
+                handover.micro_step = MicroStep(batch.samples)
                 self._rendezvous.end_micro_step()
-        elif iterator in progress.inner_loop and has_more:
+        if is_next and not skips and iterator in progress.inner_loop and has_more:
             progress.pause_if_wanted()
         if iterator.epoch not in (None, self._state.data_epoch):
             iterator.source.spans_epochs = True
@@ -404,9 +412,11 @@ class Fetcher:
         source = iterator.source
         queue = iterator.queue
         source.count_whole_pass(iterator.seeds)
-        if not (iterator.is_threaded and source.trains):
+        ends_group = iterator.is_grouped and iterator.use is not Use.READING
+        if not (ends_group or (iterator.is_threaded and source.trains)):
             queue.keep_last(iterator.known_depth or 0)
-        if iterator.use is Use.RESUMING and not queue.samples:
+        goes_on = self._progress.policy.counts_steps and torch.is_grad_enabled()  # a step may reach into the next pass
+        if iterator.use is Use.RESUMING and (goes_on or not (queue.samples or queue.waiting)):
             self._iterators.begin_training(iterator)
             self._progress.inner_loop.append(iterator)
             for other in (*self._open, *self._unbegun):  # zip() drops these, and their positions with them
@@ -419,7 +429,7 @@ class Fetcher:
             source.set_epoch(source.passes)
         elif not (iterator.is_trained or queue.waiting) and iterator.shard.worker.world_size > 1:
             self._warnings.has_read = True
-            if iterator.depth_at_join is None and not count_group_ranks():
+            if not (iterator.is_joined or count_group_ranks()):
                 self._iterators.unjoined = iterator
         iterator.note_caches()
         iterator.state = IteratorState.EXHAUSTED
@@ -455,7 +465,7 @@ class Fetcher:
             if not (iterator.is_trained or self._progress.is_halted):
                 answers = self._rendezvous.exchange("begins a pass", iterator.shard.describe_order(), iterator)
                 if not np.allclose([answer.value for answer in answers], answers[0].value, rtol=1e-4):
-                    refuse(OWN_SHARDS, fault="a prepared loader yields other batches on each worker")
+                    refuse(OWN_SHARDS, fault=f"a prepared loader yields other batches on each worker ({OWN_SHUFFLE})")
 
     def _begin_training(self, iterator: LoaderIterator, is_alone: bool) -> None:
         source = iterator.source

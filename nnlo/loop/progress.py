@@ -213,7 +213,10 @@ class Progress:
         if handover.checkpoint is not CheckpointStatus.WANTED or self.is_halted or handover.micro_step is not None:
             return
         self._deferred_batches += 1
-        if self.state.has_pending_gradients and self._deferred_batches <= _MOST_DEFERRED_BATCHES:
+        is_position_known = all(iterator.is_position_known for iterator in self.state.iterators.of_last_loss)
+        if (
+            self.state.has_pending_gradients or not is_position_known
+        ) and self._deferred_batches <= _MOST_DEFERRED_BATCHES:
             return
         if not self.driver.engine.update.count:
             self._deferred_batches = 0
@@ -233,7 +236,9 @@ class Progress:
 
     def await_end_of_pass(self, lead: LoaderIterator) -> bool:
         """Wait until all workers' updates have arrived; see `EpochPolicy.end_pass`."""
-        answers = self.rendezvous.meet(END_PASS, lead.is_open, lead.is_open and lead in self.inner_loop)
+        may_hold_batches = lead.source.groups.fetches > 0  # on which it has yet to train
+        is_resumable = lead.is_open and lead in self.inner_loop and not may_hold_batches
+        answers = self.rendezvous.meet(END_PASS, lead.is_open, is_resumable)
         if answers and all(answer.call == END_PASS and answer.value for answer in answers) and self._take_over(lead):
             return True
         self.state.iterators.lead = None

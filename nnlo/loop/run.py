@@ -223,14 +223,15 @@ class Run:
 
     @property
     def state(self) -> dict[str, Any]:
-        """A dict of numbers, text, tensors, lists and dicts that checkpoints keep for each worker.
+        """A dict of numbers, text, tensors, NumPy's arrays, lists and dicts that checkpoints keep for each worker.
 
-        Set the first values before the loop: a resumed run replaces them when `epochs` or `steps` begins.
+        Set the first values before the loop: a resumed run restores them when `epochs` or `steps` begins. It fills
+        tensors, arrays, lists and dicts in place, and removes the keys that the stopped run had removed.
 
         Example:
             >>> run.state["best_loss"] = math.inf
         """
-        return self._state.values
+        return self._state.values.entries
 
     @property
     def worker(self) -> int:
@@ -269,7 +270,7 @@ class Run:
         """
         if iterator := self._fetcher.find_training() or self._fetcher.find_reading():
             self._progress.warnings.check_guess(iterator)
-            return iterator.current.index
+            return iterator.ask_current().index
         return self._progress.micro_steps - (self._driver.handover.micro_step is not None)
 
     @name_keywords_in_errors(training_options)

@@ -5,17 +5,13 @@ from __future__ import annotations
 import copy
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any
-
-import numpy as np
 
 from nnlo.loop.data.contents import Contents
 from nnlo.loop.data.iterators import Iterators
 from nnlo.loop.logs import VALIDATION_PREFIX, Means
 from nnlo.loop.objects import LoopObjects
-from nnlo.model import user_code
-from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
-from nnlo.tensors.structure import map_leaves
+from nnlo.loop.values import ScriptValues
+from nnlo.storage.checkpoint.serialize import Tree
 
 _POSITION = ("step", "phase", "first_epoch", "first_step", "is_within_epoch", "start", "backward_passes")
 
@@ -55,7 +51,7 @@ class LoopState:
 
     objects: LoopObjects = field(default_factory=LoopObjects)
     iterators: Iterators = field(default_factory=Iterators)
-    values: dict[str, Any] = field(default_factory=dict)
+    values: ScriptValues = field(default_factory=ScriptValues)
     contents: Contents = field(default_factory=dict)
     logs: Means = field(default_factory=Means)
     recent_logs: Means = field(default_factory=Means)
@@ -97,18 +93,11 @@ class LoopState:
         self.first_epoch = self.epoch
         self.first_step = self.step
 
-    def save_values(self) -> Tree:
-        """`values` with plain numbers for those of numpy. Raises OptionsError if a checkpoint cannot hold them."""
-        values = map_leaves(self.values, lambda value: isinstance(value, np.generic), lambda value: value.item())
-        with user_code("run.state"):
-            SerializedTree(values)
-        return values
-
     def state_dict(self) -> Tree:
         """The keys are part of the file format."""
         state = {
             "objects": self.objects.state_dict(),
-            "values": self.save_values(),
+            **self.values.state_dict(),
             "contents": self.contents,
             "logs": self.logs.read(),
             "recent_logs": self.recent_logs.read(),
@@ -123,7 +112,7 @@ class LoopState:
     def load_state_dict(self, state: Tree) -> None:
         """Load all but the iterators. Raises OptionsError if the state is that of other objects."""
         self.objects.load_state_dict(state["objects"])
-        _update_in_place(self.values, copy.deepcopy(state.get("values", {})))
+        self.values.load_state_dict(state)
         self.iterators.load_draws(state["position"])
         self.logs = Means(copy.deepcopy(state["logs"]))
         self.recent_logs = Means(copy.deepcopy(state.get("recent_logs", {})))
@@ -133,15 +122,3 @@ class LoopState:
         self.gradients = Gradients.REDUCED if "gradients" in state else Gradients.CLEAN
         for parameter, gradient in zip(self.objects.module.parameters(), state.get("gradients", ()), strict=False):
             parameter.grad = None if gradient is None else gradient.to(parameter.device, copy=True)
-
-
-def _update_in_place(values: dict[Any, Any], saved: dict[Any, Any]) -> None:
-    """Lists and dicts stay the objects that they are, since the script may have variables for them."""
-    for name, value in saved.items():
-        own = values.get(name)
-        if isinstance(own, dict) and isinstance(value, dict):
-            _update_in_place(own, value)
-        elif isinstance(own, list) and isinstance(value, list):
-            own[:] = value
-        else:
-            values[name] = value

@@ -190,9 +190,16 @@ def _list_first_rows(data: DatasetData, index: SampleIndex) -> Any:
     return rows_of([span[1:] for span in index.parts(0, min(data.batch_size, index.samples))])
 
 
+def read_batches(data: Data) -> Iterator[ProbeBatch]:
+    """The batches of a user's generator that are not empty."""
+    for x, y in data.checked_batches():
+        if count_batch(x, y):
+            yield _make_probe(data, x, y)
+
+
 def read_first_batch(data: Data) -> ProbeBatch | None:
     """The first batch of a user's generator that is not empty; None if there is none."""
-    return next((_make_probe(data, x, y) for x, y in data.checked_batches() if count_batch(x, y)), None)
+    return next(read_batches(data), None)
 
 
 def _make_probe(data: Data, x: Any, y: Any, samples: int | None = None) -> ProbeBatch:

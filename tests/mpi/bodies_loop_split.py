@@ -1,6 +1,7 @@
 """Bodies for test_habits.py: own loops with split batches on up to five ranks, against the unchanged script."""
 
 import itertools
+import random
 import signal
 
 import pytest
@@ -11,6 +12,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from nnlo.errors import OptionsError
 from tests.support import loops, sharded
+from tests.support.groups import train_on_groups
 from tests.support.habits.cases import covering_seeds, draw_case
 from tests.support.habits.checks import judge
 from tests.support.loops import Alone, assert_close, batches, network, running, take_step, train
@@ -37,6 +39,8 @@ LOADERS = {
     "lists of keys": lambda: batches(None, sampler=BatchSampler(range(45), 11, False)),
     "ready batches": lambda: DataLoader(list(batches(11)), None),
     "stream of batches": lambda: DataLoader(Stream(list(batches(11))), None),
+    "short batch first": lambda: DataLoader(Stream(list(batches(11))[::-1]), None),
+    "stream of a short batch": lambda: DataLoader(Stream(loops.dataset(3)), 11),
     "single batch": lambda: batches(11, 3),
 }
 
@@ -102,6 +106,73 @@ def body_slices_of_a_tensor_with_a_short_last_batch(comm):
         with torch.no_grad():
             assert comm.allreduce(run.split([7, 8, 9 + run.worker])) == [7, 8, 9]
     assert_close(model.state_dict(), train(Alone(), network(), batches(14), epochs=1))
+
+
+@pytest.mark.parametrize("short", [2, 7])
+def body_a_short_batch_may_be_drawn_first(comm, short):
+    data = [loops.dataset()[rows] for rows in (slice(short), slice(10, 30))]
+    with running(comm, split_batches=True) as run:
+        model = network()
+        model, optimizer = run.prepare(model, loops.momentum_sgd(model))
+        for batch in map(run.split, data):
+            assert len(batch[0]) > 1
+            take_step(run, model, optimizer, batch)
+    assert_close(model.state_dict(), train(Alone(), network(), data, epochs=1))
+
+
+def body_drawn_batches_that_stay_too_small_are_named(comm):
+    with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+        for _ in range(16):
+            run.split([0, 1])
+    assert any("too small for 5 workers" in text for text in texts) == (comm.rank == 0)
+
+
+class RotatingStream(Stream):
+    def __iter__(self):
+        yield from self.items
+        self.items.insert(0, self.items.pop())
+
+
+def body_a_later_pass_may_begin_with_a_short_batch(comm):
+    def script(run):
+        return train(run, network(), DataLoader(RotatingStream(list(batches(14))), None))
+
+    with running(comm, split_batches=True, batch=14) as run:
+        assert_close(script(run), script(Alone()))
+
+
+def body_a_shuffle_with_global_random_numbers_is_explained(comm):
+    stream = Stream(list(loops.dataset()))
+    advice = r"each worker other global random numbers.*random\.Random\(epoch\)"
+    with running(comm, split_batches=True) as run, pytest.raises(OptionsError, match=advice):
+        train(run, network(), DataLoader(stream, 45), each_step=lambda _: random.shuffle(stream.items))
+
+
+def body_groups_of_unequal_parts_resume(comm):
+    loader = batches(11, 9 * 11 + 3)
+    with shared_folder(comm) as folder:
+        for stop in (0, None):
+            with running(comm, split_batches=True, checkpoint=folder, restore="auto") as run:
+                state = train_on_groups(run, loader, 3, stop=stop)
+    assert_close(state, train_on_groups(Alone(), loader, 3))
+
+
+@pytest.mark.parametrize("case", ["has a different state", "part of a total", "constant"])
+def body_the_state_of_a_dropped_worker_is_named(comm, case):
+    increment = {"has a different state": int(comm.rank == 2), "part of a total": 1, "constant": 0}[case]
+
+    def script(ranks, epochs):
+        with running(ranks, split_batches=True, checkpoint=folder, restore="auto") as run:
+            total = run.state["total"] = torch.zeros(())
+            train(run, network(), batches(45), epochs=epochs, each_step=lambda _: total.add_(increment))
+
+    alone = comm.Split(comm.rank)
+    with shared_folder(comm) as folder, loops.warnings_of_nnlo() as texts:
+        script(comm, 1)
+        if comm.rank == 0:
+            script(alone, 2)
+        loops.rest_until_all_come(comm)
+    assert [case in text for text in texts if "run.state" in text] == [True] * (comm.rank == 0 and case != "constant")
 
 
 REFUSED = {

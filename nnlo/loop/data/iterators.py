@@ -17,6 +17,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from nnlo.errors import OptionsError
 from nnlo.loop.data.contents import Contents, describe_contents, find_differences
+from nnlo.loop.data.groups import Grouping
 from nnlo.loop.data.queue import ANY_DEPTH, BatchQueue, FetchedBatch
 from nnlo.loop.data.reading import BatchMetadata
 from nnlo.loop.data.shards import Shard
@@ -62,7 +63,8 @@ class LoaderIterator:
         is_threaded: Whether another thread than the script's fetches.
         evaluates: Whether the pass has begun without gradients, or on a loader that is not known to be trained on.
         earlier_reads: The passes over the same loader that have begun before this pass in its epoch.
-        depth_at_join: The prefetch depth when the script first joined or logged a result; None before that.
+        settled_depth: The prefetch depth when the script first asked about a batch; None before that.
+        is_joined: Whether the script has joined or logged a result within the pass.
         stepped: The shard's position after the batches of the last optimizer step.
         contents: The dataset when training on the pass began, to compare with other workers and a resumed run.
     """
@@ -78,7 +80,8 @@ class LoaderIterator:
     is_threaded: bool = False
     evaluates: bool = False
     earlier_reads: int = 0
-    depth_at_join: int | None = None
+    settled_depth: int | None = None
+    is_joined: bool = False
     stepped: int = 0
     contents: Contents = field(default_factory=dict)
 
@@ -100,8 +103,25 @@ class LoaderIterator:
         return self.is_open or (self.is_exhausted and bool(self.queue.waiting))
 
     @property
+    def is_grouped(self) -> bool:
+        """Whether the script fetches several batches, and trains on all of them before it fetches more."""
+        return self.source.groups.are_found and not (self.evaluates or self.is_threaded)
+
+    @property
+    def has_group_losses(self) -> bool:
+        """Whether a loss belongs to all batches that wait."""
+        return self.is_grouped and self.source.groups.kind is Grouping.LOSS_PER_GROUP
+
+    @property
+    def is_position_known(self) -> bool:
+        """False while the first batches may be a group, or fetched ahead."""
+        return not (self.is_active and self.source.groups.kind is Grouping.UNKNOWN)
+
+    @property
     def known_depth(self) -> int | None:
-        return self.depth_at_join if self.source.prefetch_depth is None else self.source.prefetch_depth
+        if self.source.prefetch_depth is None or (self.evaluates and self.source.groups.are_found):
+            return self.settled_depth
+        return self.source.prefetch_depth
 
     @property
     def prefetch_depth(self) -> int:
@@ -112,7 +132,28 @@ class LoaderIterator:
     @property
     def current(self) -> FetchedBatch:
         """The batch that the script works on."""
-        return self.queue.find_current(ANY_DEPTH if self.is_exhausted or self.is_threaded else self.prefetch_depth)
+        is_oldest = self.is_exhausted or self.is_threaded or self.is_grouped
+        return self.queue.find_current(ANY_DEPTH if is_oldest else self.prefetch_depth)
+
+    def ask_current(self) -> FetchedBatch:
+        """The script asks about its current batch, which settles the prefetch depth of the pass."""
+        self.settled_depth = self.prefetch_depth
+        return self.current
+
+    def note_join(self) -> None:
+        """The script joins or logs a result of its current batch."""
+        self.is_joined = True
+        self.ask_current()
+
+    def review_groups(self) -> None:
+        """Before a loss: a single fetch within a pass shows a prefetcher, whose skipped batch looked like a group."""
+        groups = self.source.groups
+        is_within_pass = self.is_trained and self.is_open and self.shard.position != self.shard.steps
+        if self.is_threaded:
+            groups.kind = Grouping.NONE
+        elif self.is_grouped and groups.fetches == 1 and is_within_pass:
+            groups.kind = Grouping.NONE
+            self.queue.put_back(self.prefetch_depth)
 
     def pad_every_step(self) -> None:
         """The workers make a collective call for each batch, so every worker needs a batch in every step."""
@@ -169,6 +210,13 @@ class LossBatches(NamedTuple):
     is_summed: bool = False
 
 
+def _count_samples(iterator: LoaderIterator, new: dict[LoaderIterator, FetchedBatch]) -> int:
+    """The samples that a loss takes from the loader of an iterator. A group may reach into the next pass."""
+    if not iterator.has_group_losses:
+        return new[iterator].samples
+    return sum(batch.samples for other in new if other.source is iterator.source for batch in other.queue.waiting)
+
+
 class Iterators:
     """The prepared loaders and their iterators.
 
@@ -181,6 +229,7 @@ class Iterators:
         unjoined: The last iterator that was only read, to its end, as long as its results have not been joined.
         of_last_loss: The iterators of the last backward pass.
         drawn: The parts that `Run.split` has returned for training.
+        drawn_size: The largest batch that `Run.split` has got for training.
         reads: How many passes over each loader have begun in this epoch.
         resumed: For each loader, the saved positions from which passes go on.
     """
@@ -194,6 +243,7 @@ class Iterators:
         self.unjoined: LoaderIterator | None = None
         self.of_last_loss: list[LoaderIterator] = []
         self.drawn = BatchQueue()
+        self.drawn_size = 0
         self.reads: Counter[str] = Counter()
         self.resumed: dict[str, list[Tree]] = {}
         self._latest_trained: LoaderIterator | None = None
@@ -201,6 +251,7 @@ class Iterators:
         self._advanced: dict[LoaderIterator, None] = {}  # since the last backward pass, by their last fetches
         self._batches = WeakIdKeyDictionary()  # by each of their tensors
         self._saved_sources: dict[str, list[Any]] = {}
+        self._saved_groups: dict[str, str] = {}
         self._saved_draws: dict[str, Tree] | None = {}
 
     def add_source(self, source: LoaderSource) -> None:
@@ -208,6 +259,7 @@ class Iterators:
         source.load_draws(self._saved_draws)
         if saved := self._saved_sources.pop(source.key, None):
             source.passes, source.trains, source.prefetch_depth, source.spans_epochs = saved
+            source.groups.kind = Grouping(self._saved_groups.pop(source.key, Grouping.UNKNOWN))
 
     def end_processes(self) -> None:
         for source in self.sources.values():
@@ -238,6 +290,21 @@ class Iterators:
             self._batches[array] = entry
         return entry
 
+    def end_group(self, iterator: LoaderIterator) -> list[FetchedBatch]:
+        """Before a fetch, remove the batches of the last group that no loss has taken; returns those to count."""
+        groups = iterator.source.groups
+        if groups.kind is Grouping.NONE or iterator.evaluates:
+            return []
+        queues = [other.queue for other in self.trained if other.source is iterator.source and other.is_active]
+        left = []
+        if groups.are_found and not groups.fetches:
+            left = [batch for queue in queues for batch in queue.waiting]
+        elif groups.kind is Grouping.UNKNOWN and groups.fetches and groups.first and groups.first[0].queue in queues:
+            left = groups.decide()
+        for batch in left:
+            batch.queue.take(batch)
+        return left if self.lead and self.lead.source is iterator.source else []
+
     def forget_reading(self, keeps_training_loaders: bool = True) -> None:
         """A new micro-step begins, to which batches that were only read before it do not belong."""
         for iterator in list(self._advanced):
@@ -259,11 +326,12 @@ class Iterators:
         """The iterators that have a new batch for the next backward pass, those of training loaders first."""
         found = []
         for iterator in self.trained:
-            if iterator.is_active and iterator.queue.waiting and (iterator.queue.is_advanced or iterator.is_threaded):
+            takes_next = iterator.queue.is_advanced or iterator.is_threaded or iterator.is_grouped
+            if iterator.is_active and iterator.queue.waiting and takes_next:
                 found.append(iterator)
         for iterator in reversed(list(self._advanced)):
             numbers = [other.seeds.number for other in found if other.source is iterator.source]
-            is_replaced = any(number <= iterator.seeds.number for number in numbers)
+            is_replaced = any(number <= iterator.seeds.number for number in numbers) and not iterator.has_group_losses
             if iterator.is_active and iterator.queue.waiting and not (iterator.is_trained or is_replaced):
                 found.append(iterator)
         if len(found) > 1:
@@ -273,16 +341,17 @@ class Iterators:
 
     def select(self, batch: Any, samples: float | None) -> LossBatches:
         """The batches of a backward pass, given these arguments of `Run.backward`. `take` has to follow."""
+        named = None if batch is None else self._identify(batch)
         new = {}
         for iterator in self.list_advanced():
+            iterator.review_groups()
             iterator.queue.is_advanced = True
-            new[iterator] = iterator.current
-        named = None if batch is None else self._identify(batch)
+            new[iterator] = iterator.queue.waiting[-1] if iterator.has_group_losses else iterator.current
         if named:
             new = self._put_first(named, new)
         if new or not any(iterator.is_open or iterator is self.draining for iterator in self.of_last_loss):
             self.of_last_loss = list(new)
-            self._sizes = [entry.samples for entry in new.values()]
+            self._sizes = [_count_samples(iterator, new) for iterator in new]
         ended = self._list_ended(next(iter(new), None))
         for left in ended:
             if left.queue.fetched == 1 and (self._sizes or left.source.trains):
@@ -325,6 +394,7 @@ class Iterators:
         if iterator is None or iterator.state is IteratorState.CLOSED:
             return new
         source = iterator.source
+        source.groups.kind = Grouping.NONE
         if iterator.is_open and not iterator.is_threaded:
             source.prefetch_depth = max(source.prefetch_depth or 0, iterator.queue.fetched - 1 - named.index)
         source.prefetch_depth = source.prefetch_depth or 0
@@ -343,12 +413,16 @@ class Iterators:
         self._saved_draws = self._saved_draws and {}  # loaders that are prepared from now on are new
         for iterator in batches.ended:
             iterator.source.count_training(iterator.seeds)
+        for iterator in self.of_last_loss:
+            iterator.source.groups.note_loss(batches.new.get(iterator, iterator.queue.taken))
         for iterator, batch in batches.new.items():
             iterator.queue.take(batch)
             if not iterator.is_trained:
                 self.begin_training(iterator, list(batches.new))
-        for iterator in list(self._advanced):
-            if not (iterator.is_threaded and iterator.is_active) or iterator.is_trained:
+        continued = [other.source for other in batches.new if other.is_grouped and other.is_exhausted]
+        for iterator in list(self._advanced):  # a group may go on in the next pass
+            awaits_loss = iterator.is_active and (iterator.is_threaded or iterator.source in continued)
+            if iterator.is_trained or not awaits_loss:
                 self._advanced.pop(iterator, None)
         if first := next(iter(batches.new), None):
             self.lead = self.lead or first
@@ -397,13 +471,21 @@ class Iterators:
     def state_dict(self) -> Tree:
         """The keys are part of the file format. Without "draws", orders follow the run's seed and no generator."""
         sources = dict(self._saved_sources)
+        groups = dict(self._saved_groups)
         for key, source in self.sources.items():
             if source.passes:
                 sources[key] = [source.passes, source.trains, source.prefetch_depth, source.spans_epochs]
+                groups[key] = source.groups.kind.value
         passes = [iterator.state_dict() for iterator in self.trained if iterator.is_active]
         passes += [saved["own"] or saved["all"][0] for states in self.resumed.values() for saved in states]
         draws = self.save_draws()
-        return {"loaders": sources, "passes": passes, "draws": None if self._saved_draws is None else draws}
+        return {
+            "loaders": sources,
+            "groups": groups,
+            "passes": passes,
+            "draws": None if self._saved_draws is None else draws,
+            "drawn_size": self.drawn_size,
+        }
 
     def save_draws(self) -> dict[str, Tree]:
         return {key: source.save_draws() for key, source in self.sources.items()}
@@ -423,6 +505,8 @@ class Iterators:
     def load_state_dict(self, state: Tree, all_passes: Sequence[Tree], is_own: bool) -> None:
         """Go on from `state`, which `is_own` if the workers are the same; `all_passes` are those of all workers."""
         self._saved_sources = dict(state["loaders"])
+        self._saved_groups = dict(state.get("groups", {}))
+        self.drawn_size = state.get("drawn_size", 0)
         for source in list(self.sources.values()):
             self.add_source(source)
         for saved in state["passes"]:

@@ -5,6 +5,8 @@
    and drops all older batches. Further backward passes belong to the same batch, until the next fetch.
 3. A second fetch without a `run.backward` in between skips that batch.
 4. Once the pass has ended, each step takes the oldest batch that is left.
+5. In a loop that fetches groups of batches (`nnlo.loop.data.groups`), a `run.backward` takes the oldest batch or the
+   whole group, and only the first fetch of the next group skips batches.
 
 `run.prepare(loader, ahead=)` states the prefetch depth, and `run.backward(loss, batch=)` the batch itself.
 """
@@ -21,7 +23,7 @@ import torch
 #: A prefetch depth that is larger than any prefetcher's, so that the oldest batch is the current batch.
 ANY_DEPTH = 1024
 #: `guess_prefetch_depth` looks at so many of the first batches of a pass.
-_WATCHED_BATCHES = 8
+WATCHED_BATCHES = 8
 
 
 @dataclass(eq=False, slots=True)
@@ -66,11 +68,12 @@ class BatchQueue:
         self.largest = 0
         self.shares: set[float] = set()
         self.is_advanced = True
+        self._removed: deque[FetchedBatch] = deque(maxlen=WATCHED_BATCHES)
 
     def append(self, batch: Any, arrays: list[Any], samples: int, share: float) -> FetchedBatch:
         """Add a batch that the script is about to get; `arrays` are the tensors in it."""
         entry = FetchedBatch(self, self.fetched, samples, share, id(batch))
-        if not self.taken.identity and len(self.waiting) < _WATCHED_BATCHES:
+        if not self.taken.identity and len(self.waiting) < WATCHED_BATCHES:
             tensors = [array for array in arrays if getattr(array, "layout", None) is torch.strided]
             entry.storages = [weakref.ref(tensor.untyped_storage()) for tensor in tensors]
         self.waiting.append(entry)
@@ -89,9 +92,14 @@ class BatchQueue:
     def take(self, batch: FetchedBatch) -> None:
         """Remove a batch that the script has trained on or skipped, and all older batches."""
         while self.waiting and self.waiting[0].index <= batch.index:
-            self.waiting.popleft()
+            self._removed.append(self.waiting.popleft())
         self.taken = batch
         self.is_advanced = False
+
+    def put_back(self, count: int) -> None:
+        """Let the last `count` batches that `take` has removed wait again."""
+        for _ in range(min(count, len(self._removed))):
+            self.waiting.appendleft(self._removed.pop())
 
     def renumber(self, offset: int) -> None:
         """The pass has moved by so many batches, after a resume or the loss of a worker."""
@@ -105,14 +113,15 @@ class BatchQueue:
             self.waiting.popleft()
 
     def guess_prefetch_depth(self, trains: bool) -> int:
-        """The number of batches that follow the oldest batch that the script still holds.
+        """The number of batches that follow the oldest of the last consecutive batches that the script holds.
 
         A prefetcher and a loop that skips its first batches make the same calls, so no rule can tell them apart.
         """
-        if not 1 < len(self.waiting) <= _WATCHED_BATCHES:
+        if not 1 < len(self.waiting) <= WATCHED_BATCHES:
             return 0
         parts = None if trains else 1  # an evaluation may collect its labels
         held = [any(storage() is not None for storage in batch.storages[:parts]) for batch in list(self.waiting)]
         if any(held):
-            return len(held) - 1 - held.index(True)
+            starts = [index for index, is_held in enumerate(held) if is_held and not (index and held[index - 1])]
+            return len(held) - 1 - starts[-1]
         return len(held) - 1 if trains else 0

@@ -16,12 +16,14 @@ from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import OWN_SHARDS, UNKNOWN_SIZE, refuse
 from nnlo.data.cut import LEAST_PART
 from nnlo.data.datasets.generators import GatherStates, GeneratorPass, SharedGenerator, find_generator
+from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards, set_sampler_epoch
 from nnlo.data.datasets.self_sharding import FirstBatches
 from nnlo.data.datasets.wrappers import set_dataset_epoch
 from nnlo.data.loader import mix_seed
 from nnlo.data.partition import DataSplit
 from nnlo.logs import warn_once
+from nnlo.loop.data.groups import Groups
 from nnlo.loop.data.orders import LoaderOrders, PassOrder, count_graph_batches, find_batch_sampler, find_rows
 from nnlo.loop.data.queue import FetchedBatch
 from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, find_arrays, is_plain
@@ -85,6 +87,7 @@ class LoaderSource:
         key: Names the loader alike on all workers, and in checkpoints.
         trains: Whether the loop trains on the loader; None until that shows.
         prefetch_depth: How many batches the loop fetches before it needs them; None until that shows.
+        groups: Whether the loop fetches its batches in groups.
         options: How the workers share the batches.
         is_like_torchrun: Whether the script may count on the batches that it would get under torchrun.
 
@@ -112,6 +115,8 @@ class LoaderSource:
         self.key = key
         self.trains = trains
         self.prefetch_depth = prefetch_depth
+        self.groups = Groups(has_stated_depth=prefetch_depth is not None)
+        self._layout = BatchLayout()
         self.options = options
         self.passes = 0
         self.is_zipped = False
@@ -326,7 +331,7 @@ class LoaderSource:
         if splitter is None:
             return open_shard(info)
         full = self.batch_size or splitter.ready_size or refuse(UNKNOWN_SIZE)
-        return RowsShard(partial(open_shard, alone), worker, splitter, full)
+        return RowsShard(partial(open_shard, alone), worker, splitter, full, self._layout, is_first=not self.passes)
 
     def _warn_of_collation(self, splitter: Splitter, worker: WorkerRank, may_seed: bool) -> None:
         """The option is not refused, since the script may yet prepare a loader that needs it."""

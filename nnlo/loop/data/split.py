@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -9,7 +10,7 @@ from typing import Any
 
 from nnlo.data.cut import LEAST_PART, Shares, ShareSchedule, choose_least_part, cut_batch
 from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.layout import BatchLayout
+from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
 from nnlo.data.loader import mix_seed
 from nnlo.errors import DataError
 from nnlo.loop.data.orders import PassOrder, count_keys
@@ -31,18 +32,26 @@ class Splitter:
         schedule: The shares of the workers.
         collates_whole: The option `collate_whole`.
         has_collation: Whether code of the user's makes the batches of some prepared loader.
-        drawn_size: The largest batch that `Run.split` has got for training.
     """
 
     ready_size: int | None
     schedule: ShareSchedule
     collates_whole: bool = False
     has_collation: bool = False
-    drawn_size: int = 0
 
     def with_shares(self, shares: Shares) -> Splitter:
         """A splitter that always cuts by these shares."""
         return replace(self, schedule=ShareSchedule(shares))
+
+    def choose_full_size(self, samples: int, largest: int, workers: int) -> int:
+        """The `full` by which to cut a batch of `Run.split`, given the `largest` batch before it.
+
+        A first batch may be short, so it gets parts of one sample only if it has exactly one for each worker.
+        """
+        if self.ready_size:
+            return self.ready_size
+        is_known = largest >= workers or samples == workers
+        return max(samples, largest if is_known else LEAST_PART * workers)
 
     def cut(self, samples: int, full: int, worker: WorkerRank) -> list[slice]:
         """The rows of all workers in a batch, if a full batch has `full` samples. Raises OptionsError for too few."""
@@ -182,24 +191,36 @@ class RowsShard(Shard):
         open_whole: Begins the pass of one process.
         worker: This worker.
         splitter: Cuts the batches.
-        full: The size that the first batch has to have.
+        full: The size of a full batch.
+        layout: What the loader's earlier passes have shown.
+        is_first: Whether the script has not trained on the loader yet, also before a resume.
     """
 
     is_split = True
 
-    def __init__(self, open_whole: Callable[[], Shard], worker: WorkerRank, splitter: Splitter, full: int) -> None:
+    def __init__(
+        self,
+        open_whole: Callable[[], Shard],
+        worker: WorkerRank,
+        splitter: Splitter,
+        full: int,
+        layout: BatchLayout,
+        is_first: bool,
+    ) -> None:
         self.worker = worker
         self._open_whole = open_whole
         self._whole = open_whole()
         self._splitter = splitter
         self._full = full
-        self._layout = BatchLayout()
+        self._layout = layout
+        self._is_first = is_first
+        self._ahead: deque[Any] = deque()
         self._first_batch: list[float] = []
 
     @property
     def steps(self) -> int | None:
         steps = self._whole.steps
-        return None if steps is None else steps + self.position - self._whole.position
+        return None if steps is None else steps + self.position + len(self._ahead) - self._whole.position
 
     @property
     def has_equal_counts(self) -> bool:
@@ -209,18 +230,39 @@ class RowsShard(Shard):
         return self._first_batch
 
     def take(self) -> tuple[Any, BatchMetadata] | None:
-        taken = self._whole.take()
-        if taken is None:
+        if not (self.position or self._layout.lengths):
+            self._learn_layout()
+        if not (self._ahead or self._read_ahead()):
             return None
-        batch = taken[0]
+        batch = self._ahead.popleft()
         if not self.position:
-            self._layout.learn(batch, self._full)
             self._first_batch = fingerprint(batch)
         self.position += 1
         samples = count_rows(batch, self._layout)
         part = self._splitter.describe_part(samples, self._full, self.worker)
         assert part.rows is not None
         return self._layout.take(batch, part.rows, samples), part
+
+    def _read_ahead(self) -> bool:
+        """Read a further batch; returns whether there is one."""
+        taken = self._whole.take()
+        if taken is not None:
+            self._ahead.append(taken[0])
+        return taken is not None
+
+    def _learn_layout(self) -> None:
+        """Read up to the first full batch, since a short batch looks like a batch with time first.
+
+        Raises:
+            OptionsError: If a first pass has none, unless the pass is a single short batch.
+        """
+        while len(self._ahead) < FIRST_BATCHES and self._read_ahead():
+            if fits(self._ahead[-1], self._full):
+                self._layout.learn(self._ahead[-1], self._full)
+                return
+        is_short = len(self._ahead) <= 1 and sum(map(count_rows, self._ahead)) < self._full
+        if self._is_first and not is_short:
+            self._layout.learn(self._ahead[0], self._full)
 
     def take_padding(self) -> tuple[Any, BatchMetadata]:
         raise DataError("split_batches=True: the stream is longer on another worker: let all yield the same batches")
@@ -229,11 +271,12 @@ class RowsShard(Shard):
         self.worker = worker
         state = self.state_dict(steps)
         self._whole.close()
+        self._ahead.clear()
         self._whole = self._open_whole()
         self.load_state_dict([state], state)
 
     def state_dict(self, done: int) -> Tree:
-        whole = self._whole.state_dict(self._whole.position - (self.position - done))
+        whole = self._whole.state_dict(self._whole.position - len(self._ahead) - (self.position - done))
         return {"position": done, "whole": whole, "layout": dict(self._layout.lengths)}
 
     def load_state_dict(self, states: Sequence[Tree], own: Tree | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from nnlo.data.cut import Shares
+from nnlo.data.datasets.layout import FIRST_BATCHES
 from nnlo.logs import LOG
 from nnlo.loop.data.contents import find_differences
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches
@@ -75,8 +76,9 @@ class BatchWarnings:
         if len(iterator.queue.waiting) > 1:
             self._guesses[iterator.source.key] = (
                 f"the loop has fetched {len(iterator.queue.waiting)} batches before its first run.backward(), and nnlo "
-                f"assumes that it fetches ahead by {iterator.prefetch_depth}: name the batch of each loss with "
-                "run.backward(loss, batch=batch), or the depth with run.prepare(loader, ahead=)"
+                f"assumes that it fetches ahead by {iterator.prefetch_depth}, unless it goes on fetching in groups: "
+                "name the batch of each loss with run.backward(loss, batch=batch), or the depth of a prefetcher with "
+                "run.prepare(loader, ahead=)"
             )
 
     def check_guess(self, iterator: LoaderIterator) -> None:
@@ -102,6 +104,16 @@ class BatchWarnings:
                 "the workers' parts of a batch differ in size, so collectives of your own that assume equal parts, "
                 "such as an all_reduce divided by the world size, give wrong results or hang: replace them by "
                 "run.gather(), run.sum() or run.mean()"
+            )
+
+    def check_drawn_size(self) -> None:
+        """The script has given `Run.split` a batch for training."""
+        size = self._iterators.drawn_size
+        workers = self._driver.worker.world_size
+        if size < workers and self._iterators.drawn.fetched == FIRST_BATCHES:
+            self.warn(
+                f"run.split(): a batch of {size} is too small for {workers} workers, so some have nothing to do: raise "
+                "the batch size, or start fewer ranks"
             )
 
     def check_loss(self, batches: LossBatches, has_weight: bool) -> None:

@@ -15,6 +15,10 @@ from nnlo.storage.checkpoint.serialize import Tree
 _TOLERANCE = 1e-5
 #: The workers compare so many of the passes of an epoch.
 _COMPARED_PASSES = 8
+OWN_SHUFFLE = (
+    "nnlo gives each worker other global random numbers, so shuffle with a generator of your own, as "
+    "random.Random(epoch).shuffle(data) does"
+)
 
 
 class Comparison:
@@ -52,9 +56,8 @@ class Comparison:
                 for name in find_differences(contents, first["passes"].get(key, {}))[:1]:
                     self._warnings.warn(
                         f"a prepared loader has other samples or another order on each worker ({name} differs), so "
-                        "sharding its batches loses samples: make, split and shuffle them alike on all workers, as "
-                        "random.Random(epoch).shuffle(data) does; if each worker has data of its own, do not prepare "
-                        "the loader"
+                        f"sharding its batches loses samples: make and split them alike on all workers; {OWN_SHUFFLE}; "
+                        "if each worker has data of its own, do not prepare the loader"
                     )
             for name in find_differences(first["attached"], other["attached"])[:1]:
                 self._warnings.warn(

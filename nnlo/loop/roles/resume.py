@@ -14,14 +14,17 @@ from nnlo.loop.data.shards import WorkerRank, list_pool
 from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.distributed.checkpoints import load_shards
 from nnlo.loop.state import LoopState
+from nnlo.loop.values import digest_tree, has_changed_values
 from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import ValidationModel
-from nnlo.storage.checkpoint.serialize import Tree, serialize
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.checkpoint.shards import index_shards
 from nnlo.tensors.named import as_real, find_parameter
 from nnlo.torch_compat import BATCH_NORMS
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
+
+_VALUES = "the dict run.state"
 
 
 @dataclass(frozen=True)
@@ -72,7 +75,7 @@ class ScriptStates:
         else:
             self._positions = self._migrate_positions(numbers, batches)
         if not self._has_same_workers:
-            self._warn_of_own_states(self._read(numbers[-1]))
+            self._warn_of_own_states(numbers, workers)
             for number in numbers:
                 if number > workers:
                     self._keep_logs(self._read(number)["computing"]["loop"])
@@ -87,16 +90,24 @@ class ScriptStates:
         for name, sums in dropped["logs"].items():
             logs[name] = list(map(add, logs.get(name, (0.0, 0.0)), sums))
 
-    def _warn_of_own_states(self, last: Tree) -> None:
-        both = (saved["computing"]["loop"]["objects"] for saved in (self._first, last))
-        states = (objects["others"] + objects.get("meters", []) for objects in both)
-        for (name, first), (_, other) in zip(*states, strict=False):
-            if serialize(first) != serialize(other):
-                LOG.warning(
-                    "restore: the prepared %s has a different state on each worker, and the number of workers has "
-                    "changed: new workers get the first worker's state, and the state of missing workers is dropped",
-                    name,
-                )
+    def _warn_of_own_states(self, numbers: list[int], workers: int) -> None:
+        first = _digest_own_states(self._first["computing"]["loop"])
+        different: set[str] = set()
+        for number in numbers[1:]:
+            other = _digest_own_states(self._read(number)["computing"]["loop"])
+            different.update(name for name, _, _ in other - first)
+        for name in sorted(different):
+            LOG.warning(
+                "restore: %s has a different state on each worker, and the number of workers has changed: new workers "
+                "get the first worker's state, and the state of missing workers is dropped",
+                name,
+            )
+        # Workers with equal parts have equal counts, which look like copies of one value.
+        if numbers[-1] > workers and _VALUES not in different and has_changed_values(self._first["computing"]["loop"]):
+            LOG.warning(
+                "restore: the run.state of missing workers is dropped. It equals the first worker's, so this matters "
+                "only if each worker keeps its part of a total there: add run.sum(value) to such a total"
+            )
 
     def _read(self, number: int) -> Tree:
         return self._first if number == self._first_number else self._restored.read_worker(number)
@@ -153,6 +164,13 @@ class ScriptStates:
             passes = [entry] if is_within_epoch else []
             positions[number] = {"step": step, "is_within_epoch": is_within_epoch, "loaders": {}, "passes": passes}
         return positions
+
+
+def _digest_own_states(loop: Tree) -> set[tuple[str, int, int]]:
+    """The name, the number and a digest of each state that a worker keeps for itself."""
+    objects = loop["objects"]["others"] + loop["objects"].get("meters", [])
+    states = [(_VALUES, loop.get("values", {})), *((f"the prepared {name}", state) for name, state in objects)]
+    return {(name, number, digest_tree(state)) for number, (name, state) in enumerate(states)}
 
 
 def _migrate_index(saved: Tree, source: LoaderSource | None, workers: int) -> int:

@@ -8,6 +8,7 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain, islice
 
 import numpy as np
 import torch
@@ -19,7 +20,7 @@ from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.layout import BatchLayout, fits
+from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
 from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
@@ -29,7 +30,7 @@ from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import compare_samples, cut_sample, read_first_batch, require_pairs_for_teams
+from nnlo.manager.data_probe import compare_samples, cut_sample, read_batches, read_first_batch, require_pairs_for_teams
 from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.training.job import Job
@@ -290,6 +291,15 @@ def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
     return probe
 
 
+def _find_full_batch(data: Data, probe: _GeneratorProbe) -> None:
+    """Let the probe go by the first full batch, if there is one: a short batch looks like a batch with time first."""
+    for sample in chain([probe.sample], islice(read_batches(data), 1, FIRST_BATCHES)):
+        if sample and fits(batch := join_sides(sample.x, sample.y), data.batch_size):
+            probe.layout.learn(batch, data.batch_size)
+            probe.sample = sample
+            return
+
+
 def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
     context = _as_worker(data)
     data.reads_files = False
@@ -314,9 +324,8 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
     require_pairs_for_teams(job, probe.sample)
     digest = OrderDigest()
 
-    first_batch = probe.sample and join_sides(probe.sample.x, probe.sample.y)
-    if job.splits_batches and fits(first_batch, data.batch_size):  # else it may be the only batch, and short
-        probe.layout.learn(first_batch, data.batch_size)
+    if job.splits_batches and probe.sample:
+        _find_full_batch(data, probe)
 
     def measure_batches() -> Iterator[int]:
         for x, y in data.checked_batches():

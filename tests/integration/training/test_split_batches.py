@@ -234,3 +234,8 @@ def test_options_that_change_the_steps_are_refused(options):
     data = torch.zeros(8, 2), torch.zeros(8).long()
     with pytest.raises(OptionsError, match=f"split_batches.*{min(options)}"):
         nnlo.fit(nn.Linear(2, 2), data, split_batches=True, comm=VirtualWorld(3), **options)
+
+
+def test_a_stream_may_begin_with_a_short_batch():
+    data = DataLoader(Stream(list(DataLoader(SAMPLES, 10))[::-1]), None)
+    assert_same_weights(fit(3, data, batch=10)[0], fit(1, data, batch=10, split_batches=False, mode="allreduce")[0])

@@ -1,5 +1,6 @@
-"""`run.samples` is right in a loop that has one body for training and validation."""
+"""`run.samples` is the size of the batch that the script works on."""
 
+import pytest
 import torch
 from torch.utils.data import DataLoader
 
@@ -22,3 +23,14 @@ def test_a_validation_batch_is_not_taken_for_padding():
                         optimizer.step()
             seen.append(run.samples)
     assert seen == [4, 3, 5, 2, 0]
+
+
+@pytest.mark.parametrize(("kept_batches", "first_question"), [(1, 0), (3, 0), (1, 2)])
+def test_batches_that_the_script_keeps_change_nothing(kept_batches, first_question):
+    kept = []
+    with nnlo.init(verbose=False) as run:
+        for index, x in enumerate(run.prepare(DataLoader(torch.ones(12, 1), 5), train=False)):
+            if index < kept_batches:
+                kept.append(x)
+            if index >= first_question:
+                assert (run.samples, run.batch_index) == (len(x), index)

@@ -101,3 +101,42 @@ def test_a_prepared_generator_resumes(make, tmp_path):
                 take_step(run, model, optimizer, loops.dataset()[:])
     generator = make(1)
     assert drawn == [draw(generator) for _ in range(4)]
+
+
+def test_removed_keys_stay_removed_and_new_keys_stay(tmp_path):
+    for steps in (1, 2, 3):
+        model = network()
+        with running(checkpoint=tmp_path, restore="auto") as run:
+            model, optimizer = run.prepare(model, loops.plain_sgd(model))
+            run.state.update(warm_up=True, waiting={1: "a", 2: "b"})
+            if steps == 3:
+                run.state["waiting"][3] = run.state["new"] = "c"
+            for step in run.steps(steps):
+                if step == 0:
+                    del run.state["warm_up"], run.state["waiting"][1]
+                take_step(run, model, optimizer, loops.dataset()[:])
+    assert run.state == {"waiting": {2: "b", 3: "c"}, "new": "c"}
+
+
+@pytest.mark.parametrize("zeros", [torch.zeros, np.zeros])
+def test_arrays_are_filled_in_place_unless_the_run_has_replaced_them(zeros, tmp_path):
+    for stop in (10, None):
+        model = network()
+        total, listed, origin = zeros(2), zeros(()), zeros(2)
+        with running(checkpoint=tmp_path, restore="auto") as run:
+            model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), loops.batches(5))
+            run.state.update(total=total, parts=[{"listed": listed}], moved=origin)
+            for _ in run.epochs(2):
+                of_epoch = run.state["of_epoch"] = zeros(2)
+                run.state["is_first_batch"] = True
+                for batch in loader:
+                    assert run.state.pop("is_first_batch", False) == (run.batch_index == 0)
+                    take_step(run, model, optimizer, batch)
+                    for array in (total, listed, of_epoch):
+                        array += 1
+                    if run.step == stop:
+                        signal.raise_signal(signal.SIGUSR1)
+                run.state["moved"] = run.state["moved"] + 1
+    arrays = (total, listed, of_epoch, origin, run.state["moved"])
+    assert [array.tolist() for array in arrays] == [[18, 18], 18, [9, 9], [0, 0], [2, 2]]
+    assert type(run.state["moved"]) is type(origin)

@@ -1,0 +1,149 @@
+"""Saves `Run.state`, and restores it into the objects for which the script may have variables."""
+
+from __future__ import annotations
+
+import weakref
+import zlib
+from collections.abc import Iterator
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from nnlo.model import user_code
+from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
+from nnlo.tensors.structure import is_array, map_leaves
+
+#: The keys and indices that lead to an entry.
+KeyPath: TypeAlias = tuple[Any, ...]
+
+
+class ScriptValues:
+    """A resumed script sets its first values again, so a checkpoint also says what has become of these.
+
+    A key that the run has removed is removed again. An array that the run has replaced is replaced again instead of
+    filled, since the first array may be in use elsewhere, as those of `model.state_dict()` are.
+
+    Attributes:
+        entries: See `Run.state`.
+    """
+
+    def __init__(self) -> None:
+        self.entries: dict[str, Any] = {}
+        self._keys: set[KeyPath] = set()
+        self._arrays: dict[tuple[str, KeyPath], weakref.ref[Any]] = {}
+        self._initial_digest: int | None = None
+
+    def begin_training(self) -> None:
+        """Raises OptionsError if a checkpoint cannot hold the entries."""
+        self._initial_digest = digest_tree(self._convert())
+
+    def note(self, place: str) -> None:
+        """Note what the script has set before a place in its code at which it may resume."""
+        for path, value in _walk(self.entries):
+            if isinstance(value, dict):
+                self._keys.update((*path, key) for key in value if isinstance(key, str | int))
+            elif is_array(value):
+                self._arrays[place, path] = weakref.ref(value)
+
+    def _convert(self) -> Tree:
+        with user_code("run.state"):
+            tree = map_leaves(self.entries, _is_numpy, _from_numpy)
+            SerializedTree(tree)
+        return tree
+
+    def state_dict(self) -> Tree:
+        """The keys are part of the file format. Raises OptionsError if a checkpoint cannot hold the entries."""
+        present = dict(_walk(self.entries))
+        kept = {key for key, array in self._arrays.items() if array() is not None and array() is present.get(key[1])}
+        notes = {
+            "removed": sorted(self._keys - present.keys(), key=repr),
+            "replaced": [key for key in self._arrays if key not in kept],
+            "numpy": [path for path, value in present.items() if isinstance(value, np.ndarray)],
+            "initial_digest": self._initial_digest,
+        }
+        return {"values": self._convert(), "value_notes": notes}
+
+    def load_state_dict(self, state: Tree) -> None:
+        notes = state.get("value_notes", {"removed": [], "replaced": list(self._arrays), "numpy": []})
+        removed = set(notes["removed"])
+        numpy_paths = set(notes["numpy"])
+        replaced = {(key[1], id(self._arrays[key]())) for key in notes["replaced"] if key in self._arrays}
+        self._keys |= removed
+
+        def restore(own: Any, saved: Tree, path: KeyPath, in_place: bool) -> Any:
+            """Containers within a list are made anew, since their positions may have changed."""
+            if isinstance(saved, Tensor):
+                array = saved.numpy().copy() if path in numpy_paths else saved.to(_find_device(own), copy=True)
+                return array if (path, id(own)) in replaced else _fill(own, array)
+            if isinstance(saved, dict):
+                own = own if isinstance(own, dict) else {}
+                result = own if in_place else {}
+                for key in [key for key in result if (*path, key) in removed]:
+                    del result[key]
+                for key, value in saved.items():
+                    result[key] = restore(own.get(key), value, (*path, key), in_place)
+                return result
+            if not isinstance(saved, list | tuple):
+                return saved
+            own_items = _list_children(own)
+            items = [restore(own_items.get(index), item, (*path, index), False) for index, item in enumerate(saved)]
+            if in_place and isinstance(own, list) and isinstance(saved, list):
+                own[:] = items
+                return own
+            return type(saved)(items)
+
+        restore(self.entries, state.get("values", {}), (), True)
+
+
+def has_changed_values(state: Tree) -> bool:
+    """Whether the training has changed the entries of a `ScriptValues.state_dict`."""
+    values = state.get("values")
+    return bool(values) and digest_tree(values) != state.get("value_notes", {}).get("initial_digest")
+
+
+def digest_tree(tree: Tree) -> int:
+    digest = 0
+    for piece in SerializedTree(tree):
+        digest = zlib.crc32(piece, digest)
+    return digest
+
+
+def _list_children(value: Any) -> dict[Any, Any]:
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else {}
+
+
+def _walk(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
+    yield path, value
+    for key, child in _list_children(value).items():
+        yield from _walk(child, (*path, key))
+
+
+def _is_numpy(value: Any) -> bool:
+    """A subclass, such as a masked array, has more than a tensor can hold."""
+    return isinstance(value, np.generic) or (type(value) is np.ndarray and is_array(value))
+
+
+def _from_numpy(value: Any) -> Any:
+    if isinstance(value, np.generic):
+        return value.item()
+    return torch.from_numpy(value.astype(value.dtype.newbyteorder("="), order="C"))
+
+
+def _find_device(value: Any) -> torch.device:
+    return value.device if isinstance(value, Tensor) else torch.device("cpu")
+
+
+def _fill(own: Any, saved: Any) -> Any:
+    """The script's array with the saved numbers; the saved array if the script's cannot take them."""
+    if not (isinstance(own, type(saved)) and own.shape == saved.shape and own.dtype == saved.dtype):
+        return saved
+    is_writable = 0 not in own.stride() if isinstance(own, Tensor) else own.flags.writeable
+    if not is_writable:
+        return saved
+    with torch.inference_mode():
+        own[...] = saved
+    return own
