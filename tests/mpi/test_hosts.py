@@ -151,7 +151,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> Results:
 
 
 def test_three_hosts_come_to_what_one_process_does(site: Site, expected: Results, tmp_path: Path) -> None:
-    """With a master and on a graph to the last bit; MPI itself sums in an order of its own."""
+    """With a master and on a graph to the last bit; a collective sums in an order of its own."""
     (tmp_path / "modes.yaml").write_text(EXPERIMENT)
     code, said = site.call("run.sh", 6, "ExperimentDriver", "modes.yaml", "--folder", "real")
     assert code == 0, said
