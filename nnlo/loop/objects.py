@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from nnlo.compatibility import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.models import DistributedModels
+from nnlo.optim.wrappers import keep_containers
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, spell_value
 from nnlo.tensors.named import as_real, find_parameter, list_places
@@ -261,7 +262,10 @@ class LoopObjects:
 
     def _load(self, item: Any, saved: Tree) -> None:
         self.is_internal = True
-        if isinstance(item, nn.Module | Optimizer):
+        if isinstance(item, Optimizer):
+            with keep_containers(item):
+                item.load_state_dict(saved)
+        elif isinstance(item, nn.Module):
             item.load_state_dict(saved)
         else:
             load_object_state(item, saved)

@@ -28,6 +28,7 @@ from nnlo.loop.stepping.base import Stepping
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
 from nnlo.model.sync_norm import list_norms
+from nnlo.optim.wrappers import keep_containers
 from nnlo.training.seeds import GeneratorState
 
 _LOADERS = (DataLoader, PreparedLoader)
@@ -130,4 +131,5 @@ class Preparation:
         for old in self._moved.keys() & optimizer.state.keys():
             optimizer.state[self._moved[old]] = optimizer.state.pop(old)
         if optimizer.state:  # this moves the state to the device
-            optimizer.load_state_dict(optimizer.state_dict())
+            with keep_containers(optimizer):
+                optimizer.load_state_dict(optimizer.state_dict())

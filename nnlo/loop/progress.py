@@ -214,9 +214,8 @@ class Progress:
             return
         self._deferred_batches += 1
         is_position_known = all(iterator.is_position_known for iterator in self.state.iterators.of_last_loss)
-        if (
-            self.state.has_pending_gradients or not is_position_known
-        ) and self._deferred_batches <= _MOST_DEFERRED_BATCHES:
+        should_wait = self.state.has_pending_gradients or not is_position_known
+        if should_wait and self._deferred_batches <= _MOST_DEFERRED_BATCHES:
             return
         if not self.driver.engine.update.count:
             self._deferred_batches = 0

@@ -29,6 +29,25 @@ def train(folder, begin_epoch, stop=None):
     return model.state_dict()
 
 
+def test_a_group_that_the_script_holds_still_sets_the_rate_after_a_resume(tmp_path):
+    def decay(folder, stop=None):
+        model = network()
+        optimizer = loops.momentum_sgd(model)
+        group = optimizer.param_groups[0]
+        with running(checkpoint=folder, restore="auto") as run:
+            model, optimizer, loader = run.prepare(model, optimizer, DataLoader(loops.dataset(20), 4))
+            for epoch in run.epochs(3):
+                group["lr"] = 0.1 / (1 + epoch)
+                for batch in loader:
+                    take_step(run, model, optimizer, batch)
+                    if run.step == stop:
+                        signal.raise_signal(signal.SIGUSR1)
+        return model.state_dict()
+
+    decay(tmp_path / "stopped", stop=2)
+    assert_same(decay(tmp_path / "stopped"), decay(tmp_path / "whole"))
+
+
 def draw_factor(model, data):
     return random.random() + np.random.rand() + torch.rand(())
 
