@@ -46,7 +46,7 @@ def body_a_loop_resumes_at_its_short_batch_on_more_ranks(comm, form, collation):
     steps = []
 
     def interrupt(_):
-        if run.step == 2:
+        if run.step == 1:  # the workers learn of the signal within the next step, and finish that
             signal.raise_signal(signal.SIGUSR1)
 
     with shared_folder(comm) as folder:
