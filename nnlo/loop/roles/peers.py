@@ -282,6 +282,8 @@ class AllreduceWorker(LoopCollectiveWorker):
         """
         if self._workers.size == 1 or self._workers.is_fault_tolerant or self._job.config.ranks.has_automatic_shares:
             return False
+        if self._state.objects.distributed.roots:  # the commit, which grows with the workers, would hold up a forward
+            return False
         if self.rendezvous.is_aborted or self.rendezvous.postponed or (self.has_buffers and self._mean_buffers is None):
             return False
         needs_rank_zero = self._control.is_stepwise or self._job.is_last_step(self.progress.version + 1)
