@@ -12,18 +12,19 @@ from torch.optim import Optimizer
 def named_optimizers(optimizer: Optimizer) -> dict[str, Optimizer]:
     """The optimizer, by the name "", and all optimizers within it, by the paths of their attributes."""
     found: dict[str, Optimizer] = {}
-
-    def visit(path: str, value: object) -> None:
-        if isinstance(value, Optimizer) and value not in found.values():
-            found[path] = value
-            for name, attribute in vars(value).items():
-                visit(join_path(path, name), attribute)
-        elif isinstance(value, list | tuple):
-            for index, item in enumerate(value):
-                visit(f"{path}.{index}", item)
-
-    visit("", optimizer)
+    _collect_optimizers("", optimizer, found)
     return found
+
+
+def _collect_optimizers(path: str, value: object, found: dict[str, Optimizer]) -> None:
+    """Not a closure, which would refer to itself, and keep the optimizers' memory in that cycle."""
+    if isinstance(value, Optimizer) and value not in found.values():
+        found[path] = value
+        for name, attribute in vars(value).items():
+            _collect_optimizers(join_path(path, name), attribute, found)
+    elif isinstance(value, list | tuple):
+        for index, item in enumerate(value):
+            _collect_optimizers(f"{path}.{index}", item, found)
 
 
 def join_path(path: str, name: str) -> str:

@@ -58,11 +58,13 @@ def test_the_speeds_are_those_of_the_benchmarks():
     slow_host = "8 hosts at 1 Gbit/s, one host 3 times as slow | 256 | sleep, 0.4 s for 32 samples on a fast host"
     expected = [
         read_benchmark("2 equal ranks on one host | 64 | compute | equal"),
-        read_benchmark("4 on one host | 128 | 0.1 s"),
+        read_benchmark("4 ranks of one host"),
         read_benchmark("none | `fit`"),
-        read_benchmark("8 hosts at 1 Gbit/s | 256 | 0.4 s"),
-        read_benchmark("none | 1"),
-        read_benchmark("`fp16` | 1.88‡") / read_benchmark("`fp16`"),
+        read_benchmark("3 hosts at 100 Mbit/s"),
+        read_benchmark("6 hosts at 100 Mbit/s"),
+        read_benchmark("3 hosts with 2 ranks each at 100 Mbit/s"),
+        read_benchmark("8 hosts at 1 Gbit/s, sleep of 0.4 s"),
+        read_benchmark("8 hosts at 100 Mbit/s, fp16"),
         read_benchmark("2 on one host, one rank on a busy core | 64 | compute | automatic"),
         read_benchmark(f"{slow_host} | automatic"),
     ]
