@@ -187,6 +187,7 @@ class MpiWorld(World):
             error = error.renumber(self.rank_in_job)
         report_error(error)
         time.sleep(min(self.comm.rank * REPORT_DELAY, MAX_REPORT_DELAY))
+        report_error(error)  # again, since an update that rank 0 had begun may have overwritten the first report
         text = _describe_error(error, f"nnlo: rank {MPI.COMM_WORLD.rank} on {MPI.Get_processor_name()}")
         log_fatal_error(text)
         print(text, file=sys.stderr, flush=True)
