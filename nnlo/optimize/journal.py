@@ -34,13 +34,15 @@ NAME = "trials.jsonl"
 _LOCK_FILE = ".nnlo-trials.lock"
 HEADER = "search"
 NUMBERS = [NUMBER]
+CURVES = [NUMBERS]
 NAMED_NUMBERS = {"*": NUMBER}
 #: The fields that a trial's line may have, and their types.
 FIELD_TYPES: dict[str, Any] = {
     **dict.fromkeys(("number", "after", "block", "deaths"), int),
     **dict.fromkeys(("status", "reason"), str),
     **dict.fromkeys(("figure", "spread", "began", "at", "seconds"), NUMBER),
-    **dict.fromkeys(("figures", "folds"), NUMBERS),
+    **dict.fromkeys(("figures", "folds", "other_values"), NUMBERS),
+    "other_figures": CURVES,
     "parameters": {},
     "metrics": NAMED_NUMBERS,
 }
@@ -238,8 +240,8 @@ def parse_trial(path: Path, number: int, text: bytes) -> Trial:
 
 def _parse_field(kind: Any, value: Any) -> Any:
     """The value of a trial's field, read from JSON; null is NaN. Raises TypeError or ValueError for any other null."""
-    if kind is NUMBERS:
-        return tuple(_parse_field(NUMBER, item) for item in value)
+    if kind is NUMBERS or kind is CURVES:
+        return tuple(_parse_field(kind[0], item) for item in value)
     if kind is NAMED_NUMBERS:
         return {name: _parse_field(NUMBER, item) for name, item in dict(value).items()}
     if kind is NUMBER:
@@ -252,7 +254,8 @@ def _parse_field(kind: Any, value: Any) -> Any:
 def trial_to_json(trial: Trial) -> dict[str, Any]:
     """The JSON object of a trial. Its parameters are plain values already, and are left as they are."""
     values = {field.name: getattr(trial, field.name) for field in fields(trial)}
-    values["metrics"] = trial.metrics or None
+    for name in ("metrics", "other_values", "other_figures"):
+        values[name] = values[name] or None
     present = {name: value for name, value in values.items() if value is not None}
     return {**to_json_value(present), "parameters": dict(trial.parameters)}
 

@@ -43,6 +43,8 @@ class Trial:
         reason: Why it failed, was pruned, or is not running at present.
         deaths: How often its ranks or the whole job died while it trained; at most 1 once it finishes another epoch.
         metrics: All numbers that were measured together with `figure`.
+        other_values: The values of the objectives after the first, measured together with `figure`.
+        other_figures: For each of these objectives, its value after each epoch.
     """
 
     number: int
@@ -60,6 +62,18 @@ class Trial:
     reason: str | None = None
     deaths: int = 0
     metrics: Metrics = field(default_factory=dict)
+    other_values: tuple[float, ...] = ()
+    other_figures: tuple[tuple[float, ...], ...] = ()
+
+    @property
+    def values(self) -> tuple[float, ...]:
+        """The values of all objectives, as measured, beginning with `figure`; empty if that is None."""
+        return () if self.figure is None else (self.figure, *self.other_values)
+
+    @property
+    def values_by_epoch(self) -> list[tuple[float, ...]]:
+        """The values of all objectives after each epoch."""
+        return list(zip(self.figures, *self.other_figures, strict=True))
 
     @property
     def epochs(self) -> int:
