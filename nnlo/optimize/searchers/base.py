@@ -39,9 +39,18 @@ class Candidate:
 
 @dataclass(frozen=True)
 class Observation(Candidate):
-    """A point that was tried, and its cost: less is better; None if the trial failed."""
+    """A point that was tried, and its cost: less is better; None if the trial failed.
+
+    With several objectives, `cost` is that of the first one, and `other_costs` has the rest.
+    """
 
     cost: float | None
+    other_costs: tuple[float, ...] = ()
+
+    @property
+    def costs(self) -> tuple[float, ...] | None:
+        """The cost in each objective; None if the trial failed."""
+        return None if self.cost is None else (self.cost, *self.other_costs)
 
 
 class Searcher(ABC):
@@ -59,11 +68,14 @@ class Searcher(ABC):
         settings: For each of the searcher's own options, the keyword of the constructor that takes it.
         asks_ahead: Whether the next point is chosen while all blocks still train, so that none waits for it.
         first_points: The points of the first trials, as `try_first` has set them.
+        modes: "min" or "max" for each objective; the search sets it before it calls `choose` or `journal`. Costs are
+            to be minimised in either mode.
     """
 
     settings: ClassVar[Mapping[str, str]] = {}
     asks_ahead = True
     first_points: Sequence[Parameters] = ()
+    modes: Sequence[str] = ("min",)
 
     def __init__(self, space: Space, seed: int, iterations: int) -> None:
         self.space = space
@@ -116,7 +128,10 @@ class Searcher(ABC):
         return point
 
     def journal(self, folder: Path, less_is_better: bool) -> Callable[[Trial], None] | None:
-        """A function that records each ended trial in `folder` for another program; None if there is none."""
+        """A function that records each ended trial in `folder` for another program; None if there is none.
+
+        `less_is_better` is about the first objective.
+        """
         return None
 
     @abstractmethod
