@@ -203,7 +203,7 @@ class Downpour(MeanGradient, ServerAlgorithm):
         """The sum of c_i a_i, and its totals: the number of updates, the sum of b_i and that of c_i."""
         if self.aggregate == 1:
             return {}
-        return {"partial_sum": torch.zeros_like(w), "partial_totals": torch.zeros(3, dtype=torch.float64)}
+        return {"partial_sum": torch.zeros_like(w), "partial_totals": torch.zeros(3, dtype=torch.float64, device="cpu")}
 
     def accepts(self, lineage: UpdateInfo, state: State) -> bool:
         return self._max_staleness is None or lineage.delay <= self._max_staleness

@@ -57,7 +57,7 @@ class Hogwild(ServerAlgorithm):
         return "--hogwild"
 
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
-        return {"optimizer": place.build_optimizer(x), "said": torch.zeros(1)}
+        return {"optimizer": place.build_optimizer(x), "said": torch.zeros(1, device="cpu")}
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
         if is_all_finite(gradient):

@@ -70,7 +70,7 @@ class WorkerOptimizerOptions(Options):
     def worker_rate(self) -> float:
         """The initial learning rate of the worker's optimizer; NaN if only the model can tell."""
         spec = self.worker_spec
-        return spec.build(torch.zeros(1)).lr if spec.is_flat else math.nan
+        return spec.build(torch.zeros(1, device="cpu")).lr if spec.is_flat else math.nan
 
 
 def finite_state(optimizer: FlatOptimizer) -> bool:

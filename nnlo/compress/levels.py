@@ -49,11 +49,11 @@ class PackedLevels(SliceableCodec[LevelSettings]):
         if settings.most > (limit := round(1 / torch.finfo(layout.dtype).eps)):
             raise OptionsError(f"{layout.dtype} cannot count levels beyond {limit}: lower --num-bits")
         self.nbytes = packed_bytes(layout.numel, settings.bits)
-        self._codes = torch.empty(layout.numel, dtype=torch.uint8 if settings.bits <= 8 else torch.int32)
+        self._codes = torch.empty(layout.numel, dtype=torch.uint8 if settings.bits <= 8 else torch.int32, device="cpu")
         self._integer_type = smallest_int_type(settings.most)
         self._tables = {}
         if 8 % settings.bits == 0:
-            levels = self._decode_codes(torch.arange(1 << settings.bits))
+            levels = self._decode_codes(torch.arange(1 << settings.bits, device="cpu"))
             self._tables = {dtype: LookupDecoder(levels.to(dtype)) for dtype in (self._integer_type, layout.dtype)}
 
     def room(self, device: torch.device | None = None) -> Tensor:

@@ -54,6 +54,7 @@ class Powersgd(Reduction[PowersgdOptions]):
             settings.rank * sum(slot.shape[0] for slot in self._matrices)
             + sum(slot.size for slot in self._dense_slots),
             dtype=layout.dtype,
+            device="cpu",
         )
         self._second_numel = settings.rank * sum(_count_columns(slot) for slot in self._matrices)
         self.nbytes = (len(self._first) + self._second_numel) * layout.dtype.itemsize
@@ -61,7 +62,7 @@ class Powersgd(Reduction[PowersgdOptions]):
     def init(self, seed: int, feedback: bool = False) -> State:
         """The initial Q, which is the same on all ranks: it does not depend on the sender's `seed`."""
         generator = torch.Generator().manual_seed(SEED)
-        return {"q": torch.randn(self._second_numel, generator=generator, dtype=self.layout.dtype)}
+        return {"q": torch.randn(self._second_numel, generator=generator, dtype=self.layout.dtype, device="cpu")}
 
     def reduce(self, vector: Tensor, own: Tensor | None, state: State) -> Iterator[Tensor]:
         first = scratch_for(vector, self._first)

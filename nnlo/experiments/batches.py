@@ -36,6 +36,10 @@ class UpdateLog(Callback):
 
     def write(self, path: Path) -> None:
         """Write each quantity, by its name in the logs, as a float64 tensor of shape (updates,)."""
-        tensors = {name: torch.tensor(column, dtype=torch.float64) for name, column in self._columns.items() if column}
+        tensors = {
+            name: torch.tensor(column, dtype=torch.float64, device="cpu")
+            for name, column in self._columns.items()
+            if column
+        }
         with atomic_write(path) as scratch:
             save_file(tensors, scratch)

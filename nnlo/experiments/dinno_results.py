@@ -172,7 +172,9 @@ class ResultsRecorder(NodeCallback):
             case "validation_as_vector":
                 return {node: self._find_correct(model) for node, model in models}
             case "train_loss_moving_average":
-                return torch.tensor([self._averages[rounds].get(node, 0.0) for node in range(job.topology.workers)])
+                return torch.tensor(
+                    [self._averages[rounds].get(node, 0.0) for node in range(job.topology.workers)], device="cpu"
+                )
             case "current_graph":
                 return self._view.links(rounds)
         assert self._survey is not None
@@ -183,11 +185,11 @@ class ResultsRecorder(NodeCallback):
 
     def _column(self, name: str) -> Tensor:
         values = [node.get(SHOWN_METRICS[name], math.nan) for node in self._last.get("nodes", {}).values()]
-        return torch.tensor(values, dtype=torch.float64)
+        return torch.tensor(values, dtype=torch.float64, device="cpu")
 
     def _mesh_inputs(self) -> Tensor:
         assert self._survey is not None
-        return torch.tensor(self._survey.plan.mesh(_MESH_STEP).reshape(-1, 2), dtype=torch.float32)
+        return torch.tensor(self._survey.plan.mesh(_MESH_STEP).reshape(-1, 2), dtype=torch.float32, device="cpu")
 
     def _find_correct(self, model: nn.Module) -> Tensor:
         """Whether the model gets the class of each validation sample right, shape (samples, 1)."""

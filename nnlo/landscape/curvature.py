@@ -45,7 +45,7 @@ async def lanczos(
         steps: The most products.
         tolerance: Stops once the largest eigenvalue is known to this relative error.
     """
-    basis = torch.empty(min(steps, len(start)), len(start), dtype=torch.float64)
+    basis = torch.empty(min(steps, len(start)), len(start), dtype=torch.float64, device="cpu")
     diagonal: list[float] = []
     lengths: list[float] = []
     vector = start / start.norm()
@@ -126,7 +126,7 @@ async def measure_sharpness(
     """
     bounds = options.epsilon * (objective.vector_of(point).abs() + 1)
     centre, _ = await objective.gradient(point)
-    position = 2 * torch.rand(objective.size, dtype=torch.float64, generator=generator) - 1
+    position = 2 * torch.rand(objective.size, dtype=torch.float64, generator=generator, device="cpu") - 1
     highest, slope = await objective.gradient(objective.move(point, bounds * position))
     step = 2.0
     for _ in range(options.ascent_steps):
@@ -142,4 +142,4 @@ async def measure_sharpness(
 
 
 def _draw_normal(objective: Objective, generator: torch.Generator) -> Tensor:
-    return torch.randn(objective.size, dtype=torch.float64, generator=generator)
+    return torch.randn(objective.size, dtype=torch.float64, generator=generator, device="cpu")

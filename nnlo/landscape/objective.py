@@ -79,7 +79,7 @@ class Objective:
         """The losses at the points with the numbers 0 to `count` - 1."""
         values: list[float] = []
         for first in range(0, count, self.transport.size):
-            turn = torch.zeros(min(self.transport.size, count - first), dtype=torch.float64)
+            turn = torch.zeros(min(self.transport.size, count - first), dtype=torch.float64, device="cpu")
 
             def compute(turn: Tensor = turn, first: int = first) -> Tensor:
                 if self.transport.rank < len(turn):

@@ -74,7 +74,7 @@ async def measure_plane(
     """
     points = [point for trajectory in trajectories for point in trajectory.points]
     coordinates, explained = _principal_components(torch.stack([objective.vector_of(point) for point in points]))
-    mean_shares = torch.full((len(points),), 1 / len(points), dtype=torch.float64)
+    mean_shares = torch.full((len(points),), 1 / len(points), dtype=torch.float64, device="cpu")
     unit_shares = (coordinates / coordinates.square().sum(0)).T
     corners = [mix_points(points, shares.tolist()) for shares in (mean_shares, *(mean_shares + unit_shares))]
     x_axis, y_axis = (_covering(values, options.grid) for values in coordinates.T)
@@ -117,4 +117,6 @@ def _around_zero(radius: float, count: int) -> list[float]:
 
 def _covering(values: Tensor, count: int) -> list[float]:
     margin = _MARGIN * (values.max() - values.min())
-    return torch.linspace(values.min() - margin, values.max() + margin, count, dtype=torch.float64).tolist()
+    return torch.linspace(
+        values.min() - margin, values.max() + margin, count, dtype=torch.float64, device="cpu"
+    ).tolist()

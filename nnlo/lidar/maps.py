@@ -24,7 +24,7 @@ _MAX_FRAMES = 48
 def predict_density(model: nn.Module, points: Points, loss: Loss) -> Tensor:
     """The probability of a wall at the points, shape (...); `loss` tells whether the model returns logits."""
     with eval_without_grad(model):
-        output: Tensor = model(torch.tensor(points, dtype=torch.float32).reshape(-1, 2))
+        output: Tensor = model(torch.tensor(points, dtype=torch.float32, device="cpu").reshape(-1, 2))
     density = output if loss.threshold else output.sigmoid()
     return density.reshape(points.shape[:-1])
 

@@ -26,7 +26,7 @@ class Scans(TensorDataset):
     """
 
     def __init__(self, places: Points, counts: NDArray[np.int64], rows: NDArray[np.float32]) -> None:
-        super().__init__(torch.tensor(rows[:, :2]), torch.tensor(rows[:, 2:]))
+        super().__init__(torch.tensor(rows[:, :2], device="cpu"), torch.tensor(rows[:, 2:], device="cpu"))
         self.places = places
         self.starts = np.cumsum(counts) - counts
 

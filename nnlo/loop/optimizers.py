@@ -38,7 +38,9 @@ class LoopOptimizer(FlatOptimizer):
     take_step: Callable[[Tensor, Tensor], None] | None = None
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        super().__init__(torch.optim.SGD([torch.zeros(1)], lr=1.0), (), NO_CLIP)  # all that callbacks get to see
+        super().__init__(
+            torch.optim.SGD([torch.zeros(1, device="cpu")], lr=1.0), (), NO_CLIP
+        )  # all that callbacks get to see
         self._optimizers = optimizers
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
@@ -92,7 +94,7 @@ class OptimizerLink:
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        self.first = optimizers[0] if optimizers else torch.optim.SGD([torch.zeros(1)], lr=math.nan)
+        self.first = optimizers[0] if optimizers else torch.optim.SGD([torch.zeros(1, device="cpu")], lr=math.nan)
         self.stand_in = LoopOptimizer(optimizers or [self.first])
         self.settings = GroupSettings(self.first)
         self.initial_rate = float(self.first.param_groups[0].get("initial_lr") or read_rate(self.first))

@@ -307,7 +307,9 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     if not plan.is_in_place:
         plan = replace(plan, backend=Backend.SHARED_MEMORY)
         if job.optimizer is not None:
-            optimizer = job.optimizer.build(torch.empty(layout.numel, dtype=layout.dtype), context.optimized)
+            optimizer = job.optimizer.build(
+                torch.empty(layout.numel, dtype=layout.dtype, device="cpu"), context.optimized
+            )
             may_gain_momentum = job.scheduler is not None and optimizer.optimizer.param_groups[0].get("momentum") == 0
             if may_gain_momentum or not can_share_state(optimizer):
                 return context
@@ -354,7 +356,7 @@ def _describe_for_optimizer(agreement: Agreement, module: nn.Module) -> Optimize
 
 def _try_optimizer(job: Job, spec: OptimizerSpec, model: OptimizedModel) -> None:
     """Build the job's optimizer and try its step; notes in `model` if that needs a closure. Raises OptionsError."""
-    optimizer = spec.build(torch.empty(model.layout.numel, dtype=model.layout.dtype), model)
+    optimizer = spec.build(torch.empty(model.layout.numel, dtype=model.layout.dtype, device="cpu"), model)
     if not isinstance(optimizer, ModuleOptimizer):
         return
     model.steps_module = optimizer.borrows_parameters

@@ -189,7 +189,7 @@ def _warn_of_hazards(job: Job, context: RankContext, history: History) -> None:
         return
     warn_of_coarse_codec(job)
     if job.optimizer and estimate_staleness(job):
-        vector = torch.empty(context.layout.numel, dtype=context.layout.dtype)
+        vector = torch.empty(context.layout.numel, dtype=context.layout.dtype, device="cpu")
         group = job.optimizer.build(vector, context.optimized).optimizer.param_groups[0]
         warn_of_stale_momentum(job, group, is_resumed=restored is not None)
 

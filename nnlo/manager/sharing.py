@@ -139,7 +139,7 @@ def _find_room(wanted: Tensor, own: object) -> Tensor:
     """Contiguous memory with the type and shape of `wanted`: `own` if that fits, or else new memory."""
     if _is_dense(own) and own.is_contiguous() and (own.dtype, own.shape) == (wanted.dtype, wanted.shape):
         return own
-    return torch.empty(wanted.shape, dtype=wanted.dtype)
+    return torch.empty(wanted.shape, dtype=wanted.dtype, device="cpu")
 
 
 async def broadcast_tensors(transport: Transport, tensors: list[Tensor], root: int) -> None:

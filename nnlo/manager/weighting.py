@@ -205,7 +205,7 @@ def _own_file_labels(
 
 
 def _count(weighting: Weighting, forms: Sequence[LabelForm], labels: Iterator[Arrays]) -> _Counts:
-    totals = [torch.zeros(2, form.classes, dtype=torch.float64) for form in forms]
+    totals = [torch.zeros(2, form.classes, dtype=torch.float64, device="cpu") for form in forms]
     samples = 0
     for y in labels:
         arrays, weights = weighting.split([copy_to_tensor(array, torch.float64).cpu() for array in as_list(y)])
@@ -221,7 +221,7 @@ def _output_scales(weighting: Weighting, rank_counts: Sequence[_Counts]) -> list
     by_output = list(zip(*(totals for _, totals in rank_counts), strict=True))
     scales = []
     for number, by_rank in enumerate(by_output, 1):
-        counts, weights = torch.tensor(by_rank, dtype=torch.float64).sum(0)
+        counts, weights = torch.tensor(by_rank, dtype=torch.float64, device="cpu").sum(0)
         table: torch.Tensor | None
         if weighting.class_weights == BALANCED:
             table = balanced_class_weights(counts)

@@ -201,9 +201,9 @@ def _check_broadcasting(subject: str, function: Callable[..., Tensor], output: T
         return
     if squeezed_shape(output) != squeezed_shape(y):
         return
-    probe = torch.rand(output.shape, generator=torch.Generator().manual_seed(0)).to(output)
+    probe = torch.rand(output.shape, generator=torch.Generator().manual_seed(0), device="cpu").to(output)
     if bool((y == y[:1]).all()):  # equal labels hide which output they are compared with
-        y = (torch.arange(len(y)) % 2).to(y).view(-1, *[1] * (y.dim() - 1)).expand_as(y)
+        y = (torch.arange(len(y), device="cpu") % 2).to(y).view(-1, *[1] * (y.dim() - 1)).expand_as(y)
     broadcast_shape = (len(y), *y.shape)
     try:
         value = function(probe, y)

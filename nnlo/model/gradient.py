@@ -109,7 +109,7 @@ class DeviceGradient(BatchGradient):
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         device = self._replica.device
-        counters = torch.zeros(count_elements(self._flat.layout.counters), dtype=torch.int64)
+        counters = torch.zeros(count_elements(self._flat.layout.counters), dtype=torch.int64, device="cpu")
         self._flat.gather(counters)
         self._device_flat.load(self._flat.vector, self._flat.buffers, counters.to(device))
         device_sums = torch.zeros(len(sums), dtype=sum_dtype(device), device=device)

@@ -75,7 +75,7 @@ class Weighting:
         weights = self.class_weights
         if isinstance(weights, dict):
             weights = tuple(weights.get(number, 1.0) for number in range(classes))
-        return torch.tensor(weights, dtype=torch.float64) if isinstance(weights, tuple) else None
+        return torch.tensor(weights, dtype=torch.float64, device="cpu") if isinstance(weights, tuple) else None
 
     def split(self, y: Tensors) -> tuple[list[Tensor], Tensor | None]:
         """The label arrays of a batch, and the weights of its samples if it has any."""

@@ -82,7 +82,7 @@ class LocalState:
         """Give the module the tensors of a `state_dict`."""
         device = next(self._module.parameters()).device
         for name, (dtype, shape, data) in state.items():
-            value = torch.empty(shape, dtype=getattr(torch, dtype))
+            value = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
             as_bytes(value).copy_(data)
             owner, leaf = find_owner(self._module, name)
             current = getattr(owner, leaf, None)

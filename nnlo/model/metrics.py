@@ -98,7 +98,7 @@ class CustomMetric(Metric):
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         value = self.function(output, target)
-        mean: Tensor = torch.tensor(value, dtype=torch.float64) if isinstance(value, Real) else value
+        mean: Tensor = torch.tensor(value, dtype=torch.float64, device="cpu") if isinstance(value, Real) else value
         return mean * first_tensor(target).shape[0]
 
 

@@ -356,7 +356,9 @@ def _check_labels_on_host(result: StepResult, loss: Loss, metrics: Sequence[Metr
     ruled = [metric for metric in metrics if type(metric) is Metric]
     if not (has_rule or (ruled and host_values(first_tensor(result.labels)) is not None)):
         return
-    output = map_tensors(result.output, lambda tensor: torch.zeros((), dtype=tensor.dtype).expand(tensor.shape))
+    output = map_tensors(
+        result.output, lambda tensor: torch.zeros((), dtype=tensor.dtype, device="cpu").expand(tensor.shape)
+    )
     labels = map_tensors(result.labels, read_on_host)
     if result.loss is None and isinstance(loss, WeightedLoss):
         labels = loss.plain_labels(output, labels)
@@ -365,6 +367,6 @@ def _check_labels_on_host(result: StepResult, loss: Loss, metrics: Sequence[Metr
             assert loss.labels is not None
             prepared = loss.labels.prepare(logits, target)
             if isinstance(loss.labels, ClassLabels) and not prepared.is_floating_point() and prepared.numel():
-                loss.function(torch.zeros(2, logits.shape[1]), torch.stack(prepared.aminmax()))
+                loss.function(torch.zeros(2, logits.shape[1], device="cpu"), torch.stack(prepared.aminmax()))
     for metric in ruled:
         metric.prepare_labels(first_tensor(output), first_tensor(labels))

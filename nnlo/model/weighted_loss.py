@@ -190,7 +190,7 @@ class ModuleWeightedLoss(WeightedLoss):
         assert isinstance(target, Tensor)
         is_plain = not metrics and self.function.weight is None and target.is_cpu and target.dtype is torch.int64
         if is_plain and (count := int((target != self.function.ignore_index).sum())):  # far fewer calls of torch
-            return value, torch.tensor([value.item() * count, count], dtype=torch.float64)
+            return value, torch.tensor([value.item() * count, count], dtype=torch.float64, device="cpu")
         dtype = sum_dtype(target.device)
         samples = torch.full((), len(target), dtype=dtype, device=target.device)
         labels = self.plain_labels(output, target)

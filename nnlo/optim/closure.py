@@ -42,7 +42,7 @@ class ClosureOptimizer(ModuleOptimizer):
             start = None
             vector.copy_(own)
             self._set_gradients(gradient.clone())
-            return torch.tensor(loss, dtype=vector.dtype)
+            return torch.tensor(loss, dtype=vector.dtype, device="cpu")
 
         self.evaluations += 1
         self._step_with(lambda: self.optimizer.step(closure), vector, gradient.clone())  # type: ignore[arg-type]

@@ -144,7 +144,7 @@ class FlatOptimizer:
         self._has_state = False
         self._finder = MissingFinder(slots, log)
         self._with_momentum: set[int] = set()  # the numbers of the slots whose momentum is known to have begun
-        self._counts = {"skipped": torch.zeros(len(self._finder.slots), dtype=torch.int64)}
+        self._counts = {"skipped": torch.zeros(len(self._finder.slots), dtype=torch.int64, device="cpu")}
         self._members = [
             [(index, slot) for index, slot in enumerate(self._finder.slots) if part.start <= slot.offset < part.stop]
             for part in parts
@@ -247,7 +247,7 @@ class FlatOptimizer:
                 states[piece] = state
             if "step" in optimizer.state.get(part.parameter, ()):
                 optimizer.state[part.parameter]["step"] += 1
-        self._counts["skipped"] += torch.tensor([slot.offset in missing for slot in self._finder.slots])
+        self._counts["skipped"] += torch.tensor([slot.offset in missing for slot in self._finder.slots], device="cpu")
         optimizer.param_groups = groups
         optimizer.state = states
         try:

@@ -155,7 +155,7 @@ class ModuleOptimizer(FlatOptimizer):
         if not before and runs_step_hooks(self.optimizer):
             step = step.__wrapped__  # type: ignore[attr-defined]
         vector = self._copy_weights()
-        gradient = torch.randn(layout.numel, generator=torch.Generator().manual_seed(0)).to(vector)
+        gradient = torch.randn(layout.numel, generator=torch.Generator().manual_seed(0), device="cpu").to(vector)
         try:
             self._step_with(lambda: step(self.optimizer), vector, gradient)
         except Exception as error:

@@ -52,8 +52,8 @@ class Muon(torch.optim.Optimizer):
         }
         super().__init__(params, defaults)
         for group in self.param_groups:  # torch checks the settings
-            _make_muon([torch.zeros(1, 1)], group)
-            _make_adamw([torch.zeros(1)], group)
+            _make_muon([torch.zeros(1, 1, device="cpu")], group)
+            _make_adamw([torch.zeros(1, device="cpu")], group)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step the parameters that have a gradient; returns the loss of `closure`, if there is one."""

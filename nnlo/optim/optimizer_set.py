@@ -60,7 +60,7 @@ class _AllGroups(Optimizer):
     """Has copies of the parameter groups of several optimizers, for a scheduler or a callback to change."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        super().__init__([torch.zeros(1)], {})
+        super().__init__([torch.zeros(1, device="cpu")], {})
         first, *others = map(read_defaults, optimizers)
         self.defaults = {key: first[key] for key in first if all(key in other for other in others)}
         self.param_groups = [dict(group) for optimizer in optimizers for group in optimizer.param_groups]

@@ -212,7 +212,7 @@ class OptimizerSpec:
         defaults = kind.defaults if kind else {}
         spec = cls(name, {**defaults, **_normalize_settings(name, kind, settings)}, fused, clip, source)
         if spec.is_flat:
-            spec.build(torch.zeros(1))
+            spec.build(torch.zeros(1, device="cpu"))
         return spec
 
     @property

@@ -310,7 +310,7 @@ class _PredictionWriter(ExitStack):
                 self._file.attrs.update(self._attributes[chunk.source])
                 self._shapes = _row_shapes(outputs)
             _check_shapes(outputs, self._shapes)
-            for name, tensor in (outputs or {PREDICTIONS: torch.empty(0)}).items():
+            for name, tensor in (outputs or {PREDICTIONS: torch.empty(0, device="cpu")}).items():
                 widened = tensor.float() if tensor.dtype is torch.bfloat16 else tensor
                 values = widened.numpy()
                 dataset = self._file.require_dataset(name, (length, *values.shape[1:]), values.dtype)

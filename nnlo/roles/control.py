@@ -148,7 +148,7 @@ class ControlReceiver:
 
     async def broadcast(self, workers: CollectiveTransport, control: Control) -> Control:
         """Send the `control` of the first of `workers` to all of them, and return it. Raises PeerLost."""
-        memory = torch.zeros(self._nbytes, dtype=torch.uint8)
+        memory = torch.zeros(self._nbytes, dtype=torch.uint8, device="cpu")
         control.write(memory)
         await workers.wait([workers.broadcast(memory, 0)])
         return Control.read(memory)

@@ -262,7 +262,9 @@ class DeviceStoreMemory(SharedStoreMemory):
     """
 
     def __init__(self, weights: Tensor, sums: int, worker: int) -> None:
-        super().__init__(torch.zeros(self.header_bytes(sums), dtype=torch.uint8), sums, 0, nullcontext(), worker)
+        super().__init__(
+            torch.zeros(self.header_bytes(sums), dtype=torch.uint8, device="cpu"), sums, 0, nullcontext(), worker
+        )
         self.weights = weights
         self.master_state: State = {}
 

@@ -50,7 +50,7 @@ HUGE = 2 << 20
 def zeros(nbytes: int) -> Tensor:
     """Zeros, uint8 of shape (nbytes,); in huge pages if that is at least one of them and the system has any."""
     if nbytes < HUGE or not hasattr(mmap, "MADV_HUGEPAGE"):
-        return torch.zeros(nbytes, dtype=torch.uint8)
+        return torch.zeros(nbytes, dtype=torch.uint8, device="cpu")
     pages = mmap.mmap(-1, nbytes + 2 * HUGE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     with suppress(OSError):  # this kernel has no huge pages
         pages.madvise(mmap.MADV_HUGEPAGE)

@@ -23,6 +23,6 @@ def draw_uniform(key: Sequence[int], like: Tensor, first: int = 0) -> Tensor:
     words = torch.arange(first, first + len(like), device=like.device).to(torch.int32)
     round_keys = np.random.SeedSequence(key).generate_state(len(_ROUNDS)).view(np.int32).tolist()
     for round_key, (multiplier, shift) in zip(round_keys, _ROUNDS, strict=True):
-        words.bitwise_xor_(torch.tensor(round_key)).mul_(multiplier)
+        words.bitwise_xor_(torch.tensor(round_key, device="cpu")).mul_(multiplier)
         words.bitwise_xor_(keep_low_bits(words >> shift, 32 - shift))
     return keep_low_bits(words, _BITS).float().div_(1 << _BITS)

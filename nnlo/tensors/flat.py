@@ -107,7 +107,7 @@ class Layout:
     @cached_property
     def batch_counts(self) -> Tensor:
         """A mask of the elements of the counters in which normalisation layers count their batches."""
-        mask = torch.zeros(count_elements(self.counters), dtype=torch.bool)
+        mask = torch.zeros(count_elements(self.counters), dtype=torch.bool, device="cpu")
         for slot in self.counters:
             slot.view(mask).fill_(slot.name.endswith("num_batches_tracked"))
         return mask
@@ -136,7 +136,7 @@ class Layout:
         buffers = make_slots([*floats, *mutations])
         slots = (parameters, buffers, make_slots(others))
         constants = {name: tensor for name, tensor in state.items() if name not in changes.changing}
-        shapes = {name: torch.tensor(parameter.shape) for name, parameter in sharded.items()}
+        shapes = {name: torch.tensor(parameter.shape, device="cpu") for name, parameter in sharded.items()}
         digest = _compute_digest(dtype, slots, constants | shapes)
         sharded_weights = sum(parameter.numel() for parameter in sharded.values() if parameter.requires_grad)
         return cls(dtype, *slots, digest, mutated, buffers[len(floats) :], parameter_dtype(module), sharded_weights)
@@ -237,7 +237,9 @@ class Arena:
     def __init__(self, layout: Layout, sums: int, storage: Tensor, encoded: int | None = None) -> None:
         self.layout = layout
         self.storage = storage
-        self.host_storage = storage if storage.is_cpu else torch.zeros(self.sums_end(sums), dtype=torch.uint8)
+        self.host_storage = (
+            storage if storage.is_cpu else torch.zeros(self.sums_end(sums), dtype=torch.uint8, device="cpu")
+        )
         self.header = self.host_storage[:HEADER_BYTES]
         sections = list(_sections(layout, sums, encoded))
         views = [

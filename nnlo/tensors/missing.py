@@ -85,7 +85,7 @@ class MissingFinder:
     def __init__(self, slots: Sequence[TensorSlot], log: MissingLog | None = None) -> None:
         self.log = log or MissingLog()
         self.slots = tuple(slot for slot in slots if slot.size)
-        self._offsets = torch.tensor([slot.offset for slot in self.slots], dtype=torch.int64)
+        self._offsets = torch.tensor([slot.offset for slot in self.slots], dtype=torch.int64, device="cpu")
 
     def __call__(self, gradient: Tensor, frozen: Sequence[Sequence[int]] = ()) -> list[TensorSlot]:
         """The slots that are marked in `gradient`, shape (n,), after marking the ranges [start, stop) of `frozen`."""

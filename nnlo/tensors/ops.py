@@ -38,7 +38,7 @@ def scratch_for(vector: Tensor, scratch: Tensor) -> Tensor:
 
 def keep_low_bits(numbers: Tensor, bits: int) -> Tensor:
     """Clear all other bits in place. The mask is a tensor, since devices written in Python take no number here."""
-    return numbers.bitwise_and_(torch.tensor((1 << bits) - 1))
+    return numbers.bitwise_and_(torch.tensor((1 << bits) - 1, device="cpu"))
 
 
 def flag_finite(*vectors: Tensor) -> Tensor:

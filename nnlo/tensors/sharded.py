@@ -81,6 +81,6 @@ def make_sharded(shape: Sequence[int], dtype: torch.dtype, axis: int | None, lik
     mesh = like.device_mesh
     last = tensor.Replicate() if axis is None else tensor.Shard(axis)
     placements = [*[tensor.Replicate()] * (mesh.ndim - 1), last]
-    local = torch.empty(list(map(len, locate_shard(shape, axis, mesh))), dtype=dtype)
+    local = torch.empty(list(map(len, locate_shard(shape, axis, mesh))), dtype=dtype, device="cpu")
     whole = torch.empty(shape, device="meta")
     return tensor.DTensor.from_local(local, mesh, placements, shape=whole.shape, stride=whole.stride()).to(like.device)

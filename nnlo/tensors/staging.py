@@ -109,7 +109,7 @@ class Staging:
 
     def _take_piece(self, nbytes: int) -> Tensor:
         spare = self._spare_pieces[nbytes]
-        return spare.pop() if spare else torch.empty(nbytes, dtype=torch.uint8).pin_memory()
+        return spare.pop() if spare else torch.empty(nbytes, dtype=torch.uint8, device="cpu").pin_memory()
 
     def finish_downloads(self) -> None:
         """Complete all downloads, with one blocking call."""
@@ -130,7 +130,7 @@ class Staging:
     def _copy_in_order(self, downloads: list[_Download]) -> None:
         """Without streams, copies end in the order of their calls, so only the last one has to block."""
         arrived = [
-            target if target.dtype == source.dtype else torch.empty(source.shape, dtype=source.dtype)
+            target if target.dtype == source.dtype else torch.empty(source.shape, dtype=source.dtype, device="cpu")
             for target, source, _, _ in downloads
         ]
         for values, download in zip(arrived, downloads, strict=True):

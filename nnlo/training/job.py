@@ -357,7 +357,7 @@ class Job:
         """The learning rate that schedules scale: that of the workers if they have one, else that of `--optimizer`."""
         if not math.isnan(self.algorithm.rate) or self.optimizer is None:
             return self.algorithm.rate
-        return self.optimizer.build(torch.empty(layout.numel, dtype=layout.dtype), model).lr
+        return self.optimizer.build(torch.empty(layout.numel, dtype=layout.dtype, device="cpu"), model).lr
 
 
 def _with_optional_labels(data: Data) -> Data:

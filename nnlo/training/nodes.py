@@ -32,7 +32,7 @@ class NodeView:
         """The adjacency matrix of the graph in that round, from 0."""
         count = self.job.topology.workers
         mixing = self.job.gossip.mixing(round_number, count, range(count))
-        links = torch.zeros(count, count, dtype=torch.bool)
+        links = torch.zeros(count, count, dtype=torch.bool, device="cpu")
         for node in range(count):
             links[node, list(mixing.in_neighbours(node))] = True
         return links

@@ -120,7 +120,7 @@ def get_random_state() -> dict[str, Any]:
     return {
         "torch": torch.get_rng_state(),
         "numpy": [str(kind), torch.from_numpy(np.asarray(keys, np.int64)), int(position), int(has_gauss), float(gauss)],
-        "python": [version, torch.tensor(numbers, dtype=torch.int64), pending],
+        "python": [version, torch.tensor(numbers, dtype=torch.int64, device="cpu"), pending],
     }
 
 

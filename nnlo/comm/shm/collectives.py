@@ -299,7 +299,7 @@ class ShmAllocation(ShmCollective):
 
     def __init__(self, group: GroupMemory, number: int, nbytes: int) -> None:
         super().__init__(group, number)
-        self.memory = torch.zeros(0, dtype=torch.uint8)
+        self.memory = torch.zeros(0, dtype=torch.uint8, device="cpu")
         self._nbytes = nbytes
 
     def start(self) -> None:

@@ -374,7 +374,7 @@ class IterableData(Data):
                 self._reader.set_epoch(self._epoch)  # the workers of one process share the dataset
             return
         key = next(_STREAM_KEYS)
-        seed = int(torch.randint(1 << 62, ()))
+        seed = int(torch.randint(1 << 62, (), device="cpu"))
 
         def request(number: int) -> tuple[int, Any]:
             return number, processes.submit(

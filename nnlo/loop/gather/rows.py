@@ -127,4 +127,4 @@ def interleave_samples(rows: Tensor, lengths: list[int], samples: list[int]) -> 
     each = len(rows) // max(1, sum(samples))
     if not each or lengths != [each * count for count in samples]:
         return rows
-    return rows[torch.cat([torch.arange(length) // each for length in lengths]).argsort(stable=True)]
+    return rows[torch.cat([torch.arange(length, device="cpu") // each for length in lengths]).argsort(stable=True)]

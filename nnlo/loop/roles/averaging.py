@@ -233,7 +233,7 @@ class GradientMean(Exchange):
             if not self._has_room():
                 await self._rendezvous.wait([self._sums[-_MOST_OPEN_SUMS]])
             self._queue.start_next()
-        outdated = torch.tensor([float(self._queue.finish())])
+        outdated = torch.tensor([float(self._queue.finish())], device="cpu")
         if self._tracker and self._link:
             self._sums.append(self._transport.all_reduce(outdated))
         await self._finish_sums()
@@ -268,9 +268,9 @@ class GradientMean(Exchange):
         if not isinstance(codec, BucketedCast):
             self._pack_for_codec(0)
         parameters = [parameter for bucket in self._buckets for parameter in bucket.parameters]
-        own = torch.zeros(1 + len(parameters), dtype=torch.uint8)
+        own = torch.zeros(1 + len(parameters), dtype=torch.uint8, device="cpu")
         if weight := self._weights[transport.rank]:
-            own[:-1] = torch.tensor([parameter.grad is not None for parameter in parameters])
+            own[:-1] = torch.tensor([parameter.grad is not None for parameter in parameters], device="cpu")
             own[-1] = not codec.submit(vector, vector[:0], weight)
         else:
             codec.submit_empty(vector)

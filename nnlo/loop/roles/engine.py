@@ -313,7 +313,9 @@ class SendingEngine(LoopEngine):
         row = self._follow_settings()
         start = len(self._metric_sums) - len(row)
         if self._totals is None:
-            self._metric_sums[start:].copy_(torch.tensor(row, dtype=self._metric_sums.dtype), non_blocking=True)
+            self._metric_sums[start:].copy_(
+                torch.tensor(row, dtype=self._metric_sums.dtype, device="cpu"), non_blocking=True
+            )
         else:
             self._totals[start:] = row
         self._gradients.pack()

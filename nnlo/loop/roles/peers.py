@@ -89,13 +89,13 @@ class EncodingWorker(LoopCollectiveWorker):
         super().__init__(*arguments)
         slots = self._context.layout.parameters
         self._slots = {find_parameter(self._context.module, slot.name): slot for slot in slots}
-        self._are_trained = torch.zeros(len(self._slots), dtype=torch.uint8)
+        self._are_trained = torch.zeros(len(self._slots), dtype=torch.uint8, device="cpu")
 
     def _make_update(self) -> Tensor:
         """A parameter that was frozen within the round still has its earlier steps to exchange."""
         update = super()._make_update()
         flags = [parameter.requires_grad or bool(slot.view(update).any()) for parameter, slot in self._slots.items()]
-        self._are_trained = torch.tensor(flags, dtype=torch.uint8)
+        self._are_trained = torch.tensor(flags, dtype=torch.uint8, device="cpu")
         return update
 
     async def _combine(self, stats: list[RoundStats]) -> Tensor:

@@ -215,7 +215,7 @@ class LoopCheckpointer(Checkpointer):
         """In `allreduce`, no message has the weights, and they are taken from the first worker's model."""
         if not self.context.layout.parameters:
             layout = self.context.optimized.layout
-            tree["vector"] = torch.empty(layout.numel, dtype=layout.dtype)
+            tree["vector"] = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
             for slot in layout.parameters:
                 slot.view(tree["vector"]).copy_(as_real(find_parameter(self.context.module, slot.name).detach()))
         assert self._draft is not None

@@ -255,7 +255,7 @@ class LoopRoles(OwnLoop):
                 await channel.send_tree(message)
             context = replace(context, restored=states.for_roles)
             if not context.layout.parameters:
-                states.for_roles.master["vector"] = torch.zeros(0)
+                states.for_roles.master["vector"] = torch.zeros(0, device="cpu")
         if follower:
             self.restored = await follower.channel.receive_tree("the checkpoint") or self.restored
         await run_on_all(transport, lambda: load_script_state(self.state, context, self.restored) if follower else None)

@@ -103,8 +103,8 @@ class StepRendezvous:
         self.waiting = engine.waiting
         self._deadlock_watch = DeadlockWatch(transport, watchdog)
         self._padding = [0.0] * record_size
-        self._row = torch.zeros(RECORD + 2 * record_size + 1, dtype=torch.float64)
-        self._table = torch.zeros(transport.size, len(self._row), dtype=torch.float64)
+        self._row = torch.zeros(RECORD + 2 * record_size + 1, dtype=torch.float64, device="cpu")
+        self._table = torch.zeros(transport.size, len(self._row), dtype=torch.float64, device="cpu")
         columns = self._table.numpy()
         self._rows: Rows = columns[:, : RECORD + record_size]
         self._postponed_records = columns[:, RECORD + record_size : -1]

@@ -263,7 +263,7 @@ class _LossTrial:
                 with GatherCalls() as in_loss, isolated_rng(seed):
                     loss = self._loss.of(join_result(self._loss, result, parts) if parts else result).detach()
             except Exception as error:
-                loss = torch.tensor(math.nan)
+                loss = torch.tensor(math.nan, device="cpu")
                 failure = describe_error(error)
             is_comparable = buffers == _checksum_statistics(module) and not in_step.count
         value = float(loss.cpu())

@@ -131,7 +131,7 @@ def repeat_samples(sample: ProbeBatch, module: nn.Module, count: int) -> ProbeBa
     batch = sample.to_batch(parameter_dtype(module))
     if batch.samples >= count or not has_sample_rows(batch):
         return None
-    x, y = map_tensors((batch.x, batch.y), lambda tensor: tensor[torch.arange(count) % batch.samples])
+    x, y = map_tensors((batch.x, batch.y), lambda tensor: tensor[torch.arange(count, device="cpu") % batch.samples])
     return replace(sample, x=x, y=y, batch=Batch(x, y, count))
 
 

@@ -35,7 +35,7 @@ def with_loss(returned: Any) -> dict[str, Any]:
     losses = [value for name, value in entries.items() if str(name).endswith("loss")]
     loss = entries.get("loss", sum(losses) if losses else math.nan)
     if isinstance(loss, int | float):
-        loss = torch.tensor(loss, dtype=torch.float64)
+        loss = torch.tensor(loss, dtype=torch.float64, device="cpu")
     return {**entries, "loss": loss.detach() if isinstance(loss, Tensor) else loss}
 
 

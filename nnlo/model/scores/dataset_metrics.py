@@ -68,7 +68,7 @@ class MetricAccumulators:
         staging = Staging(self._pending[0][1][0].device)
 
         def start_download(tensor: Tensor) -> Tensor:
-            host = torch.empty(tensor.shape, dtype=tensor.dtype)
+            host = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
             staging.start_download(host, tensor)
             return host
 

@@ -93,7 +93,7 @@ class SklearnScore(ClassScore):
         """The value for a right prediction of each class, since the samples so far may lack most classes."""
         if self._columns > _MAX_TRIED_CLASSES:
             return math.nan
-        truth = torch.eye(max(2, self._columns), self._columns, dtype=torch.bool)
+        truth = torch.eye(max(2, self._columns), self._columns, dtype=torch.bool, device="cpu")
         prediction = truth.double() if self._takes_probabilities else truth
         try:
             with warnings.catch_warnings(action="ignore"):

@@ -18,7 +18,7 @@ class BatchCounts:
     def read(self) -> Tensor:
         """A copy of the counts, on the model's device."""
         counts = [layer.num_batches_tracked for layer in self._layers]
-        return torch.stack(counts) if counts else torch.zeros(0, dtype=torch.int64)
+        return torch.stack(counts) if counts else torch.zeros(0, dtype=torch.int64, device="cpu")
 
     def write(self, counts: Tensor) -> None:
         """Give the layers a result of `read`."""

@@ -142,7 +142,7 @@ class PausingEngine(GradientEngine):
 
     def _share_weight(self, loss: Tensor) -> Tensor:
         weight = self.batch_gradient.step.batch_weight or 0.0
-        own = torch.tensor([weight, self.step_samples], dtype=torch.float64)
+        own = torch.tensor([weight, self.step_samples], dtype=torch.float64, device="cpu")
         total_weight, total_samples = self._call(WEIGHTS, own).tolist()
         self._shared_weight = total_weight * self.step_samples / total_samples
         if not weight:

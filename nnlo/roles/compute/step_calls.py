@@ -88,13 +88,13 @@ class RowGather:
     async def _all_gather(self, width: int, head: Sequence[float], tensors: Sequence[Tensor] | None) -> Tensor:
         """The messages of all workers. Those that are longer than `width` have only their heads."""
         workers = self._workers
-        message = torch.zeros(width, dtype=torch.uint8)
+        message = torch.zeros(width, dtype=torch.uint8, device="cpu")
         message.numpy()[:_HEAD_BYTES].view("float64")[:] = head
         if tensors is not None and head[0] <= width:
             write_rows(tensors, message[_HEAD_BYTES:])
         if workers.size == 1:  # the others are lost
             return message[None]
-        table = torch.empty(workers.size, width, dtype=torch.uint8)
+        table = torch.empty(workers.size, width, dtype=torch.uint8, device="cpu")
         await workers.wait([workers.all_gather(message, table)])
         return table
 
@@ -125,12 +125,12 @@ class StepCalls:
 
     async def gather(self, tensors: Sequence[Tensor], weight: float, most_bytes: float) -> Parts | Obstacle | None:
         """See `RowGather`."""
-        await self._call(GATHER, torch.zeros(0))
+        await self._call(GATHER, torch.zeros(0, device="cpu"))
         return await self._rows(tensors, weight, most_bytes)
 
     async def follow_one(self) -> _CallSum:
         """Take part in the next call of the other workers, without adding to it."""
-        result = await self._call(None, torch.zeros(0))
+        result = await self._call(None, torch.zeros(0, device="cpu"))
         if result.call == GATHER:
             await self._rows(None)
         return result
@@ -143,7 +143,7 @@ class StepCalls:
         return means
 
     async def _call(self, call: float | None, vector: Tensor) -> _CallSum:
-        message = torch.zeros(_HEAD_NUMBERS + self._room, dtype=torch.float64)
+        message = torch.zeros(_HEAD_NUMBERS + self._room, dtype=torch.float64, device="cpu")
         if call is not None:
             message.numpy()[:_HEAD_NUMBERS] = 1, call, len(vector), call**2, len(vector) ** 2
         if len(vector) <= self._room:
@@ -161,7 +161,7 @@ class StepCalls:
         length = round(lengths / callers)
         total = message[_HEAD_NUMBERS : _HEAD_NUMBERS + length]
         if length > self._room:
-            total = torch.zeros(length, dtype=torch.float64)
+            total = torch.zeros(length, dtype=torch.float64, device="cpu")
             total[: len(vector)] = vector
             await self._sum(total)
         return _CallSum(calls / callers, callers, total)

@@ -46,7 +46,7 @@ def _pair_with_host(tensor: Tensor) -> tuple[Tensor, Tensor]:
     """Memory for a tensor on the host, and the tensor. On the CPU, both are the same."""
     if tensor.is_cpu:
         return tensor, tensor
-    return torch.zeros(tensor.shape, dtype=tensor.dtype), tensor
+    return torch.zeros(tensor.shape, dtype=tensor.dtype, device="cpu"), tensor
 
 
 class TeamEngine(GradientEngine):
@@ -68,7 +68,7 @@ class TeamEngine(GradientEngine):
         self._signals = context.signals
         self._buffers = arena.buffers
         self._int_buffers = torch.zeros_like(arena.counters)
-        self._command = torch.zeros(HEADER_BYTES + self._int_buffers.nbytes, dtype=torch.uint8)
+        self._command = torch.zeros(HEADER_BYTES + self._int_buffers.nbytes, dtype=torch.uint8, device="cpu")
         self._copies = Staging(context.device)
         # Each tensor that the team exchanges, after its place in the host's memory.
         self._weights = _pair_with_host(x)
@@ -78,7 +78,7 @@ class TeamEngine(GradientEngine):
         broadcast = (self._command, self._weights[0], self._host_buffers[0])
         self._broadcast_tensors = [tensor for tensor in broadcast if tensor.numel()]
         # The number of rows, the sums of loss and metrics, and the number of ranks that have caught a signal.
-        self._totals = torch.zeros(2 + len(metric_sums), dtype=torch.float64)
+        self._totals = torch.zeros(2 + len(metric_sums), dtype=torch.float64, device="cpu")
         self._sums = self._copies.mirror(self._totals[1:-1])
         self._unannounced: list[BatchSpan] = []  # on the leader: spans that its members do not know of yet
 

@@ -133,10 +133,12 @@ class TrainingController:
         if isinstance(self._context.optimized.optimizers, OptimizerSet):
             optimizer = self._context.optimized.optimizers.copy_initial_groups()
         elif spec := self._job.torch_optimizer:
-            optimizer = spec.build(torch.empty(layout.numel, dtype=layout.dtype), self._context.optimized).optimizer
+            optimizer = spec.build(
+                torch.empty(layout.numel, dtype=layout.dtype, device="cpu"), self._context.optimized
+            ).optimizer
         else:
             rate = self._job.algorithm.rate
-            optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0 if math.isnan(rate) else rate)
+            optimizer = torch.optim.SGD([torch.zeros(1, device="cpu")], lr=1.0 if math.isnan(rate) else rate)
         mark_stepped(optimizer)
         vars(optimizer)["state"] = _AbsentState()
         copy_state = weakref.WeakMethod(self._copy_optimizer_state)  # a cycle would keep shared memory open

@@ -156,7 +156,7 @@ class HostFlag:
     """A bool of a device that reaches the host with the next downloads, so that reading it makes nobody wait."""
 
     def __init__(self, staging: Staging, flag: Tensor) -> None:
-        self._host = torch.zeros((), dtype=torch.bool)
+        self._host = torch.zeros((), dtype=torch.bool, device="cpu")
         staging.start_download(self._host, flag)
 
     def __bool__(self) -> bool:

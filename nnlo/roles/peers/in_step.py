@@ -99,8 +99,8 @@ class InStepMean(Exchange):
         transport = self._transport
         if transport.size == 1:
             return [[first, second]]
-        own = torch.tensor([call, is_closure, first, second], dtype=torch.float64)
-        table = torch.zeros(transport.size, len(own), dtype=torch.float64)
+        own = torch.tensor([call, is_closure, first, second], dtype=torch.float64, device="cpu")
+        table = torch.zeros(transport.size, len(own), dtype=torch.float64, device="cpu")
         await wait_for(transport, transport.all_gather(own, table))
         rows = table.tolist()
         for peer, row in zip(transport.peers, rows, strict=True):

@@ -132,7 +132,7 @@ class LocalModel:
         self.gradient = self.update = common.gradient if common else allocate(x.nbytes).view(x.dtype)
         if not plan.gradient_is_update:
             self.update = allocate(plan.vectors * x.nbytes).view(x.dtype)
-        self.host_sums = torch.zeros(sums, dtype=torch.float64)
+        self.host_sums = torch.zeros(sums, dtype=torch.float64, device="cpu")
         self.metric_sums = self.staging.mirror(self.host_sums)
         self.engine = engine_class(context)(transport, job, context, x, self.gradient, self.arena, self.metric_sums)
         self.state = job.algorithm.init(x, self.update, init)

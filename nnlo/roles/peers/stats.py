@@ -83,7 +83,7 @@ class StatsAllGather:
     def __init__(self, transport: CollectiveTransport, sums: int, memory: Tensor) -> None:
         size = row_size(sums)
         self._transport = transport
-        self._own_row = torch.zeros(size, dtype=torch.float64)
+        self._own_row = torch.zeros(size, dtype=torch.float64, device="cpu")
         self.table = memory[: transport.size * size].view(transport.size, size)
 
     def start(self, stats: RoundStats) -> Waitable:
@@ -105,7 +105,7 @@ class StatsWithBuffers(StatsAllGather):
     def __init__(self, transport: CollectiveTransport, sums: int, memory: Tensor, buffers: Tensor) -> None:
         super().__init__(transport, sums, memory)
         self._buffers = buffers
-        self._message = torch.zeros(self.table.numel() + buffers.numel(), dtype=torch.float64)
+        self._message = torch.zeros(self.table.numel() + buffers.numel(), dtype=torch.float64, device="cpu")
         self._rows = self._message[: self.table.numel()].view_as(self.table)
         self.buffer_sum = self._message[self.table.numel() :]
 

@@ -169,7 +169,10 @@ class PeerWorker(ABC):
         self.progress.rounds = 0
 
     async def _barrier(self) -> None:
-        await wait_for(self._workers, self._workers.all_gather(torch.zeros(1), torch.zeros(self._workers.size, 1)))
+        await wait_for(
+            self._workers,
+            self._workers.all_gather(torch.zeros(1, device="cpu"), torch.zeros(self._workers.size, 1, device="cpu")),
+        )
 
     def _adopt_control(self, control: Control) -> None:
         self._control = control

@@ -100,7 +100,7 @@ class DeviceStoreWorker(AsyncSharedMemoryWorker):
         """Download the sums and finiteness of the updates since the last call, and append them to the journal."""
         if not self._unjournaled:
             return
-        rows = torch.empty(len(self._unjournaled), self._rows.shape[1], dtype=torch.float64)
+        rows = torch.empty(len(self._unjournaled), self._rows.shape[1], dtype=torch.float64, device="cpu")
         _, seconds = self._engine.wait_for_device(partial(self._staging.download, (rows, self._rows[: len(rows)])))
         share_us = round(1e6 * seconds / len(rows))
         for header, (is_finite, *sums) in zip(self._unjournaled, rows.tolist(), strict=True):

@@ -97,7 +97,7 @@ class Worker:
             arena = wire.update_arena(staging.mirror(outgoing))
         self._send_arena = arena
         self._sums = staging.mirror(self._message.sums)
-        self._is_finite = torch.ones((), dtype=torch.bool)
+        self._is_finite = torch.ones((), dtype=torch.bool, device="cpu")
         self._update_bytes = len(outgoing)
 
         self._update = torch.zeros_like(self._centre.vector) if wire.update_codec else arena.vector

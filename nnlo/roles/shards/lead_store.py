@@ -41,7 +41,7 @@ class LeadStore(SliceStore):
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
         super().__init__(transport, job, context)
         layout = context.layout
-        self.whole = Arena(layout, 0, torch.zeros(Arena.nbytes(layout, 0), dtype=torch.uint8))
+        self.whole = Arena(layout, 0, torch.zeros(Arena.nbytes(layout, 0), dtype=torch.uint8, device="cpu"))
         self.whole_average: Tensor | None = None
         self._transport = transport
         self._slices = context.slices

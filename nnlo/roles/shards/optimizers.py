@@ -93,7 +93,9 @@ class OptimizerStates:
         if isinstance(self._first, _SliceModuleOptimizer):
             return join_slices(states)
         entries: Tree = {}
-        skipped = torch.zeros(sum(slot.size > 0 for slot in self._model.layout.parameters), dtype=torch.int64)
+        skipped = torch.zeros(
+            sum(slot.size > 0 for slot in self._model.layout.parameters), dtype=torch.int64, device="cpu"
+        )
         for part, pieces, state in reversed(list(zip(self._slices, self._pieces, states, strict=True))):
             skipped[self._skip_counters(part)] = state.get("skipped", 0)
             for index, entry in state["state"].items():
@@ -117,7 +119,7 @@ class OptimizerStates:
     def split(self, saved: Tree) -> list[Tree]:
         """Split the state of the whole vector into one for each slice. Raises OptionsError if its groups differ."""
         if isinstance(self._first, _SliceModuleOptimizer):
-            self._spec.build(torch.empty(0), self._model).load_state_dict(saved)  # checks the groups
+            self._spec.build(torch.empty(0, device="cpu"), self._model).load_state_dict(saved)  # checks the groups
             names = self._first.parameter_names()
             entries = saved["optimizer"]["state"].items()
             held = [{slot.name for slot in part.layout.parameters} for part in self._slices]
@@ -125,7 +127,7 @@ class OptimizerStates:
             return [{**saved, "optimizer": {**saved["optimizer"], "state": state}} for state in own]
         if len(saved["param_groups"]) != len(self._model.flat_groups):  # stored format 1 may have further groups
             layout = self._model.layout
-            whole = self._spec.build(torch.zeros(layout.numel, dtype=layout.dtype), self._model)
+            whole = self._spec.build(torch.zeros(layout.numel, dtype=layout.dtype, device="cpu"), self._model)
             whole.load_state_dict(saved)
             saved = whole.state_dict()
         states = []

@@ -61,7 +61,7 @@ def _describe_slicing(job: Job, context: RankContext) -> Facts:
     reply_codec = job.server.reply_wire(layout)
     has_known_state = True
     if job.optimizer is not None and _needs_shapes(job):
-        has_known_state = job.optimizer.build(torch.empty(0), context.optimized).has_known_state
+        has_known_state = job.optimizer.build(torch.empty(0, device="cpu"), context.optimized).has_known_state
     return {
         terms.GPU_MASTER: job.config.devices.master_gpu and context.device != HOST,
         terms.SENT_MUTATION: bool(layout.mutations),

@@ -57,7 +57,7 @@ class ValidationModel:
         adapter_of(self.module).enforce_constraints()
 
     def state_dict(self) -> dict[str, Tensor]:
-        counters = torch.zeros(self._num_counters, dtype=torch.int64)
+        counters = torch.zeros(self._num_counters, dtype=torch.int64, device="cpu")
         self._flat.gather(counters)
         return {"vector": self._flat.vector.cpu(), "buffers": self._flat.buffers.cpu(), "counters": counters}
 

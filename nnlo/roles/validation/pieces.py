@@ -65,7 +65,7 @@ def unpack_score(tree: Tree) -> BatchScore:
     """Rebuild a score from the tree that `pack_score` has made."""
     output, labels, step_weight, numbers, weight, sums, weighted_outputs = tree
     result = StepResult(output, labels, None, step_weight, numbers)
-    return BatchScore(result, weight, torch.tensor(sums, dtype=torch.float64), weighted_outputs)
+    return BatchScore(result, weight, torch.tensor(sums, dtype=torch.float64, device="cpu"), weighted_outputs)
 
 
 def _copy_plain(value: Any) -> Any:

@@ -41,7 +41,7 @@ class BucketedCast(Reducer):
         self._link = link
         self._buffer_sum = buffers
         self._source: BucketSource | None = None
-        self._outdated = torch.zeros(1)
+        self._outdated = torch.zeros(1, device="cpu")
         self._buckets: dict[int, tuple[LayoutSlice, Scheme]] = {}
         layout = codec.layout
         runs = split_into_runs(layout, nbytes)

@@ -194,8 +194,8 @@ class SlicedMerge(_Sliced):
     async def _sum_over_earlier(self, count: int) -> int:
         """The sum of `count` over the workers before this one."""
         transport = self.link.transport
-        counts = torch.zeros(self._size, 1, dtype=torch.int64)
-        await wait_for(transport, transport.all_gather(torch.tensor([count]), counts))
+        counts = torch.zeros(self._size, 1, dtype=torch.int64, device="cpu")
+        await wait_for(transport, transport.all_gather(torch.tensor([count], device="cpu"), counts))
         return int(counts[: self._rank].sum())
 
 
