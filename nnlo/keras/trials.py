@@ -11,13 +11,10 @@ from typing import Any
 
 from nnlo.adapter import WrappedOptimizer
 from nnlo.keras.backend import import_keras
+from nnlo.keras.counterparts import translate_optimizer
 from nnlo.keras.optimizer import CompiledOptimizer, write_settings
-from nnlo.logs import LOG
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER
-
-#: Keras' names for the settings of torch's optimizers.
-_SETTING_NAMES = {"lr": "learning_rate", "eps": "epsilon", "alpha": "rho"}
 
 
 def _name_counts() -> dict[str, int]:
@@ -103,23 +100,9 @@ def compile_as_trained(model: Any, spec: OptimizerSpec | None, loss: Any) -> Non
         compiled.switch_on(spec.settings)
         settings = {"epsilon" if name == "eps" else name: value for name, value in spec.settings.items()}
         write_settings(compiled.optimizer, {name: float(value) for name, value in settings.items()})
-    elif spec is not None and present is not None:
-        optimizer = _translate_optimizer(spec) or present
+    elif spec is not None:
+        optimizer = translate_optimizer(spec, model) or present
     if loss is not None:
         arguments["loss"] = loss
     if optimizer is not present or loss is not None:
         model.compile(**arguments | {"optimizer": optimizer})
-
-
-def _translate_optimizer(spec: OptimizerSpec) -> Any:
-    """Keras' optimizer of the same name and settings as one of torch; None, with a warning, if there is none."""
-    kind = spec.kind
-    counterpart: Any = kind and getattr(import_keras().optimizers, kind.torch_class.__name__, None)
-    if kind is None or counterpart is None:
-        LOG.warning("Keras has no optimizer '%s', so best_model keeps the optimizer of its compile()", spec.name)
-        return None
-    given = {**kind.arguments, **kind.fixed, **spec.settings}
-    settings = {_SETTING_NAMES.get(name, name): value for name, value in given.items()}
-    settings |= dict(zip(("beta_1", "beta_2"), given.get("betas", ()), strict=False))
-    known = counterpart().get_config().keys() & settings.keys()
-    return counterpart(**{key: float(settings[key]) if type(settings[key]) is int else settings[key] for key in known})

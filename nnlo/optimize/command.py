@@ -10,7 +10,7 @@ from typing import Any
 
 from nnlo.algos import MODES
 from nnlo.errors import OptionsError
-from nnlo.optimize.training.options import TrialOptions
+from nnlo.optimize.training.options import OPTIMIZER_OPTIONS, TrialOptions
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, to_plain_value, unwrap_optional
 from nnlo.text.redaction import redact
@@ -54,6 +54,9 @@ def build_trial_command(
         return f"echo 'no flag gives {taken[0]} to a function: {advice}' >&2; false"
     used = trial_options.build(trial.parameters)
     options = {name: value for name, value in stored.items() if name in used}
+    implied = [*trial_options.list_kept_options().values()]
+    implied += OPTIMIZER_OPTIONS if trial_options.selects_compiled else ()
+    options |= {name: used[name] for name in implied if name in used}
     parameters = {}
     for name in trial.parameters:
         option, _ = names.find_setting(name) or (name, "")

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+from nnlo.adapter import adapter_of
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
@@ -29,16 +30,23 @@ from nnlo.optimize.space_file import ALIASES, as_space, read_space
 from nnlo.optimize.training.binding import FunctionArguments
 from nnlo.optimize.training.checks import CheckingCallback, TrialChecks
 from nnlo.optimize.training.cross_validation import fold_groups
+from nnlo.optimize.training.first_model import list_probe_points, may_use_keras
 from nnlo.optimize.training.fold_data import check_fold_data, choose_fold_data
 from nnlo.optimize.training.names import SearchedNames
-from nnlo.optimize.training.options import TrialOptions
+from nnlo.optimize.training.options import OPTIMIZER_OPTIONS, TrialOptions, select_compiled_optimizer
 from nnlo.optimize.training.shared_objects import SharedObjects
 from nnlo.optimize.training.space_checks import SpaceChecks
-from nnlo.optimize.training.stored import JOB_OPTIONS, describe_provenance, summarize_data_files
+from nnlo.optimize.training.stored import (
+    COMPILED_OPTIMIZER,
+    JOB_OPTIONS,
+    KEEPS_OPTIONS,
+    describe_provenance,
+    summarize_data_files,
+)
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
 from nnlo.resolve.option_set import OptionSet
-from nnlo.resolve.training import ResolvedConfig, build_manager
+from nnlo.resolve.training import ResolvedConfig, build_manager, model_defaults
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status
@@ -109,6 +117,10 @@ class SearchConfig:
         self.blocks = divide_ranks(comm, self.search.block_size)
         self.devices = build_options(DeviceArguments, user_options)
         self.device_options: dict[str, Any] = {}
+        self._selects_compiled = source is None and self._file_compiles_optimizer()
+        if self._selects_compiled:
+            selection = select_compiled_optimizer(self.resolved.training.mode)
+            self.resolved = self.resolved.with_options(option_set, self._options | selection)
         self.objective = self._choose_objective()
         self._checks = TrialChecks(self.objective)
         check_fold_data(self.search, self.resolved, self._options)
@@ -173,6 +185,27 @@ class SearchConfig:
         self._shared.note_outputs(model)
         return hasattr(model, "compute_metrics")
 
+    def _file_compiles_optimizer(self) -> bool:
+        """Whether the model file compiles an optimizer of Keras that trials are to use, since no other is named."""
+        source = self.source
+        is_named = (self._options.keys() | model_defaults(self._option_set, source).keys()) & {*OPTIMIZER_OPTIONS}
+        if is_named or not may_use_keras(source):
+            return False
+        if self._resumed_settings is not None:
+            return COMPILED_OPTIMIZER in self._resumed_settings
+        with suppress(OptionsError):  # which the check of the space reports
+            self.space = self._rename_aliases(self._read_space())
+            options = TrialOptions(self._option_set, self.resolved, self._names)
+            for point in list_probe_points(self.space):
+                with suppress(OptionsError, Hung), self._trying_model(self.search.limits.trial_seconds):
+                    return self._compiles_optimizer(options.build(point, binds=False)["model_params"])
+        return False
+
+    def _compiles_optimizer(self, params: Mapping[str, Any]) -> bool:
+        model = self.source.get_model(**params)
+        self._shared.note_outputs(model)
+        return adapter_of(model).compiled.get("optimizer") is not None
+
     @contextmanager
     def _trying_model(self, seconds: float) -> Iterator[None]:
         """A context for building a model before the search, which leaves no trace and has the time limit of a trial."""
@@ -188,15 +221,7 @@ class SearchConfig:
 
     def load_space(self) -> Space:
         """Read the search space from --search-space, or else from the model, and check it. Raises OptionsError."""
-        aliases = {alias: name for alias, name in ALIASES.items() if alias not in self.source.parameters}
-        self.space = Space(
-            replace(
-                dimension,
-                name=aliases.get(dimension.name, dimension.name),
-                when={aliases.get(name, name): values for name, values in dimension.when.items()},
-            )
-            for dimension in self._read_space().dimensions
-        )
+        self.space = self._rename_aliases(self._read_space())
         checks = SpaceChecks(self.trial_options)
         checks.check_names()
         checks.check_values()
@@ -204,6 +229,18 @@ class SearchConfig:
         if stored is None or self.space.differences(stored.settings.get("space", [])):  # else it keeps its points
             self.space = Space(replace(one, when=checks.infer_condition(one)) for one in self.space.dimensions)
         return self.space
+
+    def _rename_aliases(self, space: Space) -> Space:
+        """The space with lr for learning_rate and the like, unless the model has a parameter of that name."""
+        aliases = {alias: name for alias, name in ALIASES.items() if alias not in self.source.parameters}
+        return Space(
+            replace(
+                dimension,
+                name=aliases.get(dimension.name, dimension.name),
+                when={aliases.get(name, name): values for name, values in dimension.when.items()},
+            )
+            for dimension in space.dimensions
+        )
 
     def _read_space(self) -> Space:
         if self.search.search_space is not None:
@@ -223,7 +260,20 @@ class SearchConfig:
     @property
     def trial_options(self) -> TrialOptions:
         """Builds the options of each trial, once the search has its space."""
-        return TrialOptions(self._option_set, self.resolved, self._names)
+        return TrialOptions(
+            self._option_set,
+            self.resolved,
+            self._names,
+            keeps_options=self._keeps_options,
+            selects_compiled=self._selects_compiled,
+        )
+
+    @property
+    def _keeps_options(self) -> bool:
+        """Whether the model takes searched names such as batch that stay options of the training."""
+        if not self._names.find_kept_options():
+            return False
+        return self._resumed_settings is None or KEEPS_OPTIONS in self._resumed_settings
 
     def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
@@ -253,7 +303,10 @@ class SearchConfig:
     def _manager_arguments(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """The arguments of `build_manager` that override a trial's options, with those that its trainer has `given`."""
         overrides: dict[str, Any] = {"output": None, "verbose": False, "report": False, "checkpoint": None, "track": ()}
-        overrides["is_batch_searched"] = "batch" in self.space.names
+        overrides["is_batch_searched"] = "batch" in (
+            *self.space.names,
+            *self.trial_options.list_kept_options().values(),
+        )
         overrides["is_trial"] = True
         overrides["keeps_mode"] = self._keeps_mode
         overrides |= self.device_options
@@ -297,14 +350,20 @@ class SearchConfig:
         stem = f"{self.source.name}_{self.output.trial_name}" if self.output.trial_name else self.source.name
         return self.checkpoints.checkpoint or self.output.output / f"{stem}_search"
 
+    @cached_property
+    def _resumed_settings(self) -> Mapping[str, Any] | None:
+        """The settings in the journal of the search to resume; None for a new search."""
+        with suppress(DataError):  # which the dispatcher reports
+            if self.folder and self.search.opt_restore and (stored := read_trial_journal(self.folder)):
+                return stored.settings
+        return None
+
     def follow_stored_search(self, comm: Any) -> None:
-        """Have a search that began with asynchronous trials go on with such trials. All ranks of `comm` call this."""
-        if self.rank == 0 and self.folder and self.search.opt_restore:
-            with suppress(DataError):  # which the dispatcher reports
-                stored = read_trial_journal(self.folder)
-                self._keeps_mode = stored is not None and SYNCHRONOUS_RECIPES not in stored.settings
+        """Have a resumed search go on by the rules that it began with. All ranks of `comm` call this."""
         if self.blocks is not None:
-            self._keeps_mode = comm.bcast(self._keeps_mode)
+            known = (self._resumed_settings, self._selects_compiled) if self.rank == 0 else None
+            self._resumed_settings, self._selects_compiled = comm.bcast(known)
+        self._keeps_mode = self._resumed_settings is not None and SYNCHRONOUS_RECIPES not in self._resumed_settings
 
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
@@ -313,6 +372,7 @@ class SearchConfig:
             self._checks.report_different_losses(f"the searched {name}", warns=self.rank == 0)
         if self.rank == 0:
             checks.warn_of_ambiguous_names()
+            checks.warn_of_model_only_names()
         has_journal = self.rank == 0 and self.folder is not None
         search = self.search
         searcher = search.build_searcher(space)
@@ -329,6 +389,8 @@ class SearchConfig:
                 **{name: getattr(search, name) for name in names},
                 "training": self._stored_options(),
                 SYNCHRONOUS_RECIPES: True,
+                **({KEEPS_OPTIONS: True} if self._keeps_options else {}),
+                **({COMPILED_OPTIMIZER: True} if self._selects_compiled else {}),
                 "of the model": to_plain_value(self.source.defaults),
                 **(summarize_data_files(self.resolved) if has_journal else {}),
                 "provenance": describe_provenance(self.resolved, space, self._options) if has_journal else {},

@@ -32,6 +32,7 @@ from nnlo.optimize.python.keywords import check_space, translate_keywords
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES
 from nnlo.optimize.training.checks import describe_model_loss
+from nnlo.optimize.training.first_model import list_probe_points
 from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.training.shared_objects import ModelParts, SharedObjects, separate_model
 from nnlo.optimize.trial import Parameters
@@ -65,8 +66,6 @@ _FILE_OPTIONS = (
 _WORKER_SETTINGS = ("optimizer", "lr", "momentum", "weight_decay", "optimizer_params")
 #: Options that `build` cannot give effect to, unless its model brings an optimizer or the user a function for one.
 _OPTIMIZER_OPTIONS = ("optimizer", "lr", "learning_rate", "weight_decay")
-#: Where on the diagonal of the space a first model is built; the next is tried if that fails.
-_PROBE_POSITIONS = (0.0, 0.5, 1.0)
 
 
 def search_options() -> OptionSet:
@@ -182,9 +181,7 @@ class PythonSearchConfig(SearchConfig):
         self._is_compiled = False
         self._model_summary: dict[str, Any] = {}
         self._model_loss: set[str] | None = None
-        space = self._given_space
-        for position in _PROBE_POSITIONS:
-            point = space.decode(space.from_unit(np.full(len(space.names), position)))
+        for point in map(self._given_space.decode, list_probe_points(self._given_space)):
             with suppress(Hung), self._trying_model(seconds):
                 self._try_model({name: value for name, value in point.items() if name in source.parameters}, point)
             if self._model_summary:
@@ -226,7 +223,9 @@ class PythonSearchConfig(SearchConfig):
 
     @property
     def trial_options(self) -> TrialOptions:
-        return PythonTrialOptions(self._option_set, self.resolved, self._names, self._is_compiled)
+        return PythonTrialOptions(
+            self._option_set, self.resolved, self._names, self._is_compiled, keeps_options=self._keeps_options
+        )
 
     def _resolve_shared(self, source: ModelSpec | None) -> ResolvedConfig:
         assert source is not None
@@ -314,7 +313,9 @@ class PythonSearchConfig(SearchConfig):
         if adapter_of(module).is_keras:
             algo = self.trial_options.resolve(options).algo()
             optimizer = algo.algorithm.worker_optimizer or algo.optimizer
-            keras_adapter().compile_as_trained(adapter_of(module).model, optimizer, _as_keras_loss(options.get("loss")))
+            loss = _as_keras_loss(options.get("loss"))
+            if algo.is_optimizer_chosen or loss is not None:
+                keras_adapter().compile_as_trained(adapter_of(module).model, optimizer, loss)
         try:
             return separate_model(module.eval(), shared)
         except Exception as error:

@@ -37,7 +37,7 @@ _HOOKS = {
 }
 _OPTIMIZERS = frozenset({"optimizer", "worker_optimizer"})
 #: Options that a function may want to know, and cannot put into effect.
-_KEPT_OPTIONS = ("epochs", "rounds", "batch", "seed")
+KEPT_OPTIONS = ("epochs", "rounds", "batch", "seed")
 
 _loaded_losses: WeakKeyDictionary[ModelSpec, dict[str, Any]] = WeakKeyDictionary()
 
@@ -87,7 +87,7 @@ class FunctionArguments:
         """Whether only functions get a name. Options such as epochs apply too, and lr unless the optimizer takes it."""
         if name == "lr":
             return bool(self.takers(name) & _OPTIMIZERS)
-        return bool(self.takers(name)) and name not in _KEPT_OPTIONS
+        return bool(self.takers(name)) and name not in KEPT_OPTIONS
 
     def bind_options(self) -> dict[str, Any]:
         """The options whose functions take searched values, with the values filled in."""

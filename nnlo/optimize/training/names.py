@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import random
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,9 +11,10 @@ from itertools import product
 from typing import Any
 
 from nnlo.model.spec import ModelSpec
-from nnlo.optim.spec import is_torch_setting
+from nnlo.optim.spec import is_torch_setting, takes_setting
 from nnlo.optimize.space import Space
-from nnlo.optimize.training.binding import FUNCTION_OPTIONS, FunctionArguments
+from nnlo.optimize.space_file import ALIASES
+from nnlo.optimize.training.binding import FUNCTION_OPTIONS, KEPT_OPTIONS, FunctionArguments
 from nnlo.optimize.trial import Parameters
 
 #: The most combinations of other options with which a value of the search space is checked.
@@ -41,8 +43,23 @@ class SearchedNames:
             return "model_params", name
         if name in self.searchable:
             return None
+        if name not in FUNCTION_OPTIONS and self.source.takes_param(name) and self.is_left_over(name):
+            return "model_params", name
         option, _, key = name.rpartition(".")
         return option or "optimizer_params", key
+
+    def is_left_over(self, name: str) -> bool:
+        """Whether nothing but the **kwargs of the model's function could take a name."""
+        if not self.list_unknown([name]) or self.find_takers(name):
+            return False
+        optimizers = [options.get("optimizer", "") for options in self.list_function_choices()]
+        return not any(takes_setting(one, name) for one in optimizers if inspect.isclass(getattr(one, "func", one)))
+
+    def find_kept_options(self) -> dict[str, str]:
+        """The searched parameters of the model that are named as one of KEPT_OPTIONS, each with that option."""
+        aliases = {alias: option for alias, option in ALIASES.items() if option not in self.space.names}
+        options = {name: aliases.get(name, name) for name in self.space.names if name in self.source.parameters}
+        return {name: option for name, option in options.items() if option in KEPT_OPTIONS}
 
     def list_unknown(self, names: Iterable[str]) -> list[str]:
         """The names that neither the model, the training nor any of torch's optimizers has."""

@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
-from nnlo.optim.spec import takes_setting
+from nnlo.algos import MODES
+from nnlo.errors import OptionsError
+from nnlo.optim.spec import MODEL_OPTIMIZER, takes_setting
 from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.trial import Parameters
+from nnlo.options import build_options
+from nnlo.resolve.fit import optimizes_on_workers, plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig
 from nnlo.training.config.applicable import drop_inapplicable
+from nnlo.training.config.core import DataArguments, TrainingArguments
 
 #: Options whose value decides which other options have an effect.
 SELECTOR_OPTIONS = ("mode", "optimizer", "graph", "schedule")
+#: The options that name an optimizer.
+OPTIMIZER_OPTIONS = ("optimizer", "worker_optimizer")
 
 
 @dataclass(frozen=True)
@@ -25,11 +32,33 @@ class TrialOptions:
         option_set: Declares the options.
         shared: The model, the data and the training options that all trials share.
         names: What the names of the space set.
+        keeps_options: Whether a searched name such as batch stays an option if the model takes it.
+        selects_compiled: Whether options that name no optimizer get that of a Keras model's `compile()`.
     """
 
     option_set: OptionSet
     shared: ResolvedConfig
     names: SearchedNames
+    _: KW_ONLY
+    keeps_options: bool = True
+    selects_compiled: bool = False
+
+    def list_kept_options(self) -> dict[str, str]:
+        """The searched parameters of the model that also set an option of the training, each with that option."""
+        kept = self.names.find_kept_options() if self.keeps_options else {}
+        return {name: option for name, option in kept.items() if not self.find_refusal(name, option)}
+
+    def find_refusal(self, name: str, option: str) -> str | None:
+        """Why one of KEPT_OPTIONS cannot have the values of a searched name; None if it can."""
+        space = self.names.space
+        try:
+            for value in space.by_name[name].grid(2):
+                checked = self._check_searched({option: space.decode({name: value})[name]})
+                for section in (DataArguments, TrainingArguments):
+                    build_options(section, plain_options(checked), *self.shared.layers)
+        except OptionsError as error:
+            return str(error)
+        return None
 
     def build(self, parameters: Parameters, binds: bool = True) -> dict[str, Any]:
         """The user's options, updated with a trial's hyperparameters, without those that the trial does not read.
@@ -45,8 +74,14 @@ class TrialOptions:
             if arguments.withholds(name) or is_for_other_trials:
                 del values[name]
         settings = {name: setting for name in values if (setting := self.names.find_setting(name))}
-        searched = self._check_searched({name: value for name, value in values.items() if name not in settings})
+        searched = {name: value for name, value in values.items() if name not in settings}
+        for name, option in self.list_kept_options().items():
+            if values.get(name) is not None:
+                searched[option] = values[name]
+        searched = self._check_searched(searched)
         options = {"checkpoint_interval": 1, "model_params": {}, **self.names.options, **searched}
+        if self.selects_compiled and not options.keys() & OPTIMIZER_OPTIONS:
+            options |= select_compiled_optimizer(self.resolve(options).training.mode)
         for option in searched.keys() & {"model_params", "optimizer_params"}:
             options[option] = {**self.names.options.get(option, {}), **searched[option]}
         for name, (option, key) in settings.items():
@@ -76,3 +111,10 @@ class TrialOptions:
     def resolve(self, options: Mapping[str, Any]) -> ResolvedConfig:
         """The model and the data of the search, with the options of a trial. Raises OptionsError."""
         return self.shared.with_options(self.option_set, options)
+
+
+def select_compiled_optimizer(mode: str) -> dict[str, str]:
+    """The option by which a mode trains with the optimizer of `compile()`; empty if the mode takes no optimizer."""
+    if optimizes_on_workers({"mode": mode}):
+        return {"worker_optimizer": MODEL_OPTIMIZER}
+    return {"optimizer": MODEL_OPTIMIZER} if MODES[mode].needs_optimizer else {}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator, Sequence
 from itertools import product
 
@@ -40,10 +39,8 @@ class SpaceChecks:
                 raise OptionsError(
                     f"the search space has {name}: before a dot, write one of {', '.join(sorted(groups))}"
                 )
-        optimizers = [options.get("optimizer", "") for options in self._names.list_function_choices()]
-        classes = [one for one in optimizers if inspect.isclass(getattr(one, "func", one))]
-        unknown = [name for name in self._names.list_unknown(names) if not self._names.find_takers(name)]
-        if unknown := [name for name in unknown if not any(takes_setting(one, name) for one in classes)]:
+        left_over = filter(self._names.is_left_over, names)
+        if unknown := [name for name in left_over if self._names.find_setting(name) != ("model_params", name)]:
             parameters = ", ".join(self._source.parameters) or "none"
             raise OptionsError(
                 f"the search space has {', '.join(unknown)}, which is neither a parameter of model "
@@ -115,6 +112,12 @@ class SpaceChecks:
         for name in self._names.list_varying():
             if (name in roles and not self._names.find_setting(name)) or self._names.find_takers(name) & roles:
                 yield name
+
+    def warn_of_model_only_names(self) -> None:
+        """Say so if a parameter of the model has the name of an option such as batch, and does not set that option."""
+        for name, option in self._names.find_kept_options().items():
+            if problem := self._options.find_refusal(name, option):
+                LOG.warning("%s goes to the model alone, and not to the training (%s): rename it", name, problem)
 
     def warn_of_ambiguous_names(self) -> None:
         """Say so if another function takes a name away from the optimizer, as a loss with an eps does."""
