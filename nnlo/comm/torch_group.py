@@ -48,7 +48,7 @@ class TensorCollectives(Protocol):
     def broadcast(self, memory: Tensor, root: int) -> Waitable: ...
 
 
-class _TorchRequest(Waitable):
+class TorchRequest(Waitable):
     """A collective in progress on `staged`, which is `memory` itself or a copy of it on another device."""
 
     def __init__(self, work: dist.Work, memory: Tensor, staged: Tensor) -> None:
@@ -61,11 +61,15 @@ class _TorchRequest(Waitable):
     def ready(self) -> bool:
         """Raises the error of torch.distributed if the collective has failed."""
         if not self._done and self._work.is_completed():
-            self._work.wait()
-            if self._staged is not self._memory:
-                self._memory.copy_(self._staged)
-            self._done = True
+            self.wait()
         return self._done
+
+    def wait(self) -> None:
+        """Wait as torch does: with NCCL or XCCL, only the device's current stream waits, and the host goes on."""
+        self._work.wait()
+        if self._staged is not self._memory:
+            self._memory.copy_(self._staged)
+        self._done = True
 
 
 class TorchGroup:
@@ -78,15 +82,15 @@ class TorchGroup:
 
     def all_reduce(self, memory: Tensor) -> Waitable:
         staged = memory.to(self._device)
-        return _TorchRequest(dist.all_reduce(staged, async_op=True), memory, staged)
+        return TorchRequest(dist.all_reduce(staged, async_op=True), memory, staged)
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         staged = memory.to(self._device)
-        return _TorchRequest(dist.broadcast(staged, root, async_op=True), memory, staged)
+        return TorchRequest(dist.broadcast(staged, root, async_op=True), memory, staged)
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         """Start to gather every rank's `local` into the rows of `table`, both on the group's device."""
-        return _TorchRequest(dist.all_gather(list(table), local, async_op=True), table, table)
+        return TorchRequest(dist.all_gather(list(table), local, async_op=True), table, table)
 
     def all_gather_in_place(self, table: Tensor) -> Waitable:
         """Like `all_gather`, where each rank's row is in its place in `table` already."""
@@ -94,7 +98,7 @@ class TorchGroup:
 
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
         """Start to send row j of `outgoing` to rank j, into this rank's row of `incoming`; on the group's device."""
-        return _TorchRequest(dist.all_to_all_single(incoming, outgoing, async_op=True), incoming, incoming)
+        return TorchRequest(dist.all_to_all_single(incoming, outgoing, async_op=True), incoming, incoming)
 
     def close(self) -> None:
         if not self._is_borrowed:
