@@ -30,6 +30,12 @@ def body_every_rank_gets_the_same_weights_of_a_cross_validation(comm):
     assert len(set(comm.allgather(result.best_model[0].weight.sum().item()))) == 1
 
 
+def body_a_batch_that_the_model_takes_sets_the_training_too(comm):
+    taken = nnlo.search(lambda batch: build(), {"batch": [7]}, TRAIN, VAL, epochs=1, comm=comm, **GRID)
+    given = nnlo.search(build, {"width": [32]}, TRAIN, VAL, batch=7, epochs=1, comm=comm, **GRID)
+    assert taken.best_value == given.best_value
+
+
 def body_every_rank_refuses_a_misspelt_parameter(comm):
     with pytest.raises(OptionsError, match="the search space has widht"):
         nnlo.search(build, {"widht": [4]}, TRAIN, VAL, comm=comm, **BY_BEST_EPOCH)
