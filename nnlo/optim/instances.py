@@ -44,10 +44,11 @@ class OptimizerInstances:
         self.__name__ = f"{type(self.optimizers[0]).__name__} object"
         self._given = given
         self._model = model
+        self._parameters = list(model.parameters())  # a move to a device may replace them for the time of the run
         self._trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
         if not all(drives_any(scheduler, self.optimizers) for scheduler in schedulers):
             raise OptionsError("the scheduler belongs to another optimizer: give optimizer=scheduler.optimizer")
-        if {parameter for group in self._list_groups() for parameter in group["params"]} - set(model.parameters()):
+        if {parameter for group in self._list_groups() for parameter in group["params"]} - set(self._parameters):
             raise OptionsError(
                 "the optimizer holds a tensor that is not a parameter of the model: create the optimizer for this "
                 "model, and make all that is trained a part of the model"
@@ -58,7 +59,7 @@ class OptimizerInstances:
 
     def __call__(self, module: nn.Module) -> tuple[Any, list[LRScheduler]]:
         """Copy the optimizers and the schedulers for `module`, which is the model or a copy of the model."""
-        copies: dict[int, Any] = dict(zip(map(id, self._model.parameters()), module.parameters(), strict=True))
+        copies: dict[int, Any] = dict(zip(map(id, self._parameters), module.parameters(), strict=True))
         copies.update(zip(map(id, self._model.modules()), module.modules(), strict=True))
         for optimizer in self.optimizers:
             _copy_optimizer(optimizer, copies)
