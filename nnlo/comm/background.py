@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import torch
 
 from nnlo.comm.base import Task
+from nnlo.runtime.default_device import with_default_device
 
 T = TypeVar("T")
 
@@ -71,7 +72,7 @@ class BackgroundExecutor:
             _threads[thread] = self._queues[name]
             thread.start()
         future: Future[T] = Future()
-        self._queues[name].put((work, future))
+        self._queues[name].put((with_default_device(work), future))
         return future
 
     def close(self) -> None:

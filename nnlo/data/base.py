@@ -354,7 +354,7 @@ def make_empty_labels(samples: int) -> Array:
 
 def are_empty_labels(y: Any) -> bool:
     """Whether these are rows of `make_empty_labels`."""
-    return getattr(y, "shape", ())[1:] == (0,) and torch.as_tensor(y).dtype is torch.bool
+    return getattr(y, "shape", ())[1:] == (0,) and torch.as_tensor(y, device="cpu").dtype is torch.bool
 
 
 def count_batch(x: Any, y: Arrays | None) -> int:

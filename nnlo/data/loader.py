@@ -5,7 +5,6 @@ A background thread can read them ahead of training.
 
 from __future__ import annotations
 
-import random
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -28,7 +27,7 @@ from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
-from nnlo.runtime.rng import RNG_LOCK, isolated_rng
+from nnlo.runtime.rng import RNG_LOCK, RngState, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.structure import Inputs, count_samples, is_array, map_leaves
 
@@ -383,14 +382,12 @@ def iterate_isolated(batches: Iterable[Any], seed: int) -> Iterator[Any]:
     """Iterate with a random stream that starts from `seed`, and neither disturbs the caller's nor depends on it."""
     with isolated_rng(seed):
         iterator = iter(batches)
-        states = torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()
+        state = RngState()
     while True:
         with isolated_rng(seed):
-            torch.set_rng_state(states[0])
-            np.random.set_state(states[1])
-            random.setstate(states[2])
+            state.restore()
             taken = list(islice(iterator, 1))
-            states = torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()
+            state = RngState()
         if not taken:
             return
         yield taken[0]

@@ -24,6 +24,7 @@ from nnlo.data.arrays.dataset import ArrayDataset, holds_arrays
 from nnlo.data.base import PIECE_SAMPLES, BatchSize, Data
 from nnlo.data.datasets.batches import PyDatasetData, wrap_batches
 from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.h5 import H5Data
@@ -247,7 +248,7 @@ def add_sample_weights(data: Data, weights: SampleWeights) -> Data:
             counts = f"{len(weights.values)} numbers, and there are {len(dataset)} samples"
             raise OptionsError(f"sample_weights has {counts}: give one weight for each sample")
         if data.is_loaders_subset:
-            weights = SampleWeights(weights.values[data.dataset.indices])
+            weights = SampleWeights(weights.values[to_numpy(data.dataset.indices)])
     data = copy.copy(data)
     data.has_sample_weights = True
     data.weight_source = weights

@@ -172,9 +172,8 @@ class ResultsRecorder(NodeCallback):
             case "validation_as_vector":
                 return {node: self._find_correct(model) for node, model in models}
             case "train_loss_moving_average":
-                return torch.tensor(
-                    [self._averages[rounds].get(node, 0.0) for node in range(job.topology.workers)], device="cpu"
-                )
+                averages = [self._averages[rounds].get(node, 0.0) for node in range(job.topology.workers)]
+                return torch.tensor(averages, device="cpu")
             case "current_graph":
                 return self._view.links(rounds)
         assert self._survey is not None

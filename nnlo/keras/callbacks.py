@@ -204,7 +204,7 @@ class KerasCallbacks(Callback):
             numbers = {name: value for name in _COUNTERS if isinstance(value := getattr(callback, name, None), Real)}
             state: Logs = {name: value if isinstance(value, int) else float(value) for name, value in numbers.items()}
             if weights := getattr(callback, "best_weights", None):
-                state["best_weights"] = [torch.as_tensor(array) for array in weights]
+                state["best_weights"] = [torch.as_tensor(array, device="cpu") for array in weights]
             states.append([type(callback).__name__, state])
         return {"callbacks": states}
 

@@ -39,7 +39,7 @@ def translate_optimizer(spec: OptimizerSpec, model: Any) -> Any:
     if kind is None or counterpart is None:
         LOG.warning("Keras has no optimizer '%s', so best_model keeps the optimizer of its compile()", spec.name)
         return None
-    weights = [nn.Parameter(torch.empty(tuple(variable.shape))) for variable in model.trainable_weights]
+    weights = [nn.Parameter(torch.empty(tuple(variable.shape), device="cpu")) for variable in model.trainable_weights]
     settings = {**read_defaults(kind.create(model, weights, spec.settings)), **spec.settings}
     known = inspect.signature(counterpart).parameters
     arguments = {}

@@ -96,7 +96,8 @@ class KerasMetrics(MetricTracker):
             return _read_results(self._metrics)
 
     def compute(self, state: Sequence[float]) -> dict[str, float]:
-        parts = torch.split(torch.tensor(state, dtype=torch.float64), [v._value.numel() for v in self._variables])
+        numbers = torch.tensor(state, dtype=torch.float64, device="cpu")
+        parts = torch.split(numbers, [v._value.numel() for v in self._variables])
         values = [part.view(v.shape).to(v._value.dtype) for part, v in zip(parts, self._variables, strict=True)]
         with self._module.bound(), swap_values(self._variables, values):
             return _read_results(self._additive)

@@ -75,7 +75,7 @@ class _SharedModel:
 
 
 def _draw_seed(ordered: bool = True) -> Tensor:
-    return torch.randint(1 << 30, (2,), dtype=torch.int32)
+    return torch.randint(1 << 30, (2,), dtype=torch.int32, device="cpu")
 
 
 def _check_layer(layer: Any) -> None:

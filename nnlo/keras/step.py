@@ -246,7 +246,7 @@ def _find_probabilities(module: KerasModule, x: Any) -> list[bool]:
                     scale = 3.0
                 else:
                     scale = 2 / (value.numel() / value.shape[-1:].numel()) ** 0.5
-                weights[name] = scale * torch.randn(value.shape, generator=generator).to(value)
+                weights[name] = scale * torch.randn(value.shape, generator=generator, device="cpu").to(value)
             with module.bound(weights) as model:
                 outputs = _flatten(call_model(model, x, training=False))
             trials.append([not ((output < 0) | (output > 1.001)).any() for output in outputs])

@@ -34,6 +34,7 @@ from nnlo.manager.sharing import all_gather_tensors, get_model_state, set_model_
 from nnlo.model import check_fit, load_weights
 from nnlo.model.replica import batch_on_device, place_model, place_objective, try_on_device
 from nnlo.reporting.loggers.progress import QuietTqdm
+from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
@@ -76,10 +77,11 @@ class Analysis:
     async def run(self, transport: Transport) -> dict[str, Any]:
         """The contents of landscape.json. Raises OptionsError or DataError, on all ranks."""
         with deterministic_kernels(self.devices.deterministic):
-            return await self._measure(transport)
+            device = (await assign_devices(transport, self.devices, range(transport.size))).devices[transport.rank]
+            with redirect_default_device(device):
+                return await self._measure(transport, torch.device(device))
 
-    async def _measure(self, transport: Transport) -> dict[str, Any]:
-        device = (await assign_devices(transport, self.devices, range(transport.size))).devices[transport.rank]
+    async def _measure(self, transport: Transport, device: torch.device) -> dict[str, Any]:
         if not isinstance(transport, VirtualTransport):
             set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
         with (
@@ -88,11 +90,10 @@ class Analysis:
         ):
             job = await cache.copy_files(transport)
             module, minima, trajectories = await run_on_all(transport, partial(self._load_points, job))
+            await run_on_all(transport, partial(place_model, module, device))
             samples = await run_on_all(transport, partial(read_samples, job, module, self.options.samples))
         await _require_agreement(transport, minima, samples)
-        objective = await run_on_all(
-            transport, partial(_make_objective, transport, module, samples, torch.device(device))
-        )
+        objective = await run_on_all(transport, partial(_make_objective, transport, module, samples, device))
         names = [name for name, _ in self.weights]
         summaries = [await _summarize(objective, samples, *minimum) for minimum in zip(names, minima, strict=True)]
         joint = await self._measure_plane(objective, trajectories) | await self._measure_paths(objective, minima)
@@ -189,7 +190,7 @@ async def _require_agreement(transport: Transport, minima: Sequence[Point], samp
         "samples": list_arrays([(batch.x, batch.y) for batch in samples.train]),
     }
     for name, arrays in parts.items():
-        checksum = hash(tuple(compute_checksum(torch.as_tensor(array)) for array in arrays))
+        checksum = hash(tuple(compute_checksum(torch.as_tensor(array, device="cpu")) for array in arrays))
         differ = len(set(await all_gather_object(transport, checksum))) > 1
         fault = OptionsError(f"the ranks have different {name}: give all ranks the same values, or start only one rank")
         await raise_on_all(transport, fault if differ else None)
@@ -215,10 +216,9 @@ async def _summarize(objective: Objective, samples: LoadedBatches, name: str, po
 
 
 def _make_objective(transport: Transport, module: nn.Module, samples: LoadedBatches, device: torch.device) -> Objective:
-    """The objective, with the module moved to `device`. Raises OptionsError if it does not work there."""
+    """The objective of a module on `device`. Raises OptionsError if it does not work there."""
     job = samples.job
     if device != HOST:
-        place_model(module, device)
         x, y = batch_on_device(samples.train[0], module)
         loss, metrics = place_objective(job.loss, job.metrics, device, module)
         with isolated_rng(job.seed):

@@ -117,6 +117,5 @@ def _around_zero(radius: float, count: int) -> list[float]:
 
 def _covering(values: Tensor, count: int) -> list[float]:
     margin = _MARGIN * (values.max() - values.min())
-    return torch.linspace(
-        values.min() - margin, values.max() + margin, count, dtype=torch.float64, device="cpu"
-    ).tolist()
+    steps = torch.linspace(values.min() - margin, values.max() + margin, count, dtype=torch.float64, device="cpu")
+    return steps.tolist()

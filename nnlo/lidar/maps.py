@@ -12,6 +12,7 @@ from nnlo.lidar.floor_plan import Points
 from nnlo.lidar.survey import Drive, Survey
 from nnlo.model import Loss
 from nnlo.model.step import eval_without_grad
+from nnlo.runtime.default_device import redirect_default_device
 from nnlo.training.callbacks import Logs
 from nnlo.training.nodes import NodeCallback
 
@@ -23,7 +24,7 @@ _MAX_FRAMES = 48
 
 def predict_density(model: nn.Module, points: Points, loss: Loss) -> Tensor:
     """The probability of a wall at the points, shape (...); `loss` tells whether the model returns logits."""
-    with eval_without_grad(model):
+    with eval_without_grad(model), redirect_default_device("cpu"):
         output: Tensor = model(torch.tensor(points, dtype=torch.float32, device="cpu").reshape(-1, 2))
     density = output if loss.threshold else output.sigmoid()
     return density.reshape(points.shape[:-1])

@@ -38,9 +38,8 @@ class LoopOptimizer(FlatOptimizer):
     take_step: Callable[[Tensor, Tensor], None] | None = None
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        super().__init__(
-            torch.optim.SGD([torch.zeros(1, device="cpu")], lr=1.0), (), NO_CLIP
-        )  # all that callbacks get to see
+        placeholder = torch.optim.SGD([torch.zeros(1, device="cpu")], lr=1.0)  # all that callbacks get to see
+        super().__init__(placeholder, (), NO_CLIP)
         self._optimizers = optimizers
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:

@@ -21,6 +21,7 @@ from nnlo.reporting.plots.style import open_figure, try_drawing
 from nnlo.reporting.profiling.timeline import RankSpans, write_timeline
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
+from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.status import describe_ending
 from nnlo.storage.io.atomic import WriteError, atomic_write, try_overwrite
@@ -77,7 +78,7 @@ def draw_samples(job: Job, context: RankContext, model: nn.Module, path: Path) -
     loader = context.val_data.make_loader(context.layout.input_dtype)
     batches = (batch.x if batch.y is None else (batch.x, batch.y) for batch in loader.iter_batches(0))
     with atomic_write(path) as scratch, open_figure(scratch, _SAMPLES_INCHES) as figure:
-        with eval_without_grad(model), isolated_rng(job.seed):
+        with eval_without_grad(model), isolated_rng(job.seed), redirect_default_device("cpu"):
             job.builder.draw_samples(model, batches, figure)
         add_heading(figure, job.builder.name, "the trained model, and the validation data")
     return True

@@ -307,9 +307,8 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     if not plan.is_in_place:
         plan = replace(plan, backend=Backend.SHARED_MEMORY)
         if job.optimizer is not None:
-            optimizer = job.optimizer.build(
-                torch.empty(layout.numel, dtype=layout.dtype, device="cpu"), context.optimized
-            )
+            vector = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
+            optimizer = job.optimizer.build(vector, context.optimized)
             may_gain_momentum = job.scheduler is not None and optimizer.optimizer.param_groups[0].get("momentum") == 0
             if may_gain_momentum or not can_share_state(optimizer):
                 return context

@@ -50,6 +50,7 @@ from nnlo.roles.dispatch import run_role
 from nnlo.roles.peers.route import choose_route
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
+from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.threads import Placement, binding_warning, has_own_core, name_machine, own_placement, set_threads
 from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.flat import Layout
@@ -113,12 +114,13 @@ class Session:
         with CachedFiles(job) as cache:
             job = await cache.copy_files(transport)
             device = (await take_devices(self.world, transport, self.job.config.devices, {0})).devices[transport.rank]
-            return await run_evaluation(transport, job, self.state.model, device)
+            with redirect_default_device(device):
+                return await run_evaluation(transport, job, self.state.model, device)
 
     async def check_data(self, transport: Transport) -> list[str]:
         """Check all files; returns the lines of the report."""
         job = await run_on_all(transport, self._job_with_files)
-        with CachedFiles(job) as cache:
+        with CachedFiles(job) as cache, redirect_default_device("cpu"):
             return await check_job_data(transport, await cache.copy_files(transport), job)
 
     async def train(self, transport: Transport) -> TrainingResult | None:
@@ -135,6 +137,8 @@ class Session:
         assignment = await take_devices(self.world, transport, options, workers, validators=[0])
         job = await run_on_all(transport, partial(self._job_with_files, transport.rank == 0))
         with CachedFiles(job) as cache, ExitStack() as loan:
+            if transport.rank in (0, *workers) and not job.loop:
+                loan.enter_context(redirect_default_device(assignment.devices[transport.rank]))
             with report_if_slow("copying the data files"):
                 job = await _follow_earlier_run(transport, await cache.copy_files(transport), loan)
             job, context = await prepare_rank(transport, job, assignment.devices[transport.rank], loan)

@@ -234,9 +234,9 @@ def _read_result(returned: Any, is_validation_step: bool) -> StepResult:
             f"{subject} returns samples={weight:g}: the weight of a batch must be finite and not negative"
         )
     loss = entries["loss"]
-    loss = _as_loss(
-        torch.tensor(loss, device="cpu") if is_validation_step and isinstance(loss, float) else loss, subject
-    )
+    if is_validation_step and isinstance(loss, float):
+        loss = torch.tensor(loss, device="cpu")
+    loss = _as_loss(loss, subject)
     return StepResult(entries.get("output"), entries.get("labels"), loss, weight, numbers)
 
 

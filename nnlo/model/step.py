@@ -356,9 +356,7 @@ def _check_labels_on_host(result: StepResult, loss: Loss, metrics: Sequence[Metr
     ruled = [metric for metric in metrics if type(metric) is Metric]
     if not (has_rule or (ruled and host_values(first_tensor(result.labels)) is not None)):
         return
-    output = map_tensors(
-        result.output, lambda tensor: torch.zeros((), dtype=tensor.dtype, device="cpu").expand(tensor.shape)
-    )
+    output = map_tensors(result.output, lambda tensor: tensor.new_zeros((), device="cpu").expand(tensor.shape))
     labels = map_tensors(result.labels, read_on_host)
     if result.loss is None and isinstance(loss, WeightedLoss):
         labels = loss.plain_labels(output, labels)

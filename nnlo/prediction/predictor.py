@@ -36,6 +36,7 @@ from nnlo.model.step import eval_without_grad
 from nnlo.prediction.inputs import Chunk, DatasetInputs, FileInputs, split_into_chunks
 from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.runtime.accelerator import use_device
+from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors
@@ -133,6 +134,7 @@ class Predictor:
     def _place_model(self, device: torch.device, loan: ExitStack) -> None:
         """Move the model to `device` until `loan` is closed, unless it is there."""
         use_device(device)
+        loan.enter_context(redirect_default_device(device))
         if any(parameter.device != device for parameter in self.model.parameters()):
             loan.callback(BorrowedModel(self.model).give_back)
             place_model(self.model, device)

@@ -262,9 +262,8 @@ class DeviceStoreMemory(SharedStoreMemory):
     """
 
     def __init__(self, weights: Tensor, sums: int, worker: int) -> None:
-        super().__init__(
-            torch.zeros(self.header_bytes(sums), dtype=torch.uint8, device="cpu"), sums, 0, nullcontext(), worker
-        )
+        header = torch.zeros(self.header_bytes(sums), dtype=torch.uint8, device="cpu")
+        super().__init__(header, sums, 0, nullcontext(), worker)
         self.weights = weights
         self.master_state: State = {}
 

@@ -67,4 +67,9 @@ def fingerprint_rng() -> tuple[object, ...]:
     numpy_state = np.random.get_state(legacy=False)
     numpy_draw = np.random.bytes(16)
     np.random.set_state(numpy_state)
-    return [generator.get_state().tolist() for generator in global_generators()], numpy_draw, random.getstate()
+    return fingerprint_torch_rng(), numpy_draw, random.getstate()
+
+
+def fingerprint_torch_rng() -> object:
+    """A value that differs if the state of one of torch's global generators does, also a device's."""
+    return [generator.get_state().tolist() for generator in global_generators()]

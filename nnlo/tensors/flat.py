@@ -237,9 +237,7 @@ class Arena:
     def __init__(self, layout: Layout, sums: int, storage: Tensor, encoded: int | None = None) -> None:
         self.layout = layout
         self.storage = storage
-        self.host_storage = (
-            storage if storage.is_cpu else torch.zeros(self.sums_end(sums), dtype=torch.uint8, device="cpu")
-        )
+        self.host_storage = storage if storage.is_cpu else storage.new_zeros(self.sums_end(sums), device="cpu")
         self.header = self.host_storage[:HEADER_BYTES]
         sections = list(_sections(layout, sums, encoded))
         views = [

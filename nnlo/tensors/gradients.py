@@ -88,7 +88,9 @@ def _to_sparse(dense: Tensor, sparse_dim: int) -> Tensor:
     """As `Tensor.to_sparse`, which takes far longer, since it sorts an index for each element and not for each row."""
     is_present = dense.reshape(*dense.shape[:sparse_dim], -1).any(-1)
     indices = is_present.nonzero().T.contiguous()
-    return torch.sparse_coo_tensor(indices, dense[is_present], dense.shape, is_coalesced=True, check_invariants=False)
+    return torch.sparse_coo_tensor(
+        indices, dense[is_present], dense.shape, device=dense.device, is_coalesced=True, check_invariants=False
+    )
 
 
 def _copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:

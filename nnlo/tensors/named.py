@@ -156,4 +156,5 @@ def join_from_safetensors(state: MutableMapping[str, Tensor], name: str, like: T
         state[name] = torch.view_as_complex(state.pop(f"{name}.real_imag"))
     elif f"{name}.indices" in state and f"{name}.values" in state:
         parts = (state.pop(f"{name}.indices"), state.pop(f"{name}.values"))
-        state[name] = torch.sparse_coo_tensor(*parts, like.shape, check_invariants=True).to_sparse(layout=like.layout)
+        sparse = torch.sparse_coo_tensor(*parts, like.shape, device="cpu", check_invariants=True)
+        state[name] = sparse.to_sparse(layout=like.layout)

@@ -36,6 +36,7 @@ from nnlo.errors import DataError, LoaderKilled
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.runtime.clock import wait_running
+from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.launcher import LAUNCHERS
 from nnlo.runtime.rng import isolated_rng
 from nnlo.torch_compat import set_worker_info
@@ -148,7 +149,8 @@ class _LoaderProcess:
             else:
                 program = partial(_run_fork, work, self._connection, theirs, os.getpid(), self._number, self._count)
                 # Process.start() refuses to run in a pool's process, and has the rank wait for the child at its exit.
-                self._process = popen_fork.Popen(multiprocessing.get_context("fork").Process(target=program))
+                with redirect_default_device("cpu"):  # a fork cannot use a GPU
+                    self._process = popen_fork.Popen(multiprocessing.get_context("fork").Process(target=program))
 
     def _send_work(self, payload: bytes) -> None:
         """Returns once the interpreter has loaded the pickle, since its imports do not count for the timeout."""

@@ -24,6 +24,7 @@ from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, split_batch
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.loader import iterate_isolated
@@ -88,7 +89,7 @@ class _MapReader(_Reader):
         self.subset_rows: Rows | None = None
         base = self.dataset
         while type(base) is Subset:
-            indices = np.asarray(base.indices)
+            indices = to_numpy(base.indices)
             self.subset_rows = indices if self.subset_rows is None else indices[self.subset_rows]
             base = base.dataset
         self.arrays = base.arrays if isinstance(base, ArrayDataset) else None
@@ -268,7 +269,7 @@ class DatasetData(Data):
                     f"{options} need labels, and the dataset's batches are not pairs (x, y): drop them, "
                     "or give --features-name and --labels-name"
                 )
-            yield map_arrays(split_batch(batch)[side], np.asarray)
+            yield map_arrays(split_batch(batch)[side], to_numpy)
 
     def count_epoch_samples(self) -> int:
         """The number of samples in the dataset, or in a sampler's first epoch."""

@@ -24,6 +24,7 @@ from torch.utils.data import (
 
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.datasets.generators import draw_base_seed, with_generator
+from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.samplers import digest_batches, without_shards
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
@@ -74,7 +75,7 @@ def find_rows(loader: DataLoader[Any]) -> Rows | None:
         return None
     sampler: Any = loader.batch_sampler.sampler
     if type(sampler) in (SubsetRandomSampler, list, range):
-        return np.asarray(getattr(sampler, "indices", sampler))
+        return to_numpy(getattr(sampler, "indices", sampler))
     if type(sampler) not in (SequentialSampler, RandomSampler) or getattr(sampler, "replacement", False):
         return None
     samples = len(sampler)
@@ -155,7 +156,7 @@ class LoaderOrders:
         if isinstance(sampler, DistributedSampler):
             sampler.epoch += number - whole.number
         elif states := self._repetition_states:
-            sampler.generator = torch.Generator()
+            sampler.generator = torch.Generator(sampler.generator.device)
             while len(states) <= number:
                 sampler.generator.set_state(states[-1])
                 list(sampler)

@@ -24,6 +24,7 @@ from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
 from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
 from nnlo.observer import Observer
+from nnlo.runtime.default_device import allow_host_seed
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.structure import list_arrays
@@ -200,9 +201,10 @@ class BatchReader:
         if self._arrays is not None:
             return self._arrays.read_batch(metadata.keys)
         coming = self._requested[0] if self._requested else metadata
-        if coming is None or not coming.has_same_samples(metadata) or self._start != self.feed.starts:
-            self._restart(plan, position)
         with ExitStack() as contexts:
+            if coming is None or not coming.has_same_samples(metadata) or self._start != self.feed.starts:
+                contexts.enter_context(allow_host_seed())  # a subclass may start only with its first batch
+                self._restart(plan, position)
             contexts.enter_context(WorkerContext(_locate_batch, *self.info, position))
             if self.isolates and not self.loader.num_workers:
                 contexts.enter_context(isolated_rng(metadata.seed))

@@ -11,7 +11,6 @@ from functools import partial
 from itertools import chain, islice
 
 import numpy as np
-import torch
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
@@ -31,7 +30,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import compare_samples, cut_sample, read_batches, read_first_batch, require_pairs_for_teams
-from nnlo.runtime.rng import has_random_draws, isolated_rng
+from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
@@ -281,10 +280,10 @@ def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
     probe = _GeneratorProbe()
 
     def run() -> None:
-        before = torch.get_rng_state()
+        before = fingerprint_torch_rng()
         with _as_worker(data):
             _inspect_generator(job, data, probe)
-        probe.needs_stream = not torch.equal(before, torch.get_rng_state())
+        probe.needs_stream = fingerprint_torch_rng() != before
 
     if has_random_draws(run) and probe.in_turn:
         probe.needs_stream = True

@@ -142,7 +142,7 @@ class F1(ClassScore):
         self._predicted_and_true += (weights * predicted + weights * truth).sum(0)
 
     def compute(self) -> float:
-        return torch.as_tensor(2 * self._hits / self._predicted_and_true).nanmean().item()
+        return torch.as_tensor(2 * self._hits / self._predicted_and_true, device="cpu").nanmean().item()
 
 
 def _as_columns(tensor: Tensor) -> Tensor:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 
 from nnlo.runtime.accelerator import use_device
+from nnlo.runtime.default_device import with_default_device
 
 T = TypeVar("T")
 
@@ -50,7 +51,7 @@ class StepThread:
 
     async def run(self, work: Callable[[], T]) -> T:
         """Run `work` in the thread, and await what it passes to `wait_for`; raises what either of them raises."""
-        self._to_thread.put(work)
+        self._to_thread.put(with_default_device(work))
         while not isinstance(message := self._to_role.get(), _Outcome):
             try:
                 self._to_thread.put(_Outcome(await message()))

@@ -133,9 +133,8 @@ class TrainingController:
         if isinstance(self._context.optimized.optimizers, OptimizerSet):
             optimizer = self._context.optimized.optimizers.copy_initial_groups()
         elif spec := self._job.torch_optimizer:
-            optimizer = spec.build(
-                torch.empty(layout.numel, dtype=layout.dtype, device="cpu"), self._context.optimized
-            ).optimizer
+            vector = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
+            optimizer = spec.build(vector, self._context.optimized).optimizer
         else:
             rate = self._job.algorithm.rate
             optimizer = torch.optim.SGD([torch.zeros(1, device="cpu")], lr=1.0 if math.isnan(rate) else rate)

@@ -113,9 +113,8 @@ class StatsReporter:
 
 async def broadcast_decision(workers: CollectiveTransport, decision: Decision | None, wait: IdleWait) -> Decision:
     """Pass rank 0's decision from the first worker to the others, which give None."""
-    bits = torch.tensor(
-        [sum(bit << place for place, bit in enumerate(decision or ()))], dtype=torch.uint8, device="cpu"
-    )
+    packed = sum(bit << place for place, bit in enumerate(decision or ()))
+    bits = torch.tensor([packed], dtype=torch.uint8, device="cpu")
     await wait(workers, [workers.broadcast(bits, 0)])
     return Decision(keep_training=bool(bits & 1), send_state=bool(bits & 2), has_control=bool(bits & 4))
 

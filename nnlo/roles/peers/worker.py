@@ -169,10 +169,8 @@ class PeerWorker(ABC):
         self.progress.rounds = 0
 
     async def _barrier(self) -> None:
-        await wait_for(
-            self._workers,
-            self._workers.all_gather(torch.zeros(1, device="cpu"), torch.zeros(self._workers.size, 1, device="cpu")),
-        )
+        table = torch.zeros(self._workers.size, 1, device="cpu")
+        await wait_for(self._workers, self._workers.all_gather(table.new_zeros(1), table))
 
     def _adopt_control(self, control: Control) -> None:
         self._control = control

@@ -44,9 +44,8 @@ class SharedMemoryMaster(Master):
         assert context.shared is not None
         self._shared: SharedStoreMemory = context.shared
         self._barrier = context.barrier
-        self._shared.share_optimizer(
-            self._store.state, job.server.accumulators(torch.empty(0, device="cpu")), copy_values=True
-        )
+        accumulators = job.server.accumulators(torch.empty(0, device="cpu"))
+        self._shared.share_optimizer(self._store.state, accumulators, copy_values=True)
         self._shared.set_counters(self._store.version, self.samples_done, self.batches_done)
         self._unrecorded: list[JournalEntry] = []
         assert isinstance(transport, CollectiveTransport)

@@ -45,9 +45,8 @@ class SharedMemoryWorker(Worker):
         self._store = SharedParameterStore(
             self._algorithm, self._plan, self._centre, self._init, vectors or {transport.id: self._update}
         )
-        self._shared.share_optimizer(
-            self._store.state, job.server.accumulators(torch.empty(0, device="cpu")), copy_values=False
-        )
+        accumulators = job.server.accumulators(torch.empty(0, device="cpu"))
+        self._shared.share_optimizer(self._store.state, accumulators, copy_values=False)
         # A checkpoint may bring the factor of another schedule.
         self._lr_varies = context.resuming or job.config.schedule != Constant() or job.scale is not None
 

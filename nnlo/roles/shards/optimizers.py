@@ -93,9 +93,8 @@ class OptimizerStates:
         if isinstance(self._first, _SliceModuleOptimizer):
             return join_slices(states)
         entries: Tree = {}
-        skipped = torch.zeros(
-            sum(slot.size > 0 for slot in self._model.layout.parameters), dtype=torch.int64, device="cpu"
-        )
+        parameters = sum(slot.size > 0 for slot in self._model.layout.parameters)
+        skipped = torch.zeros(parameters, dtype=torch.int64, device="cpu")
         for part, pieces, state in reversed(list(zip(self._slices, self._pieces, states, strict=True))):
             skipped[self._skip_counters(part)] = state.get("skipped", 0)
             for index, entry in state["state"].items():

@@ -19,6 +19,7 @@ from nnlo.model.step import Evaluation, eval_without_grad
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import SecondValidationModel
 from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
+from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.rng import has_random_draws
 from nnlo.storage.checkpoint.serialize import serialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena
@@ -83,7 +84,7 @@ class PieceScorer:
         span = (CHECK_BATCH, CHECK_BATCH + 1)
         if request.count:
             span = (request.first, request.first + request.count)
-        with self._model.turn.take(), eval_without_grad(module):
+        with self._model.turn.take(), eval_without_grad(module), redirect_default_device(HOST):
             if weights is not None:
                 self._model.copy_from(weights)
             for batch in self._loader.iter_batches(0, *span):

@@ -42,7 +42,7 @@ def list_assistants(transport: Transport, job: Job, context: RankContext) -> lis
 
 def compute_digest(score: BatchScore) -> str:
     """A text that differs if a bit of the score does, or of the model's output."""
-    outputs = [compute_checksum(torch.as_tensor(array)) for array in list_arrays(score.result.output)]
+    outputs = [compute_checksum(torch.as_tensor(array, device="cpu")) for array in list_arrays(score.result.output)]
     return json.dumps([outputs, score.sums.tolist(), score.weight, dict(score.result.numbers)])
 
 

@@ -24,7 +24,9 @@ from nnlo.model.inputs import as_positional, split_labels
 from nnlo.model.step import eval_without_grad
 from nnlo.options import split_words
 from nnlo.registry import Registry
+from nnlo.runtime.default_device import redirect_default_device
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
+from nnlo.tensors.placement import HOST, move_attributes
 from nnlo.tensors.structure import LABEL_NAMES
 
 Inputs = tuple[Tensor, ...]
@@ -133,7 +135,7 @@ class ModelExporter:
 
     def _write(self, name: str, module: nn.Module, path: Path) -> None:
         try:
-            with _silence_exporters(), torch.random.fork_rng(devices=[]):
+            with _silence_exporters(), torch.random.fork_rng(devices=[]), redirect_default_device(HOST):
                 clone = _clone_unshared(module)
                 with eval_without_grad(clone):
                     FORMATS[name].write(clone, self._inputs, path)
@@ -154,12 +156,13 @@ def _describe_root_cause(error: BaseException) -> str:
 
 def _two_samples(value: Tensor) -> Tensor:
     """Two samples of a batch, since the exporters would treat a batch size of one as a constant."""
-    return torch.cat([value, value])[:2]
+    return torch.cat([value, value])[:2].cpu()
 
 
 def _clone_unshared(module: nn.Module) -> nn.Module:
     """A copy on the CPU with no parameter or buffer that is a view of a larger tensor, which would be saved whole."""
     clone = copy.deepcopy(module).cpu()
+    move_attributes(clone, HOST)
     for submodule in clone.modules():
         for name, buffer in list(submodule.named_buffers(recurse=False, remove_duplicate=False)):
             setattr(submodule, name, buffer.clone())

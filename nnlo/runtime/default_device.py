@@ -1,0 +1,56 @@
+"""Follows `torch.set_default_device`, which holds for one thread, in the user's code that nnlo runs.
+
+A default device slows every call of torch, so nothing here sets one unless the script has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+T = TypeVar("T")
+
+
+def default_device() -> torch.device:
+    """Where this thread creates tensors. In torch 2.6, `get_default_device` misses a `with torch.device(...)`."""
+    return torch.empty(0, device=None).device
+
+
+def with_default_device(work: Callable[[], T]) -> Callable[[], T]:
+    """`work` for another thread, where it runs with the default device that this thread has now."""
+    device = default_device()
+
+    def run() -> T:
+        with device:
+            return work()
+
+    return work if device.type == "cpu" else run
+
+
+def redirect_default_device(device: torch.device | str) -> AbstractContextManager[object]:
+    """A context for code that computes on `device`: that is the default, if the script has made another GPU so."""
+    default = default_device()
+    if default.type == "cpu" or default == torch.device(device):
+        return nullcontext()
+    return torch.device(device)
+
+
+class _HostSeed(TorchFunctionMode):
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if func is Tensor.random_ and (generator := kwargs.get("generator")) is not None:
+            drawn = torch.empty_like(args[0], device=generator.device)
+            return args[0].copy_(func(drawn, *args[1:], **kwargs))
+        return func(*args, **kwargs)
+
+
+def allow_host_seed() -> AbstractContextManager[object]:
+    """A context in which a DataLoader can start with a generator of the CPU; it draws a seed on the default device."""
+    return nullcontext() if default_device().type == "cpu" else _HostSeed()
