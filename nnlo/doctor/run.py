@@ -52,7 +52,7 @@ class CheckRunner:
             "MPI wheels": software.check_wheels,
         }
         self.verdicts = [run_check(name, check) for name, check in local_checks.items()]
-        self._announce_risk(before_mpi, _start_failure())
+        self._announce_risk(before_mpi, _start_failure(), *software.check_gpu_support(has_started=False))
         try:
             from nnlo.comm.mpi.world import MpiWorld
         except (OptionsError, ImportError) as error:
@@ -64,14 +64,14 @@ class CheckRunner:
         if verdict.status == FAIL:
             self._check_without_mpi(verdict)
             return
-        self.verdicts.append(verdict)
+        self.verdicts += [verdict, *software.check_gpu_support(has_started=True)]
         self._announce_risk(before_mpi, _network_failure())
         MpiWorld(MPI.COMM_WORLD).run(self._check_with_mpi)
 
-    def _announce_risk(self, before_mpi: Callable[[], None], verdict: Verdict) -> None:
-        self.verdicts.append(verdict)
+    def _announce_risk(self, before_mpi: Callable[[], None], *verdicts: Verdict) -> None:
+        self.verdicts += verdicts
         before_mpi()
-        self.verdicts.pop()
+        del self.verdicts[-len(verdicts) :]
 
     def _check_without_mpi(self, verdict: Verdict) -> None:
         """Add a verdict on MPI and, on the launcher's first process, those of all checks that do not need MPI."""

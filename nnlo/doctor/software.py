@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.metadata
+import os
 import platform
 import shutil
 from pathlib import Path
@@ -23,6 +24,7 @@ from nnlo.runtime.mpi_library import (
 #: Packages that are imported as a check. Importing mpi4py would load MPI, which has a check of its own.
 IMPORTED = ("torch", "numpy", "h5py")
 PACKAGES = ("nnlo", *IMPORTED, "mpi4py")
+_GPU_SUPPORT = "MPICH_GPU_SUPPORT_ENABLED"
 
 
 def check_versions() -> Verdict:
@@ -75,6 +77,19 @@ def check_c_loops() -> Verdict:
         slow = "not compiled, so --mode easgd, gem, sign and vote take longer with large models"
         return Verdict("C loops", WARN, slow, "install gcc, then nnlo again")
     return Verdict("C loops", OK, "compiled" if LIBRARY else "none for this processor: torch does their work")
+
+
+def check_gpu_support(has_started: bool) -> list[Verdict]:
+    """A verdict if Cray's MPICH is told to handle GPU memory, as at many sites; `has_started` is whether MPI has."""
+    value = os.environ.get(_GPU_SUPPORT, "")
+    if value in ("", "0"):
+        return []
+    setting = f"{_GPU_SUPPORT}={value}"
+    risk = "Cray's MPICH aborts at its start unless mpi4py is linked to the GTL library"
+    fix = f"export {_GPU_SUPPORT}=0 after loading the modules: nnlo gives MPI only host memory"
+    if has_started:
+        return [Verdict("Cray MPICH", OK, f"MPI starts with {setting}; if a job says that GTL is not linked, {fix}")]
+    return [Verdict("Cray MPICH", WARN, f"with {setting}, {risk}", fix)]
 
 
 def check_mpi(library: MpiLibrary, size: int) -> Verdict:

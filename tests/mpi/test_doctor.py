@@ -117,6 +117,22 @@ def test_a_rank_that_hangs_is_not_waited_for(until: str, name: str, tmp_path: Pa
     assert re.search(r"^ok    versions ", result.stdout, re.MULTILINE), "what was found before"
 
 
+ABORTS = """
+import os
+from nnlo.runtime import mpi_library
+os.environ["MPICH_GPU_SUPPORT_ENABLED"] = "1"
+mpi_library.check_before_init = lambda library: os._exit(255)
+from nnlo.main import main
+main(["doctor"])
+"""
+
+
+def test_crays_variable_is_named_if_mpi_aborts_at_its_start(tmp_path: Path) -> None:
+    result = launch(2, [sys.executable, "-c", ABORTS], mpi="mpich", timeout=60, cwd=tmp_path)
+    assert re.search(r"^FAIL  MPI +it did not start", result.stdout, re.MULTILINE), result
+    assert result.stdout.count("export MPICH_GPU_SUPPORT_ENABLED=0") == 1, result
+
+
 @pytest.fixture(scope="module")
 def two_hosts() -> Iterator[Hosts]:
     if reason := missing():
