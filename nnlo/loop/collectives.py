@@ -126,13 +126,30 @@ class Collectives:
             return value
         return load_on_device(data.numpy().tobytes(), self.driver.device)
 
+    def _broadcast_batch(self, batch: Any) -> Any:
+        """The first worker's batch, with the tensors of its device on this worker's."""
+        call = "calls run.split()"
+        are_on_host: list[bool] = []
+
+        def download(tensor: Tensor) -> Tensor:
+            are_on_host.append(tensor.is_cpu)
+            return tensor.detach().to("cpu", copy=True)  # a view would travel with all of its storage
+
+        if self.driver.worker.rank == 0:
+            self.broadcast((map_tensors(batch, download), are_on_host), call)
+            return batch
+        if (received := self.broadcast(None, call)) is None:  # the first worker is lost
+            return batch
+        first, are_on_host = received
+        stays = iter(are_on_host)
+        return map_tensors(first, lambda tensor: tensor if next(stays) else tensor.to(self.driver.device))
+
     def split(self, batch: Any) -> Any:
         """See `Run.split`."""
         splitter = self.fetcher.splitter or refuse(NO_SPLIT)
         iterators = self.state.iterators
-        if self.driver.worker.world_size > 1:  # a view would travel with all of its storage
-            first = self.broadcast(map_tensors(batch, lambda tensor: tensor.detach().clone()), "calls run.split()")
-            batch = first if self.driver.worker.rank else batch
+        if self.driver.worker.world_size > 1:
+            batch = self._broadcast_batch(batch)
         worker = self.driver.worker
         samples = count_rows(batch)
         if torch.is_grad_enabled():
