@@ -6,6 +6,7 @@ the store nor the backends authenticate their peers, so a group on one host list
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import sys
@@ -30,8 +31,10 @@ from nnlo.runtime.accelerator import device_identity, use_device
 LOOPBACK = "127.0.0.1"
 #: The variables that name the network interface of gloo and of NCCL.
 _INTERFACES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
-#: How long a rank tries to reach the store. Joining may take as long, and a second more for each rank.
+#: How long a rank tries to reach the store, which is open by then.
 RENDEZVOUS_TIMEOUT = timedelta(seconds=60)
+#: After so many seconds, the job says that it waits for the backend.
+NOTICE_SECONDS = 60.0
 #: Once a rank has failed to join, the others have so many seconds to fail too, so that the job can go on.
 GRACE_SECONDS = 10.0
 #: Seconds between two exchanges of how far the ranks have come in joining.
@@ -141,12 +144,14 @@ async def create_torch_group(
     world: Transport,
     group: Transport | None,
     backend: str,
-    device: torch.device | None = None,
+    device: torch.device,
+    start_timeout: float,
     timeout: timedelta = COLLECTIVE_TIMEOUT,
 ) -> TorchGroup | None:
-    """Form a torch.distributed group of the ranks of `group`, each with its `device`, by default the CPU.
+    """Form a torch.distributed group of the ranks of `group`, each with its `device`.
 
     Every rank of `world` calls this, after `find_obstacle`; those whose `group` is None get None.
+    The backend has `start_timeout` seconds to start, and `timeout` for each collective.
 
     Raises:
         OptionsError: On every rank, if one cannot take part. It has the reason alone, without an option or a fix.
@@ -157,16 +162,16 @@ async def create_torch_group(
     own_store = await run_on_all(world, lambda: open_store(is_local) if group and group.rank == 0 else None)
     if group is None:
         await run_on_all(world, lambda: None)
-        await _await_joining(world, backend, None)
+        await _await_joining(world, backend, None, start_timeout)
         return None
     address, first, port = (await all_gather_object(group, [_own_address(), name, own_store and own_store.port]))[0]
     store = await run_on_all(world, lambda: own_store or _reach_store(LOOPBACK if first == name else address, port))
-    device = device or torch.device("cpu")
+    store.set_timeout(COLLECTIVE_TIMEOUT)  # ranks wait there for a slow one, which only `start_timeout` limits
     use_device(device)
     try:
         interface = on_loopback() if is_local else nullcontext()
         with interface:
-            await _await_joining(world, backend, _start_joining(backend, group, store, device, timeout))
+            await _await_joining(world, backend, _start_joining(backend, group, store, device, timeout), start_timeout)
     except OptionsError:
         if dist.is_initialized():
             dist.destroy_process_group()
@@ -242,30 +247,41 @@ def _start_joining(
     return outcome
 
 
-async def _await_joining(world: Transport, backend: str, own: futures.Future[str] | None) -> None:
+async def _await_joining(world: Transport, backend: str, own: futures.Future[str] | None, seconds: float) -> None:
     """Wait until all ranks that join have ended; `own` is None on the others. Raises as `create_torch_group` does."""
     began = world.clock()
-    deadline = began + RENDEZVOUS_TIMEOUT.total_seconds() + world.size
     place = f"rank {world.rank_in_job(world.id)} on {socket.gethostname()}"
+    fix = "check the network between the hosts, or give mpi as --collective-backend or --team-backend"
+    notice_after = NOTICE_SECONDS if world.rank == 0 else math.inf
     fault = None
     while True:
         outcome: str | None = ""
         if own is not None:
-            outcome = own.result() if futures.wait([own], _POLL_SECONDS).done else None
-        states = await all_gather_object(world, [place, outcome, world.clock() > deadline])
+            pause = min(_POLL_SECONDS, began + seconds - world.clock())  # torch may have the same limit
+            outcome = own.result() if futures.wait([own], pause).done else None
+        waited = world.clock() - began
+        states = await all_gather_object(world, [place, outcome, waited > seconds])
         stuck = [where for where, reason, _ in states if reason is None]
         faults = [f"{backend} does not start on {where} ({reason})" for where, reason, _ in states if reason]
         if not stuck:
             break
         if any(is_late for _, _, is_late in states):
-            fault = fault or f"{backend} has not started within {world.clock() - began:.0f} s"
-            fix = "check the network between the hosts, or give mpi as --collective-backend or --team-backend"
+            if fault is None:
+                fault = f"{backend} has not started within {seconds:g} s"
+                fix = f"allow more time with --stall-timeout, {fix}"
             raise TrainingError(f"{fault}, and {stuck[0]} is stuck in it: {fix}")
         if faults and fault is None:
             fault = faults[0]
-            deadline = min(deadline, world.clock() + GRACE_SECONDS)
+            seconds = min(seconds, waited + GRACE_SECONDS)
             if world.rank == 0:
                 LOG.warning("%s; waiting up to %g s for the other ranks to give up", fault, GRACE_SECONDS)
+        if waited > notice_after and fault is None:
+            notice_after = math.inf
+            others = f" and {len(stuck) - 1} more" if stuck[1:] else ""
+            limit = f"the limit is {seconds:g} s" if seconds < math.inf else "there is no limit"
+            LOG.warning(
+                "still waiting for %s to start, in %s%s; %s (--stall-timeout)", backend, stuck[0], others, limit
+            )
     if faults:
         raise OptionsError(faults[0])
 

@@ -57,7 +57,7 @@ from nnlo.torch_compat import outside_compiler
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.config.faults import FaultToleranceArguments, choose_start_timeout
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.history import History
 from nnlo.training.seeds import (
@@ -193,7 +193,7 @@ class Run:
         state = self._state = LoopState()
         backend = process_group if isinstance(process_group, str) else None
         timeout = build_options(FaultToleranceArguments, options).stall_timeout
-        group = GroupOptions(backend, timeout) if process_group else None
+        group = GroupOptions(backend, timeout, choose_start_timeout(options)) if process_group else None
         driver = RoleDriver(self._world, topology, devices, state.objects, self._build_manager, group)
         stepping = _choose_stepping(algo.algorithm, options.get("split_batches", False))
         warnings = BatchWarnings(driver, state, "checkpoint" in options)

@@ -130,6 +130,7 @@ class MPIManager:
         min_workers: The job stops if fewer workers than this are left.
         on_bad_file: "stop" if training samples cannot be read, or "skip" them.
         stall_timeout: The seconds that a worker may take for one batch before it counts as lost; 0 for no limit.
+            If it is given, it also replaces the ten minutes that NCCL may take to start.
         checkpoint: The folder for checkpoints.
         checkpoint_interval: The epochs between two checkpoints.
         checkpoint_every: Writes checkpoints after this time too, for example "10m".
@@ -266,6 +267,8 @@ class MPIManager:
         for name in ("self", "comm", "data", "algo", "model_builder", "train_list", "val_list", "val_data"):
             del keywords[name]
         del keywords["synchronous"], keywords["thread_validation"]
+        if stall_timeout is FaultToleranceArguments.stall_timeout:  # an equal number of the caller's counts as given
+            del keywords["stall_timeout"]
         if split_batches and isinstance(algo, Algo):
             algo = algo.with_default_mode(SPLIT_MODE)
         if synchronous and isinstance(algo, Algo):

@@ -76,19 +76,20 @@ async def form_team(transport: Transport, job: Job, node: Node, device: torch.de
     assert isinstance(group, CollectiveTransport | None)
     collectives: TensorCollectives | None = group
     if job.config.ranks.team_backend != "mpi":
-        collectives = await _form_torch_group(transport, group, job.config.ranks.team_backend, device)
+        collectives = await _form_torch_group(transport, group, job, device)
     if group and collectives:
         return Team(group, collectives, job.data.batch_size)
     return None
 
 
 async def _form_torch_group(
-    transport: Transport, group: Transport | None, backend: str, device: torch.device
+    transport: Transport, group: Transport | None, job: Job, device: torch.device
 ) -> TorchGroup | None:
     """Create a team's group in torch.distributed. Raises OptionsError on all ranks if that is not possible.
 
     NCCL sums on the rank's own GPU. Ranks that compute on the CPU take the GPUs of their host in turn.
     """
+    backend = job.config.ranks.team_backend
     host = socket.gethostname()
     hosts = await all_gather_object(transport, host if group else None)
     if backend == "gloo":
@@ -98,7 +99,7 @@ async def _form_torch_group(
     obstacle = await find_obstacle(transport, backend, device if group else None)
     if obstacle is None:
         try:
-            return await create_torch_group(transport, group, backend, device)
+            return await create_torch_group(transport, group, backend, device, job.config.start_timeout)
         except OptionsError as error:
             obstacle = str(error)
     await raise_on_all(transport, OptionsError(f"--team-backend {backend}: {obstacle}: use --team-backend mpi"))

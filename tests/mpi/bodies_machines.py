@@ -143,7 +143,7 @@ def body_a_gloo_group_on_one_host_listens_on_loopback(comm):
 
     async def main(transport):
         before = listening()
-        group = await create_torch_group(transport, transport, "gloo")
+        group = await create_torch_group(transport, transport, "gloo", torch.device("cpu"), 60)
         total = torch.ones(3)
         await finish(transport, group.all_reduce(total))
         addresses = {address.ip for address in listening() - before}

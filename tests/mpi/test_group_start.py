@@ -34,3 +34,41 @@ def test_a_start_that_fails_on_all_workers_is_refused_and_one_that_leaves_some_s
     assert result.stdout.count("refused: collective_backend='torch': gloo does not start on rank 1") == 3, result
     assert re.search(r"gloo does not start on rank 2 .*absent0.*waiting up to 0.5 s", result.stderr), result
     assert re.search(r"absent0.*rank 1 on \S+ is stuck in it", result.stderr), result
+
+
+SLOW_START = """
+import datetime, threading, torch, nnlo
+from mpi4py import MPI
+from nnlo.comm import torch_group
+from nnlo.logs import LOG
+
+announced = threading.Event()
+LOG.addFilter(lambda record: "still waiting" not in record.getMessage() or not announced.set())
+start = torch.distributed.init_process_group
+
+def start_after_the_notice(backend, store, **arguments):
+    assert store.timeout > datetime.timedelta(seconds=1800)
+    if MPI.COMM_WORLD.rank == 0:
+        announced.wait()
+        announced.clear()
+    start(backend, store=store, **arguments)
+
+torch.distributed.init_process_group = start_after_the_notice
+torch_group.NOTICE_SECONDS = 0
+data = (torch.zeros(8, 2), torch.zeros(8, dtype=torch.long))
+options = dict(split_batches=True, collective_backend="torch", batch=4, epochs=1, verbose=False)
+for limit in ({}, {"stall_timeout": 1800}, {"stall_timeout": 0}):
+    nnlo.fit(torch.nn.Linear(2, 2), data, **options, **limit)
+torch_group.NOTICE_SECONDS = 60
+nnlo.init(process_group=True, stall_timeout=0.5)
+"""
+
+
+def test_a_slow_start_is_announced_once_and_has_ten_minutes_or_the_given_time(tmp_path):
+    script = tmp_path / "slow_start.py"
+    script.write_text(SLOW_START)
+    result = launch(2, script, timeout=60)
+    assert result.code == 1, result
+    limits = re.findall(r"still waiting for gloo to start, in rank 0 .*; (.*) \(", result.stderr)
+    assert limits == ["the limit is 600 s", "the limit is 1800 s", "there is no limit"], result
+    assert re.search(r"gloo has not started within 0.5 s, and rank 0 .*stall.timeout", result.stderr), result

@@ -42,10 +42,12 @@ class GroupOptions(NamedTuple):
     Attributes:
         backend: As for `init_process_group`; None for the backend of the workers' devices.
         seconds: A collective fails after this time, unless it is 0: a script that has exited no longer takes part.
+        start_timeout: The seconds that the backend may take to start.
     """
 
     backend: str | None
     seconds: float
+    start_timeout: float
 
 
 async def start_process_group(
@@ -77,7 +79,7 @@ async def start_process_group(
     if obstacle is None:
         timeout = timedelta(seconds=options.seconds) or COLLECTIVE_TIMEOUT
         try:
-            await create_torch_group(transport, group, named or backend, device, timeout)
+            await create_torch_group(transport, group, named or backend, device, options.start_timeout, timeout)
         except OptionsError as error:
             obstacle = str(error)
     await run_on_all(

@@ -54,7 +54,7 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
     if obstacle is None:
         workers = await transport.split(0 if is_worker else None)
         try:
-            group = await create_torch_group(transport, workers, str(backend), context.device)
+            group = await create_torch_group(transport, workers, str(backend), context.device, job.config.start_timeout)
             return replace(routed(f"by {backend}"), torch_group=group)
         except OptionsError as error:
             obstacle = str(error)

@@ -22,7 +22,7 @@ from nnlo.training.callbacks import Callback, check_callbacks
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import DataArguments, OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.config.faults import FaultToleranceArguments, choose_start_timeout
 from nnlo.training.config.monitoring import MonitoringArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
@@ -74,6 +74,7 @@ class RunConfig:
         rules: The stopping rules.
         exports: The formats to export the model in.
         callbacks: The user's callbacks.
+        start_timeout: The seconds that a backend of torch.distributed may take to start.
         verbose: Whether to show progress.
         is_trial: Whether the run is a trial of a search.
         delay: A function from a rank's number to the extra seconds for its next batch.
@@ -104,6 +105,7 @@ class RunConfig:
     rules: tuple[StoppingRule, ...]
     exports: tuple[str, ...]
     callbacks: tuple[Callback, ...]
+    start_timeout: float
     verbose: bool
     is_trial: bool
     delay: Callable[[int], float] | None
@@ -180,6 +182,7 @@ class RunConfig:
             rules=tuple(rules),
             exports=exports,
             callbacks=_join_keras_callbacks(list(callbacks)),
+            start_timeout=choose_start_timeout(options),
             verbose=verbose,
             is_trial=is_trial,
             delay=delay,
