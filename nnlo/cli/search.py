@@ -8,6 +8,7 @@ from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.launch import dry_run_trial
 from nnlo.optimize.reporting.progress import describe_result
+from nnlo.optimize.reporting.weights import FrontWeights
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
 from nnlo.storage.io.atomic import merge_write_errors
@@ -27,7 +28,7 @@ def print_dry_run(comm: Any, config: SearchConfig, space: Space, trials: int) ->
 
 
 def print_summary(search: Search, files: SearchFiles) -> None:
-    """Print the best trial and the files that were written.
+    """Print the best trials and the files that were written.
 
     Raises:
         WriteError: After printing, if a file of the search is missing.
@@ -36,7 +37,11 @@ def print_summary(search: Search, files: SearchFiles) -> None:
     if best is None:
         lines = ["no trial ended well"]
     else:
-        lines = [f"best of {len(search.ended)} trials: #{best.number}, {describe_result(best, search.figure.name)}"]
+        lines = [f"best of {len(search.ended)} trials: #{best.number}, {describe_result(best, search.figure.names)}"]
+    if search.figure.others and search.front:
+        lines.append("Pareto front:")
+        lines += [f"  #{trial.number}, {describe_result(trial, search.figure.names)}" for trial in search.front]
+        lines.append(f"their weights are in {FrontWeights(files.folder).folder}")
     if search.closing:
         lines.append(f"ended early: {search.closing}")
     lines += [f"  {path}" for path in files.paths]

@@ -11,7 +11,7 @@ from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.first_points import read_points
 from nnlo.optimize.launch import divide_ranks, launch_search
-from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit
+from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import check_folds, pruner_of
 from nnlo.optimize.search import Limits, Search
@@ -19,7 +19,7 @@ from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
 from nnlo.optimize.trial import Parameters
-from nnlo.options import to_python_number
+from nnlo.options import build_options, to_python_number
 
 
 def optimize(
@@ -43,6 +43,7 @@ def optimize(
     overwrite: bool = False,
     verbose: bool = False,
     points_to_evaluate: Sequence[Mapping[str, Any]] | None = None,
+    objectives: Sequence[str] = (),
     **settings: Any,
 ) -> Search | None:
     """Search hyperparameters on the ranks of `comm`, all of which must call this.
@@ -70,6 +71,7 @@ def optimize(
         overwrite: Replace the search in `folder`.
         verbose: Show the progress.
         points_to_evaluate: The points to try first; they may leave out parameters.
+        objectives: Several metrics in place of `figure`; the search's `front` then has the Pareto front.
         **settings: The searcher's own options, such as `population=20`.
 
     Returns:
@@ -80,8 +82,9 @@ def optimize(
         TrainingError: On every rank, if all trials fail, or too many in a row.
     """
     blocks = divide_ranks(comm, block_size)
-    rank_by = SearchArguments(rank_by=rank_by).rank_by
-    objective = FigureOfMerit.of(figure)
+    checked = build_options(SearchArguments, {"rank_by": rank_by, "objectives": objectives})
+    named = {} if figure == DEFAULT_OBJECTIVE else {"figure_of_merit": figure}
+    objective = choose_objectives({**named, "objectives": checked.objectives}, figure, FigureOfMerit.of)
     check_folds(pruner, folds)
     seed = to_python_number(seed)
     method = SEARCHERS[searcher](as_space(space), seed, iterations, **settings)
@@ -99,7 +102,7 @@ def optimize(
         files=None if path is None else SearchFiles(path, "search"),
         verbose=verbose,
         folds=folds,
-        rank_by=rank_by,
+        rank_by=checked.rank_by,
     )
 
     def build_trial(block: Any, parameters: Parameters, **options: Any) -> MPIManager:

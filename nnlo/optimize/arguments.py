@@ -54,6 +54,13 @@ class SearchArguments(Options):
         "have a default of its own",
         metavar="METRIC[,min|max]",
     )
+    objectives: tuple[str, ...] = option(
+        (),
+        help="several metrics in place of --figure-of-merit, such as val_acc,max parameters,min; parameters is the "
+        "size of the model, and seconds the time of its training. The search keeps the Pareto front",
+        metavar="METRIC[,min|max]",
+        several=True,
+    )
     rank_by: str | None = option(
         None,
         help="the epoch whose metric and weights are a trial's result (default best with early stopping, otherwise "
@@ -72,7 +79,7 @@ class SearchArguments(Options):
         "samples", help="what --n-fold divides: the samples of all files, or whole files", choices=lambda: FOLD_UNITS
     )
     target_objective: float | None = option(
-        None, help="end the search as soon as the metric of a trial is this good", metavar="VALUE"
+        None, help="end the search as soon as the first objective of a trial is this good", metavar="VALUE"
     )
     pruner: str = option(
         "none",

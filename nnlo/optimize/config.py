@@ -21,7 +21,7 @@ from nnlo.optimize.command import build_trial_command
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.launch import divide_ranks
-from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
+from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST, RESOURCES, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SYNCHRONOUS_RECIPES, SearchPlan
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.searchers import SEARCHERS
@@ -121,7 +121,8 @@ class SearchConfig:
         if self._selects_compiled:
             selection = select_compiled_optimizer(self.resolved.training.mode)
             self.resolved = self.resolved.with_options(option_set, self._options | selection)
-        self.objective = self._choose_objective()
+        default = self.source.figure_of_merit or DEFAULT_OBJECTIVE
+        self.objective = choose_objectives(self._options, default, self._parse_objective)
         self._checks = TrialChecks(self.objective)
         check_fold_data(self.search, self.resolved, self._options)
 
@@ -133,18 +134,18 @@ class SearchConfig:
         """Load the model and find its data, with the options that all trials share. Raises OptionsError."""
         return ResolvedConfig.of(self._option_set, self._options, source)
 
-    def _choose_objective(self) -> FigureOfMerit:
-        """The figure of merit that is given, else the model's, else the validation loss. Raises OptionsError."""
+    def _parse_objective(self, text: str, flag: str) -> FigureOfMerit:
+        """One objective. Raises OptionsError if trials cannot be compared by it."""
         of_model = self.source.figure_of_merit
-        is_given = "figure_of_merit" in self._options
+        is_given = self._options.keys() & {"figure_of_merit", "objectives"}
         measured = self._metric_names()
-        objective = FigureOfMerit.of(self.search.figure_of_merit if is_given or not of_model else of_model, measured)
-        if find_metric_name(objective.name, measured) or not self._may_measure_more():
+        objective = FigureOfMerit.of(text, measured, flag)
+        if find_metric_name(objective.name, [*measured, *RESOURCES]) or not self._may_measure_more():
             objective.check(measured)
         if self._has_manual_step() and objective.name.endswith("loss"):
             problem = f"{objective.name} says little of networks that train against each other"
             if of_model and objective.name != of_model.partition(",")[0]:
-                raise OptionsError(f"--figure-of-merit {problem}: drop it, to search by {of_model}")
+                raise OptionsError(f"{flag} {problem}: drop it, to search by {of_model}")
             if not (is_given or of_model) and launched_rank() == 0:
                 LOG.warning("%s: for a GAN, name a metric of its samples with --figure-of-merit", problem)
         return objective
@@ -368,7 +369,7 @@ class SearchConfig:
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
         checks = SpaceChecks(self.trial_options)
-        for name in checks.find_loss_names(self.objective):
+        for name in checks.find_loss_names(self._checks.loss_objective or self.objective):
             self._checks.report_different_losses(f"the searched {name}", warns=self.rank == 0)
         if self.rank == 0:
             checks.warn_of_ambiguous_names()

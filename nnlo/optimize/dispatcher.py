@@ -27,13 +27,16 @@ class SearchObserver:
     """Receives the events of a search. This base class ignores them.
 
     Attributes:
-        needs_weights: Whether the blocks are to send the weights of each new best trial.
+        needs_weights: Whether the blocks are to send the weights of each trial that joins the front.
     """
 
     needs_weights = True
 
-    def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
-        """Called when a trial has ended or is paused, with its serialised weights if it is the best so far."""
+    def on_weights(self, trial: Trial, weights: bytes) -> None:
+        """Called with the serialised weights of a trial that joins the front, before the journal has its result."""
+
+    def on_trial_end(self, trial: Trial) -> None:
+        """Called when a trial has ended or is paused."""
 
     def on_progress(self) -> None:
         """Called after each round of messages, or after POLL_SECONDS without any."""
@@ -150,12 +153,12 @@ class TrialDispatcher:
             self.search.left(number, outcome.reason)
             self.signal_name = self.signal_name or outcome.reason
             return
-        trial = self.search.end(number, outcome)
-        is_needed = self._observer.needs_weights and self.search.leads(trial)
-        weights = None
-        if message["has_weights"]:
-            weights = await self._fetch_weights(block, is_needed)
-        self._observer.on_trial_end(trial, weights)
+        with self.search.delay_journal():
+            trial = self.search.end(number, outcome)
+            is_needed = self._observer.needs_weights and self.search.leads(trial)
+            if message["has_weights"] and (weights := await self._fetch_weights(block, is_needed)):
+                self._observer.on_weights(trial, weights)
+        self._observer.on_trial_end(trial)
 
     async def _fetch_weights(self, block: int, is_needed: bool) -> bytes | None:
         """Tell a block whether to send its weights, and return them; None if not needed, or if the block is lost."""
@@ -217,4 +220,5 @@ class TrialDispatcher:
 
 def _parse_outcome(fields: Mapping[str, Any]) -> TrialOutcome:
     sequences = {name: tuple(fields[name]) for name in ("folds", "figures")}
+    sequences["other_figures"] = tuple(map(tuple, fields["other_figures"]))
     return TrialOutcome(**{**fields, **sequences, "status": Status(fields["status"])})

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from shlex import quote
-from typing import Any
 
-from nnlo.io_errors import read_file
 from nnlo.logs import LOG
 from nnlo.optimize.plots import View, draw
-from nnlo.optimize.protocol import write_packed_weights
+from nnlo.optimize.reporting.weights import FrontWeights, StoredWeights
 from nnlo.optimize.results import write_results
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Status, Trial
@@ -26,8 +23,6 @@ from nnlo.storage.io.atomic import (
     try_overwrite,
     try_write,
 )
-from nnlo.storage.io.weights import WeightFiles
-from nnlo.text.redaction import equal_but_for_secrets
 
 COMMAND_FILE = "best_command.sh"
 CHECKPOINT_PATTERN = "trial-[0-9][0-9][0-9][0-9]*"
@@ -48,14 +43,8 @@ def function_folder(folder: Path, number: int) -> Path:
     return folder / FUNCTION_FILES / f"{number:04d}"
 
 
-def _weights_origin(trial: Trial) -> dict[str, Any]:
-    """The description of the trial that the weights come from, as it reads back from JSON."""
-    origin = {"trial": trial.number, "epochs": trial.epochs, "figure": trial.figure, "parameters": trial.parameters}
-    return dict(json.loads(json.dumps(origin)))
-
-
 class SearchFiles:
-    """Writes the results table, the plots, and the best trial's weights and command.
+    """Writes the results table, the plots, the weights of the front, and the best trial's command.
 
     If a file cannot be written, a warning is logged and the search continues.
 
@@ -70,14 +59,14 @@ class SearchFiles:
     """
 
     write_error: WriteError | None = None
-    _weights_error: WriteError | None = None  # the error if the best trial's weights could not be written
 
     def __init__(self, folder: Path, name: str, command: Callable[[Trial], str] | None = None) -> None:
         self.folder = folder
         self._name = name
         self._command = command
-        self.weights = WeightFiles(folder / "best_weights.safetensors", folder / "best_weights.pt")
-        self.origin = folder / "best_weights.json"
+        self.best_weights = StoredWeights(folder / "best_weights")
+        self._front_weights = FrontWeights(folder)
+        self._weights_errors: dict[int, WriteError | None] = {}  # by trial
         self.paths: list[Path] = []
         self._table_is_stale = False
         self._table_written_at = 0.0
@@ -86,15 +75,24 @@ class SearchFiles:
         """Delete the checkpoints, weights and command of an earlier search, which could be mistaken for this one's."""
         for folder in [*self.folder.glob(CHECKPOINT_PATTERN), self.folder / FUNCTION_FILES]:
             shutil.rmtree(folder, ignore_errors=True)
-        for path in (self.origin, *self.weights, self.weights.keras, self.folder / COMMAND_FILE):
-            remove_if_possible(path)
+        self.best_weights.remove()
+        self._front_weights.keep_only([])
+        remove_if_possible(self.folder / COMMAND_FILE)
 
-    def on_trial_ended(self, search: Search, trial: Trial, weights: bytes | None) -> None:
-        """Update the files when a trial has ended or is paused. `weights` are given if it is the best so far."""
+    def write_weights(self, search: Search, trial: Trial, weights: bytes) -> None:
+        """Save the weights of a trial that has joined the front."""
+        places = [self._front_weights.of(trial)] if search.figure.others else []
+        if trial is search.leaders[0]:
+            places.append(self.best_weights)
+        errors = [_log_error(try_write(partial(place.write, trial, weights))) for place in places]
+        self._weights_errors[trial.number] = merge_write_errors(errors)
+
+    def on_trial_ended(self, search: Search, trial: Trial) -> None:
+        """Update the files when the journal says that a trial has ended or is paused."""
         if trial.status is not Status.RESTING:
             shutil.rmtree(trial_folder(self.folder, trial.number), ignore_errors=True)
-        if weights is not None:
-            self._weights_error = _log_error(try_write(partial(self._write_weights, trial, weights)))
+        if search.figure.others:
+            self._front_weights.keep_only(search.leaders)
         self._table_is_stale = True
         self.refresh_table(search)
 
@@ -107,45 +105,29 @@ class SearchFiles:
             _log_error(try_write(partial(self._write_table, search)))
             self._table_written_at = search.clock()
 
-    def _write_weights(self, trial: Trial, weights: bytes) -> None:
-        """Write a trial's weights, and only then their origin: a job may die or run out of disk space in between."""
-        remove_if_possible(self.origin)
-        write_packed_weights(self.weights, weights)
-        with atomic_write(self.origin) as scratch:
-            scratch.write_text(json.dumps(_weights_origin(trial), indent=1) + "\n", encoding="utf-8")
-
     def finish(self, search: Search) -> None:
         """Write the final files; only trials that can be resumed keep their checkpoints."""
         for number in search.ended:
             shutil.rmtree(trial_folder(self.folder, number), ignore_errors=True)
-        writers = [partial(write, search) for write in (self._write_table, self._write_command, self._write_plots)]
-        self.write_error = merge_write_errors(
-            [self._weights_error, *(_log_error(try_overwrite(write)) for write in writers)]
-        )
-        if not self._has_weights_of(search.best):
-            if any(path.exists() for path in self.weights):
-                LOG.warning("%s: deleted, as no weights of the best trial were kept", self.weights.pt)
-            for path in (self.origin, *self.weights, self.weights.keras):
-                remove_if_possible(path)
-        self.paths = [path for path in (*self.paths, *self.weights, self.weights.keras, self.origin) if path.is_file()]
+        writers = (self._write_table, self._write_command, self._write_plots, self._finish_front)
+        errors = [self._weights_errors.get(trial.number) for trial in search.leaders]
+        errors += [_log_error(try_overwrite(partial(write, search))) for write in writers]
+        self.write_error = merge_write_errors(errors)
+        best = self.best_weights
+        if not best.belongs_to(search.best):  # a write has failed, or no trial is complete and the best has got worse
+            if any(path.exists() for path in best.files):
+                LOG.warning("%s: deleted, as no weights of the best trial were kept", best.files.pt)
+            best.remove()
+        self.paths = [path for path in (*self.paths, *best.paths) if path.is_file()]
 
-    def read_weights(self, best: Trial) -> bytes:
-        """The content of the best trial's .pt file; empty if the file is unreadable, or of another trial."""
-        try:
-            return read_file(self.weights.pt) if self._has_weights_of(best) else b""
-        except OSError:
-            return b""
-
-    def _has_weights_of(self, best: Trial | None) -> bool:
-        """Whether the weights on disk are those of the best trial.
-
-        They are not if they could not be written, or if no trial was completed and the best one has since got worse.
-        """
-        try:
-            stored = json.loads(read_file(self.origin))
-            return best is not None and equal_but_for_secrets(stored, _weights_origin(best))
-        except (OSError, ValueError):
-            return False
+    def _finish_front(self, search: Search) -> None:
+        """Set right what a killed job has left: weights of dominated trials, or best weights of an unrecorded one."""
+        if not search.figure.others:
+            return
+        self._front_weights.keep_only(search.leaders)
+        best = search.best
+        if best and not self.best_weights.belongs_to(best) and self._front_weights.of(best).belongs_to(best):
+            self.best_weights.copy_from(self._front_weights.of(best))
 
     def _write_table(self, search: Search) -> None:
         path = write_results(self.folder, search.trials.values(), search.searcher.space.names, search.figure)

@@ -13,7 +13,8 @@ import json
 import math
 import os
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,8 @@ from nnlo.text.formatting import pluralize
 NAME = "trials.jsonl"
 _LOCK_FILE = ".nnlo-trials.lock"
 HEADER = "search"
+#: The `format` in the settings of a search with several objectives. Those of other searches have no number.
+FORMAT = 4
 NUMBERS = [NUMBER]
 CURVES = [NUMBERS]
 NAMED_NUMBERS = {"*": NUMBER}
@@ -56,6 +59,7 @@ class TrialJournal:
     """
 
     write_error: WriteError | None = None
+    _is_delayed = False
 
     def __init__(self, path: Path, size: int, pending: bytes = b"", clear: Callable[[], None] | None = None) -> None:
         """Truncate the file to its first `size` bytes, and append the lines in `pending`; see `create` for `clear`."""
@@ -97,6 +101,18 @@ class TrialJournal:
         """
         self._reservation.verify()
         self._pending += encode_line(trial_to_json(trial))
+        if not self._is_delayed:
+            self._try_write()
+
+    @contextmanager
+    def delay(self) -> Iterator[None]:
+        """A context whose lines are written at its end or, after an exception, by `close`."""
+        self._is_delayed = True
+        try:
+            yield
+        finally:
+            self._is_delayed = False
+        self._reservation.verify()
         self._try_write()
 
     def close(self) -> None:
@@ -196,8 +212,10 @@ def read_trial_journal(folder: Path) -> JournalContents | None:
     if not size and encode_line({HEADER: {}}).startswith(content[: len(HEADER) + 4]):
         return None
     header, *rest = content[:size].split(b"\n")
-    trials = tuple(parse_trial(path, number, text) for number, text in enumerate(rest[:-1], 2))
-    contents = JournalContents(path, _parse_header(path, header), trials, size)
+    settings = _parse_header(path, header)
+    others = len(settings.get("objectives", [])[1:])
+    trials = tuple(parse_trial(path, number, text, others) for number, text in enumerate(rest[:-1], 2))
+    contents = JournalContents(path, settings, trials, size)
     if size < len(content):
         LOG.warning("%s: the last line is torn, and dropped", path)
     return contents
@@ -221,19 +239,25 @@ def _parse_json(text: bytes) -> Any:
 def _parse_header(path: Path, header: bytes) -> dict[str, Any]:
     """The settings of the search, from the first line. Raises DataError if that is not the first line of a journal."""
     document = _parse_json(header)
-    if not isinstance(document, dict) or list(document) != [HEADER] or not isinstance(document[HEADER], dict):
+    settings = document[HEADER] if isinstance(document, dict) and list(document) == [HEADER] else None
+    if isinstance(settings, dict) and settings.get("format", FORMAT) != FORMAT:
+        raise DataError(f"{path}: a search of another version: use the nnlo that began it")
+    if not isinstance(settings, dict) or not isinstance(settings.get("objectives", []), list):
         raise DataError(f"{path}: not the record of a search: name another --output")
-    return dict(document[HEADER])
+    return settings
 
 
-def parse_trial(path: Path, number: int, text: bytes) -> Trial:
-    """The trial on line `number` of the file. Raises DataError if the line does not describe one."""
+def parse_trial(path: Path, number: int, text: bytes, others: int = 0) -> Trial:
+    """The trial on line `number`, with `others` objectives after the first. Raises DataError for any other line."""
     document = _parse_json(text)
     try:
         if not isinstance(document, dict) or not matches_schema(document, FIELD_TYPES):
             raise ValueError
         values = {name: _parse_field(FIELD_TYPES[name], value) for name, value in document.items()}
-        return Trial(**{**values, "status": Status(values["status"])})
+        trial = Trial(**{**values, "status": Status(values["status"])})
+        if any(len(row) not in (0, 1 + others) for row in (trial.values, *trial.values_by_epoch)):
+            raise ValueError
+        return trial
     except (KeyError, TypeError, ValueError):
         raise DataError(f"{path}, line {number}: not a trial: mend the line, or remove it") from None
 

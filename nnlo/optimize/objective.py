@@ -1,8 +1,9 @@
-"""The figure of merit: the metric that a search optimises, and whether it is to be minimised or maximised.
+"""The objectives of a search: the metrics that it optimises, and whether each is to be minimised or maximised.
 
     from nnlo.optimize.objective import FigureOfMerit
     FigureOfMerit.of("val_loss,min")
     FigureOfMerit.of("val_acc")
+    choose_objectives({"objectives": ["val_acc", "parameters"]}, DEFAULT_OBJECTIVE, FigureOfMerit.of)
 
 Without min or max, the known direction of the metric applies: accuracies are maximised.
 """
@@ -10,8 +11,8 @@ Without min or max, the known direction of the metric applies: accuracies are ma
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from nnlo.errors import OptionsError
@@ -26,64 +27,114 @@ from nnlo.training.metric_monitor import (
 from nnlo.training.recorder import split_metrics
 
 FLAG = "--figure-of-merit"
+OBJECTIVES_FLAG = "--objectives"
 DEFAULT_OBJECTIVE = "val_loss,min"
+#: The name of a function's result, unless the user gives it one.
+UNNAMED = "value"
 #: The epoch with which a trial counts.
 BEST = "best"
 LAST = "last"
+#: Objectives that a search measures itself, and minimises by default: the model's size, and the time of the training.
+PARAMETERS = "parameters"
+SECONDS = "seconds"
+RESOURCES = (PARAMETERS, SECONDS)
 
-
-def metrics_of(entry: Mapping[str, Any]) -> dict[str, float]:
-    """The losses and metrics in the history entry of an epoch."""
-    train_metrics, val_metrics = split_metrics(entry)
-    return train_metrics | val_metrics
+#: A value or a cost for each objective.
+Values = tuple[float, ...]
 
 
 @dataclass(frozen=True)
 class FigureOfMerit:
-    """The objective of a search: a metric by its `name` in histories, and its `mode`, min or max.
+    """The objective that decides a search's winner: a metric by its `name` in histories, and its `mode`, min or max.
 
     A *value* is the metric as measured. A *cost* is the value with its sign set so that less is better.
-    A trial counts with the value of the epoch that `rank_by` names, BEST or LAST.
+
+    Attributes:
+        rank_by: The epoch with whose values a trial counts, BEST or LAST.
+        others: The further objectives of the search.
+        flag: The option that has named it, for messages.
     """
 
     name: str
     mode: str
     rank_by: str = LAST
+    others: tuple[FigureOfMerit, ...] = ()
+    flag: str = field(default=FLAG, compare=False)
 
     @classmethod
-    def of(cls, text: str = DEFAULT_OBJECTIVE, measured: Collection[str] = ()) -> FigureOfMerit:
+    def of(cls, text: str = DEFAULT_OBJECTIVE, measured: Collection[str] = (), flag: str = FLAG) -> FigureOfMerit:
         """Parse "metric,min", "metric,max", or "metric" if its name or one of the `measured` tells the direction.
 
         Raises OptionsError.
         """
         parts = [part.strip() for part in text.split(",")]
         if len(parts) > 2 or not all(parts):
-            raise OptionsError(f"{FLAG} {text!r}: expected metric,min or metric,max, such as '{DEFAULT_OBJECTIVE}'")
+            raise OptionsError(f"{flag} {text!r}: expected metric,min or metric,max, such as '{DEFAULT_OBJECTIVE}'")
         name = canonical_metric_name(parts[0])
-        figure = cls(name, parts[1] if len(parts) == 2 else infer_mode(name, FLAG, measured))
+        if len(parts) == 2:
+            mode = parts[1]
+        elif name in RESOURCES and name not in measured:
+            mode = "min"
+        else:
+            mode = infer_mode(name, flag, measured)
+        figure = cls(name, mode, flag=flag)
         figure._check_direction(declared_mode(name, measured))
         return figure
 
     def __post_init__(self) -> None:
-        """Raises OptionsError for an unknown direction."""
-        check_mode(self.mode, FLAG)
+        """Raises OptionsError for an unknown direction, or an objective that comes twice."""
+        check_mode(self.mode, self.flag)
+        if twice := [name for name in self.names if self.names.count(name) > 1]:
+            raise OptionsError(f"{self.flag} has {twice[0]} twice: drop one")
 
     def _check_direction(self, expected: str | None) -> None:
         if expected not in (None, self.mode):
             corrected = f"{self.name},{expected}"
-            raise OptionsError(f"{FLAG} {self}: {self.mode} looks for the worst {self.name}: write '{corrected}'")
+            raise OptionsError(f"{self.flag} {self}: {self.mode} looks for the worst {self.name}: write '{corrected}'")
 
     def __str__(self) -> str:
         return f"{self.name},{self.mode}"
 
+    @property
+    def all(self) -> tuple[FigureOfMerit, ...]:
+        """This objective and the others."""
+        return (self, *self.others)
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all objectives."""
+        return [one.name for one in self.all]
+
     def check(self, measured: Collection[str]) -> None:
-        """Raises OptionsError if this metric is not among those that a run records, or has the wrong direction."""
-        self._check_direction(declared_mode(resolve_metric_name(self.name, measured, FLAG), measured))
+        """Raises OptionsError if an objective is not among the metrics of a run, or has the wrong direction."""
+        for one in self.all:
+            if one.name not in RESOURCES:
+                one._check_direction(declared_mode(resolve_metric_name(one.name, measured, one.flag), measured))
+
+    def metrics_of(self, entry: Mapping[str, Any], parameters: float) -> dict[str, float]:
+        """The losses and metrics in an epoch's history entry, and the RESOURCES that are objectives."""
+        train_metrics, val_metrics = split_metrics(entry)
+        known = {PARAMETERS: parameters, **entry}
+        return train_metrics | val_metrics | {name: float(known[name]) for name in RESOURCES if name in self.names}
 
     def value_of(self, entry: Mapping[str, Any]) -> float:
         """The metric's value in the history entry of an epoch; NaN if it is missing."""
         value = entry.get(find_metric_name(self.name, entry) or self.name)
         return math.nan if value is None else float(value)
+
+    def values_of(self, metrics: Mapping[str, Any]) -> Values:
+        """The `value_of` each objective."""
+        return tuple(one.value_of(metrics) for one in self.all)
+
+    def name_values(self, values: Values) -> dict[str, float]:
+        """The values by the names of their objectives; empty for a trial without values."""
+        return dict(zip(self.names, values, strict=False))
+
+    def costs(self, values: Values) -> Values:
+        """The cost in each objective. All are NaN if there are no values, or if any is not finite."""
+        if not (values and all(map(math.isfinite, values))):
+            return (math.nan,) * len(self.all)
+        return tuple(one.cost(value) for one, value in zip(self.all, values, strict=True))
 
     def cost(self, value: float) -> float:
         """`value` with its sign set so that less is better; NaN if it is not finite."""
@@ -97,26 +148,54 @@ class FigureOfMerit:
         other_cost = self.cost(other)
         return cost < other_cost or (math.isnan(other_cost) and not math.isnan(cost))
 
-    def replaces(self, value: float, earlier: float) -> bool:
-        """Whether a trial counts with an epoch's `value` from now on, instead of the `earlier` one."""
-        return self.rank_by == LAST or self.better(value, earlier)
+    def replaces(self, values: Values, earlier: Values) -> bool:
+        """Whether a trial counts with an epoch's `values` from now on, instead of the `earlier` ones."""
+        return self.rank_by == LAST or self._epoch_key(values) < self._epoch_key(earlier)
 
-    def ranked_value(self, curve: Iterable[float]) -> float:
-        """The value with which a trial counts, among those of its epochs; NaN if there is none."""
-        ranked = math.nan
-        for value in curve:
-            if self.replaces(value, ranked):
-                ranked = value
-        return ranked
+    def _epoch_key(self, values: Values) -> list[float]:
+        """The costs in the order in which they decide the best epoch. Time, which favours the first, comes last."""
+        named = sorted(zip(self.names, self.costs(values), strict=True), key=lambda item: item[0] == SECONDS)
+        return [math.inf if math.isnan(cost) else cost for _, cost in named]
 
-    def ranked_metrics(self, entries: Iterable[Mapping[str, Any]]) -> dict[str, float]:
-        """The losses and metrics of the epoch that counts, among the history entries of a trial's epochs."""
-        ranked: Mapping[str, Any] = {}
-        for entry in entries:
-            if self.replaces(self.value_of(entry), self.value_of(ranked)):
-                ranked = entry
-        return metrics_of(ranked)
+    def ranked_values(self, epochs: Sequence[Values]) -> Values:
+        """The values with which a trial counts, among those of its epochs; NaN if there are none."""
+        if not epochs:
+            return (math.nan,) * len(self.all)
+        return epochs[-1] if self.rank_by == LAST else min(epochs, key=self._epoch_key)
+
+    def ranked_metrics(self, epochs: Iterable[Mapping[str, float]]) -> dict[str, float]:
+        """The metrics of the epoch that counts, among those of a trial's epochs."""
+        ranked: Mapping[str, float] = {}
+        for metrics in epochs:
+            if self.replaces(self.values_of(metrics), self.values_of(ranked)):
+                ranked = metrics
+        return dict(ranked)
 
     def reaches(self, value: float, target: float) -> bool:
         """Whether `value` is as good as `target`, or better."""
         return self.cost(value) <= self.cost(target)
+
+
+def choose_objectives(options: Mapping[str, Any], default: str, parse: Callable[..., FigureOfMerit]) -> FigureOfMerit:
+    """The objectives that the user's options name, else `default`. `parse(text, flag=...)` reads one of them.
+
+    Raises:
+        OptionsError: If the options contradict each other, or `parse` raises it.
+    """
+    if not options.get("objectives"):
+        return parse(options.get("figure_of_merit", default), flag=FLAG)
+    if "figure_of_merit" in options:
+        raise OptionsError(f"{OBJECTIVES_FLAG} takes the place of {FLAG}: drop one")
+    first, *others = (parse(text, flag=OBJECTIVES_FLAG) for text in attach_modes(options["objectives"]))
+    return replace(first, others=tuple(others))
+
+
+def attach_modes(words: Iterable[str]) -> list[str]:
+    """One text for each objective, from a list that may have been split at every comma, as YAML's `[a,max, b]` is."""
+    texts: list[str] = []
+    for word in words:
+        if texts and word in ("min", "max"):
+            texts[-1] += f",{word}"
+        else:
+            texts.append(word)
+    return texts

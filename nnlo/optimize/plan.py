@@ -17,7 +17,7 @@ from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG
 from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
 from nnlo.optimize.files import SearchFiles, trial_folder
-from nnlo.optimize.journal import JournalContents, TrialJournal, read_trial_journal
+from nnlo.optimize.journal import FORMAT, JournalContents, TrialJournal, read_trial_journal
 from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision
 from nnlo.optimize.pruners import Pruner
@@ -107,7 +107,7 @@ class SearchPlan:
     Args:
         searcher: Chooses the hyperparameters.
         pruner: Stops or pauses unpromising trials.
-        objective: The metric to optimize.
+        objective: The metric to optimize, with any further objectives.
         limits: What ends the search before its last trial.
         folder: Where the journal is kept; None to keep none.
         restore: Resume the search in `folder`.
@@ -122,7 +122,7 @@ class SearchPlan:
         name: Its name there.
 
     Attributes:
-        keeps_weights: Whether the reporter is to keep the best trial's weights in memory.
+        keeps_weights: Whether the reporter is to keep the best trials' weights in memory.
         reporter: The observer of the search, once `create_search` has been called.
     """
 
@@ -146,10 +146,11 @@ class SearchPlan:
     reporter: SearchReporter | None = None
 
     def __post_init__(self) -> None:
-        self._settings: dict[str, Any] = {
-            "space": self.searcher.space.recorded(),
-            "figure_of_merit": str(self.objective),
-        }
+        self._settings: dict[str, Any] = {"space": self.searcher.space.recorded()}
+        if self.objective.others:
+            self._settings |= {"format": FORMAT, "objectives": list(map(str, self.objective.all))}
+        else:
+            self._settings["figure_of_merit"] = str(self.objective)
         for name, value in (self.settings or {}).items():
             self._settings[name] = value if name == "provenance" else redact(value, name)  # see `spell_params`
         self.objective = replace(self.objective, rank_by=self.rank_by or self.objective.rank_by)
@@ -218,7 +219,7 @@ class SearchPlan:
             reporter.tracker = SearchTracker(client, search, self.name, self._settings)
         self.reporter = reporter
         for trial in newly_ended:
-            reporter.on_trial_end(trial, None)
+            reporter.on_trial_end(trial)
         return search, reporter
 
     def _mark_if_stalled(self, trial: Trial) -> Trial:
@@ -248,6 +249,10 @@ class SearchPlan:
         previous = dict(stored.settings)
         differences = self.searcher.space.differences(previous.pop("space", []))
         current = {name: value for name, value in self._settings.items() if name != "space"}
+        if "objectives" in current or "objectives" in previous:
+            for settings in (current, previous):
+                settings.pop("format", None)
+                settings.setdefault("objectives", [settings.pop("figure_of_merit", None)])
         current["rank_by"] = self.rank_by or previous.get("rank_by", LAST)
         previous.setdefault("rank_by", LAST)
         current[SYNCHRONOUS_RECIPES] = previous.get(SYNCHRONOUS_RECIPES)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
 from nnlo.io_errors import find_io_error
-from nnlo.optimize.objective import LAST
+from nnlo.optimize.objective import LAST, Values
 from nnlo.optimize.trial import Metrics, Parameters, Status
 from nnlo.storage.checkpoint.serialize import deserialize, save_to_bytes, serialize
 from nnlo.storage.io.atomic import atomic_write
@@ -115,6 +115,8 @@ class TrialOutcome:
         folds: The value that counts of each fold.
         figures: The metric value after each epoch, unless reported before.
         metrics: The numbers that go with `figure`; they are added to the reported numbers of the epoch that counts.
+            With a `figure`, they include the values of the other objectives.
+        other_figures: Like `figures`, for each objective after the first.
     """
 
     status: Status
@@ -124,6 +126,12 @@ class TrialOutcome:
     figures: tuple[float, ...] = ()
     reason: str | None = None
     metrics: Metrics = field(default_factory=dict)
+    other_figures: tuple[tuple[float, ...], ...] = ()
+
+    def with_epochs(self, values_by_epoch: Iterable[Values]) -> TrialOutcome:
+        """This outcome with the values of all objectives after each epoch."""
+        curves = tuple(zip(*values_by_epoch, strict=True))
+        return replace(self, figures=curves[0] if curves else (), other_figures=curves[1:])
 
     @property
     def is_interrupted(self) -> bool:

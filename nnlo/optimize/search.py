@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
-from nnlo.optimize.finalists import choose_finalist
 from nnlo.optimize.journal import TrialJournal
-from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.objective import FigureOfMerit, Values
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import Pruner
 from nnlo.optimize.pruners.base import CostCurves
-from nnlo.optimize.results import cost_of
+from nnlo.optimize.pruners.finalists import choose_finalist
+from nnlo.optimize.results import costs_of, find_front, has_result
 from nnlo.optimize.searchers import Candidate, Observation, Searcher
 from nnlo.optimize.trial import BusyInterval, Metrics, Parameters, Status, Trial
 from nnlo.storage.io.atomic import WriteError
@@ -35,7 +36,7 @@ class Limits:
     """What ends a search before its last trial, or a trial before its last epoch.
 
     Attributes:
-        target: The metric value that is good enough.
+        target: The value of the first objective that is good enough.
         seconds: The time after which no more trials begin.
         failures: How many trials in a row may fail; one more ends the search.
         trial_seconds: The time after which a trial is ended, without its pauses.
@@ -51,7 +52,7 @@ class Search:
     """The state and the decisions of a search: `searcher` chooses the points, `pruner` which trials continue.
 
     Args:
-        figure: The metric to optimize.
+        figure: The metric to optimize, with any further objectives.
         clock: Returns the seconds that the search has taken, including the time before it was resumed.
         record: The journal, to which every change of a trial's status is written.
 
@@ -77,13 +78,14 @@ class Search:
         limits: Limits | None = None,
     ) -> None:
         self.searcher = searcher
+        searcher.modes = tuple(one.mode for one in figure.all)
         self.pruner = pruner
         self.figure = figure
         self.limits = limits or Limits()
         self.clock = clock
         self._journal = record
         self.trials: dict[int, Trial] = {}
-        self.curves = CostCurves()
+        self.curves = CostCurves(len(figure.all))
         self.last_metrics: dict[int, Metrics] = {}
         self.ended: list[int] = []
         self.stretches: list[BusyInterval] = []
@@ -100,7 +102,7 @@ class Search:
         self._observations: dict[
             int, Observation
         ] = {}  # by trial that has ended or is paused: its result, for the searcher
-        self._best_done: Trial | None = None
+        self._done_front: list[Trial] = []
 
     # Choosing points.
 
@@ -128,10 +130,6 @@ class Search:
     def propose(self, number: int, after: int, parameters: Parameters) -> None:
         """Take the searcher's point for trial `number`, chosen when the results of `after` other trials were known."""
         self._proposal = Trial(number, parameters, Status.RUNNING, after)
-
-    def _cost(self, trial: Trial) -> float | None:
-        cost = cost_of(trial, self.figure)
-        return None if math.isnan(cost) else cost
 
     # Assigning work to blocks.
 
@@ -171,8 +169,8 @@ class Search:
 
     def _forget_epochs(self, number: int) -> None:
         """Drop the reports of a trial that begins again."""
-        self.trials[number] = replace(self.trials[number], figure=None, figures=(), metrics={})
-        self.curves.record(number, 1, [])
+        self.trials[number] = replace(self.trials[number], metrics={}).with_values(()).with_epochs(())
+        self.curves.record_all(number, 1, [])
 
     def _is_suspect(self, number: int) -> bool:
         return self.trials[number].deaths >= MAX_DEATHS
@@ -196,12 +194,13 @@ class Search:
     def _start_finalist(self) -> TrialAssignment | None:
         """Once all other work is over, also by the time limit, have a trial that may win trained to its end."""
         is_over = self.closed or len(self.trials) >= self.searcher.trials
-        if self.halts or self._assigned or not is_over:
+        companions = self._finalists if self.figure.others else set()  # the trials of a front finish side by side
+        if self.halts or self._assigned.keys() - companions or not is_over:
             return None
         trials = list(self.trials.values())
         if type(self.pruner) is Pruner:  # which prunes nothing: such trials have ended themselves, and would again
             trials = [trial for trial in trials if trial.status is not Status.PRUNED]
-        trial = choose_finalist(trials, self._finalists, self.figure)
+        trial = choose_finalist(trials, self._finalists, self.figure, self._assigned, self.closed)
         if trial is None:
             return None
         number = trial.number
@@ -224,22 +223,31 @@ class Search:
             epoch: The epoch that has ended, counted from 1.
             until: The epoch after which the trial was to pause or end.
             value: The metric value.
-            metrics: All numbers that the epoch has measured.
+            metrics: All numbers that the epoch has measured, including the values of further objectives.
         """
+        metrics = dict(metrics or {})
+        return self._record_epoch(number, epoch, until, self._complete_values(value, metrics), metrics)
+
+    def _complete_values(self, first: float, metrics: Metrics) -> Values:
+        return (first, *(other.value_of(metrics) for other in self.figure.others))
+
+    def _record_epoch(self, number: int, epoch: int, until: int, values: Values, metrics: Metrics) -> EpochVerdict:
         trial = self.trials[number]
-        figures = (*trial.figures[: epoch - 1], value)
-        self.last_metrics[number] = dict(metrics or {})
-        if self.figure.replaces(value, self.figure.ranked_value(figures[:-1])):
-            trial = replace(trial, metrics=self.last_metrics[number])
-        self.trials[number] = replace(trial, figures=figures, figure=self.figure.ranked_value(figures))
+        earlier = trial.values_by_epoch[: epoch - 1]
+        ranked = trial.values if trial.values and epoch > trial.epochs else self.figure.ranked_values(earlier)
+        self.last_metrics[number] = metrics
+        if self.figure.replaces(values, ranked):
+            trial = replace(trial, metrics=metrics)
+            ranked = values
+        self.trials[number] = trial.with_epochs([*earlier, values]).with_values(ranked)
         if trial.deaths and self.pruner.can_pause:  # otherwise each attempt reports the same epochs again
             self._store(replace(self.trials[number], deaths=1))
-        self.curves.record(number, epoch, [self.figure.cost(value)])
+        self.curves.record_all(number, epoch, [self.figure.costs(values)])
         if self.pruner.can_pause or epoch < self.pruner.epochs:  # a function that ends may return another value
-            self._halt_if_target_reached(number, value)
+            self._halt_if_target_reached(number, values)
         if epoch >= self.pruner.epochs:
             return EpochVerdict(EpochDecision.CONTINUE, until)
-        if self._reaches_target(value):
+        if self._reaches_target(values):
             return EpochVerdict(EpochDecision.STOP, reason=self.closing)
         if number in self._finalists:
             return EpochVerdict(EpochDecision.CONTINUE, self.pruner.epochs)
@@ -252,13 +260,15 @@ class Search:
         if self.trials[number].deaths > 1:
             self._store(replace(self.trials[number], deaths=1))
 
-    def _halt_if_target_reached(self, number: int, value: float | None) -> None:
-        if self._reaches_target(value):
+    def _halt_if_target_reached(self, number: int, values: Values) -> None:
+        if self._reaches_target(values):
             self._halt(f"--target-objective {self.limits.target:g} is reached by trial {number}")
 
-    def _reaches_target(self, value: float | None) -> bool:
+    def _reaches_target(self, values: Values) -> bool:
         target = self.limits.target
-        return value is not None and target is not None and self.figure.reaches(value, target)
+        if target is None or not values:
+            return False
+        return all(map(math.isfinite, values)) and self.figure.reaches(values[0], target)
 
     def _decide_at_rung(self, number: int, epoch: int) -> EpochVerdict:
         """Let the trial continue at once if the pruner would promote it next, and pause it otherwise."""
@@ -271,10 +281,10 @@ class Search:
     def end(self, number: int, outcome: TrialOutcome) -> Trial:
         """Record that a block has finished its work on a trial, which has ended or is paused. Returns the trial."""
         block, began = self._assigned.pop(number)
-        for epoch, value in enumerate(outcome.figures, 1):
-            self.epoch(number, epoch, self.pruner.epochs, value)
+        for epoch, values in enumerate(zip(outcome.figures, *outcome.other_figures, strict=True), 1):
+            self._record_epoch(number, epoch, self.pruner.epochs, values, {})
         trial = self._with_outcome(self.trials[number], outcome)
-        self._halt_if_target_reached(number, trial.figure)
+        self._halt_if_target_reached(number, trial.values)
         seconds = self.clock() - began
         self._store(replace(trial, block=block, seconds=round(trial.seconds + seconds, 3)))
         self.stretches.append(BusyInterval(block, number, began, began + seconds, trial.status))
@@ -288,21 +298,24 @@ class Search:
     def _with_outcome(self, trial: Trial, outcome: TrialOutcome) -> Trial:
         """The trial with its outcome.
 
-        It has failed if its metric value is not finite, and is done, not pruned, if it has reached the target.
+        It has failed if a value is not finite, and is done, not pruned, if it has reached the target.
         """
         status = outcome.status
         reason = outcome.reason and redact_message(outcome.reason)
-        value = trial.figure if outcome.figure is None and status is not Status.FAILED else outcome.figure
-        if status is Status.DONE and (value is None or math.isnan(self.figure.cost(value))):
+        values = () if status is Status.FAILED else trial.values
+        if outcome.figure is not None:
+            values = self._complete_values(outcome.figure, outcome.metrics)
+        named = self.figure.name_values(values)
+        not_finite = [name for name in self.figure.names if not math.isfinite(named.get(name, math.nan))]
+        if status is Status.DONE and not_finite:
             status = Status.FAILED
-            reason = f"its {self.figure.name} is not finite"
-            value = None
-        elif status is Status.PRUNED and self._reaches_target(value):
+            reason = f"its {not_finite[0]} is not finite"
+            values = ()
+        elif status is Status.PRUNED and self._reaches_target(values):
             status = Status.DONE
-        metrics = {} if value is None else {**trial.metrics, **outcome.metrics}
-        if value is not None and self.figure.name in metrics:
-            metrics[self.figure.name] = value
-        trial = replace(trial, figure=value, spread=outcome.spread, folds=outcome.folds, metrics=metrics)
+        metrics = {**trial.metrics, **outcome.metrics} if values else {}
+        metrics |= {name: value for name, value in named.items() if name in metrics}
+        trial = replace(trial.with_values(values), spread=outcome.spread, folds=outcome.folds, metrics=metrics)
         return replace(trial, status=status, reason=reason)
 
     def _on_trial_ended(self, trial: Trial) -> None:
@@ -343,6 +356,10 @@ class Search:
         """The error if the journal lacks lines that could not be written."""
         return self._journal.write_error if self._journal is not None else None
 
+    def delay_journal(self) -> AbstractContextManager[None]:
+        """A context for ending a trial and saving its weights. If the job is killed within it, the trial runs again."""
+        return nullcontext() if self._journal is None else self._journal.delay()
+
     def close(self) -> None:
         """Close the journal."""
         if self._journal is not None:
@@ -375,13 +392,13 @@ class Search:
         """Keep what `question` and `best` need of a trial, so that they need not go through all trials each time."""
         if trial.status is Status.RUNNING:
             return
-        self._observations[trial.number] = Observation(trial.number, trial.parameters, trial.after, self._cost(trial))
+        observation = Observation(trial.number, trial.parameters, trial.after, None)
+        if has_result(trial, self.figure):
+            costs = costs_of(trial, self.figure)
+            observation = replace(observation, cost=costs[0], other_costs=costs[1:])
+        self._observations[trial.number] = observation
         if trial.status is Status.DONE:
-            self._best_done = self._best_of([self._best_done or trial, trial])
-
-    def _best_of(self, trials: Iterable[Trial]) -> Trial | None:
-        scored = (trial for trial in trials if self._cost(trial) is not None)
-        return min(scored, key=lambda trial: (self._cost(trial), trial.number), default=None)
+            self._done_front = find_front([*self._done_front, trial], self.figure)
 
     @property
     def running(self) -> list[int]:
@@ -391,12 +408,22 @@ class Search:
     @property
     def best(self) -> Trial | None:
         """The best completed trial; if there is none, the best trial that is pruned, paused or running."""
-        return self._best_done or self._best_of(self.trials.values())
+        return next(iter(self.front), None)
+
+    @property
+    def front(self) -> list[Trial]:
+        """The Pareto front of the trials from which `best` is chosen, beginning with `best`."""
+        return self._done_front or find_front(self.trials.values(), self.figure)
+
+    @property
+    def leaders(self) -> list[Trial]:
+        """What `front` would be if the running trials came to nothing."""
+        at_rest = (trial for trial in self.trials.values() if trial.status is not Status.RUNNING)
+        return self._done_front or find_front(at_rest, self.figure)
 
     def leads(self, trial: Trial) -> bool:
-        """Whether a trial that has ended or is paused would be the best if the running trials came to nothing."""
-        at_rest = (other for other in self.trials.values() if other.status is not Status.RUNNING)
-        return trial is (self._best_done or self._best_of(at_rest))
+        """Whether a trial that has ended or is paused is among the `leaders`."""
+        return any(trial is leader for leader in self.leaders)
 
     def go_on(self, trials: Sequence[Trial], stretches: Sequence[BusyInterval] = ()) -> list[Trial]:
         """Restore the state that an earlier job has recorded, and queue the trials that were running then.
@@ -409,8 +436,8 @@ class Search:
         for trial in sorted(trials, key=lambda trial: trial.number):
             self.trials[trial.number] = trial
             self._index_result(trial)
-            self.curves.record(trial.number, 1, [self.figure.cost(value) for value in trial.figures])
-            self._halt_if_target_reached(trial.number, trial.figure)
+            self.curves.record_all(trial.number, 1, list(map(self.figure.costs, trial.values_by_epoch)))
+            self._halt_if_target_reached(trial.number, trial.values)
         running = [trial for trial in trials if trial.status is Status.RUNNING]
         has_cause = any(trial.reason == OVERDUE for trial in running)
         interrupted = [self._store(self._after_restart(trial, has_cause)) for trial in running]
@@ -429,7 +456,9 @@ class Search:
         If it `has_cause` in a trial that hung, the others are not suspected.
         """
         if trial.reason == OVERDUE:
-            return replace(trial, status=Status.FAILED, figure=None, reason="the job died as it hung (--trial-timeout)")
+            return replace(
+                trial.with_values(()), status=Status.FAILED, reason="the job died as it hung (--trial-timeout)"
+            )
         if self.halts:
             return replace(trial, status=Status.PRUNED, reason=self.closing)
         if trial.reason is not None:

@@ -70,9 +70,11 @@ class SerialDispatcher(DispatcherLink):
             self.signal_name = outcome.reason
             self.search.left(assignment.number, outcome.reason)
             return
-        trial = self.search.end(assignment.number, outcome)
-        is_needed = self.observer.needs_weights and self.search.leads(trial)
-        self.observer.on_trial_end(trial, weights() if weights and is_needed else None)
+        with self.search.delay_journal():
+            trial = self.search.end(assignment.number, outcome)
+            if weights and self.observer.needs_weights and self.search.leads(trial):
+                self.observer.on_weights(trial, weights())
+        self.observer.on_trial_end(trial)
 
     @contextmanager
     def _mark_if_overdue(self, seconds: float) -> Iterator[None]:

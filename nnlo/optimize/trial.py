@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
@@ -79,6 +79,15 @@ class Trial:
     def epochs(self) -> int:
         """The number of epochs trained."""
         return len(self.figures)
+
+    def with_values(self, values: Sequence[float]) -> Trial:
+        """This trial with other `values`, which may be empty."""
+        return replace(self, figure=values[0] if values else None, other_values=tuple(values[1:]))
+
+    def with_epochs(self, values_by_epoch: Sequence[Sequence[float]]) -> Trial:
+        """This trial with other `values_by_epoch`."""
+        curves = tuple(zip(*values_by_epoch, strict=True))
+        return replace(self, figures=curves[0] if curves else (), other_figures=curves[1:])
 
 
 @dataclass(frozen=True)

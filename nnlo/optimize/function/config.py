@@ -16,9 +16,8 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.optimize.arguments import SearchArguments, check_searcher_options
 from nnlo.optimize.files import SearchFiles
-from nnlo.optimize.function.figures import UNNAMED
 from nnlo.optimize.journal import read_trial_journal
-from nnlo.optimize.objective import FigureOfMerit
+from nnlo.optimize.objective import FLAG, RESOURCES, UNNAMED, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.python.keywords import check_space, translate_keywords
@@ -106,7 +105,7 @@ class FunctionSearchConfig:
         return SearchPlan(
             searcher,
             pruner_of(search.pruner, epochs, searcher.trials, can_pause=False),
-            self._choose_objective(),
+            choose_objectives(self.options, f"{UNNAMED},min", _parse_objective),
             limits=search.limits,
             folder=self.folder,
             restore=search.opt_restore,
@@ -119,13 +118,15 @@ class FunctionSearchConfig:
             name=self.name,
         )
 
-    def _choose_objective(self) -> FigureOfMerit:
-        """A number without a name is minimized by default. Raises OptionsError if a name has no known direction."""
-        name, _, mode = map(str.strip, self.options.get("figure_of_merit", f"{UNNAMED},min").partition(","))
-        mode = mode or known_mode(name) or ""
-        if not mode:
-            raise OptionsError(f"is less {name} better, or more? give direction='minimize' or direction='maximize'")
-        return FigureOfMerit(name, mode)
+
+def _parse_objective(text: str, flag: str) -> FigureOfMerit:
+    """One objective, by the name that the function gives it. Raises OptionsError if it has no known direction."""
+    name, _, mode = map(str.strip, text.partition(","))
+    mode = mode or known_mode(name) or ("min" if name in RESOURCES else "")
+    if not mode:
+        fix = "direction='minimize' or direction='maximize'" if flag == FLAG else f"'{name},min' or '{name},max'"
+        raise OptionsError(f"is less {name} better, or more? give {fix}")
+    return FigureOfMerit(name, mode, flag=flag)
 
 
 def _check_function(function: Callable[..., Any], space: Space) -> None:

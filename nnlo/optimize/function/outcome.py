@@ -22,7 +22,7 @@ class RankEnding:
 
     Attributes:
         returned: What it has returned, unless that is None.
-        reported: The values that it has reported.
+        reported: What it has reported.
         attributes: The numbers that it has given to `set_user_attr`.
         signal: The signal that has interrupted it.
         is_timed_out: Whether its time limit has interrupted it.
@@ -33,7 +33,7 @@ class RankEnding:
     """
 
     returned: Figures | None = None
-    reported: list[float] = field(default_factory=list)
+    reported: list[Figures] = field(default_factory=list)
     attributes: dict[str, float] = field(default_factory=dict)
     signal: str | None = None
     is_timed_out: bool = False
@@ -78,10 +78,10 @@ def _conclude_complete(endings: Sequence[RankEnding], objective: FigureOfMerit) 
     returned = next((ending.returned for ending in endings if ending.returned), None)
     if returned is None and not reported:
         return TrialOutcome(Status.FAILED, reason="the function has no result: return a number, or call trial.report()")
-    ranked = objective.ranked_value(reported)
-    if returned is None or (objective.rank_by == BEST and objective.better(ranked, returned.value)):
+    ranked = objective.ranked_values([figures.values for figures in reported])
+    if returned is None or (objective.rank_by == BEST and objective.replaces(ranked, returned.values)):
         return TrialOutcome(Status.DONE)
-    return TrialOutcome(Status.DONE, returned.value, metrics=returned.metrics)
+    return TrialOutcome(Status.DONE, returned.values[0], metrics=returned.metrics)
 
 
 def _compare_ranks(endings: Sequence[RankEnding]) -> None:
@@ -90,10 +90,10 @@ def _compare_ranks(endings: Sequence[RankEnding]) -> None:
     for other in endings[1:]:
         pairs = list(zip(first.reported, other.reported, strict=True)) if _report_alike(first, other) else []
         if first.returned and other.returned:
-            pairs.append((first.returned.value, other.returned.value))
+            pairs.append((first.returned, other.returned))
         if len(other.reported) > len(first.reported):
             warn_once("only the reports of a block's first rank count, and another rank has made more: report on all")
-        elif any(_differ(*pair) for pair in pairs):
+        elif any(any(map(_differ, own.given, others.given)) for own, others in pairs):
             warn_once(
                 "the ranks of a block have different results, and only the first rank's count: combine them with "
                 "run.mean() or trial.comm, or report and return on the first rank alone"

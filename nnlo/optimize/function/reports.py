@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm.base import run_coroutine
@@ -40,20 +40,26 @@ class Reports:
     """The reports of one trial on one rank.
 
     Args:
-        name: The name of the figure of merit.
+        names: The names of the objectives.
         link: The connection to the dispatcher on the first rank, None on the others.
         call: The connection to the other ranks of the block, if there are any.
         after_report: Called after each report; it may raise.
 
     Attributes:
+        began: The `running_time` at which the function was called; the caller sets it.
         figures: What this rank has reported.
         is_stopped: Whether this rank has been told to stop.
     """
 
     def __init__(
-        self, name: str, link: DispatcherLink | None, call: BlockCall | None, after_report: Callable[[], None]
+        self,
+        names: Sequence[str],
+        link: DispatcherLink | None,
+        call: BlockCall | None,
+        after_report: Callable[[], None],
     ) -> None:
-        self._name = name
+        self._names = names
+        self.began = 0.0
         self._link = link
         self._call = call
         self._after_report = after_report
@@ -65,12 +71,16 @@ class Reports:
         if call is not None and link is not None:
             call.on_wait.append(self._release_if_deadlocked)
 
+    def read(self, given: Any, subject: str) -> Figures:
+        """The figures that the function reports or returns now. Raises OptionsError, which begins with `subject`."""
+        return read_figures(given, self._names, running_time() - self.began, subject)
+
     def add(self, value: Any, step: int | None) -> None:
         """See `Trial.report`."""
         if step is not None and int(step) in self._steps:
             warn_once("trial.report() is skipped for a step that has been reported before: give each report a new step")
         elif not self.is_stopped:
-            self.figures.append(read_figures(value, self._name, "trial.report() has got"))
+            self.figures.append(self.read(value, "trial.report() has got"))
             if step is not None:
                 self._steps.add(int(step))
             self.is_stopped = self._ask_dispatcher(self._link) if self._link else self._await_verdict()
@@ -81,7 +91,9 @@ class Reports:
     def _ask_dispatcher(self, link: DispatcherLink) -> bool:
         number = len(self.figures)
         self._awaited_since = math.inf
-        stops = run_coroutine(link.report_epoch(number, *self.figures[-1])).decision is not EpochDecision.CONTINUE
+        last = self.figures[-1]
+        verdict = run_coroutine(link.report_epoch(number, last.values[0], last.metrics))
+        stops = verdict.decision is not EpochDecision.CONTINUE
         if self._call is not None:
             self._call.post(self._call.others, _LAST if stops else _JUDGED, number)
             if not stops:

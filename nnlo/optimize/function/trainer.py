@@ -19,7 +19,7 @@ from nnlo.errors import LauncherLost, NnloError, Preempted, TrialAborted, TrialP
 from nnlo.io_errors import find_io_error
 from nnlo.logs import log_fatal_error, warn_once
 from nnlo.optimize.files import function_folder
-from nnlo.optimize.function.figures import read_figures, select_numbers
+from nnlo.optimize.function.figures import select_numbers
 from nnlo.optimize.function.interrupter import Interrupter, TrialInterrupted
 from nnlo.optimize.function.outcome import RankEnding, conclude
 from nnlo.optimize.function.reports import Reports
@@ -29,6 +29,7 @@ from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer
 from nnlo.optimize.training.shared_objects import find_modules, warn_if_trained
 from nnlo.optimize.trial import Status
+from nnlo.runtime.clock import running_time
 from nnlo.runtime.status import report_status
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.training.seeds import seed_everything
@@ -97,10 +98,9 @@ class FunctionTrainer(TrialTrainer):
         self, assignment: TrialAssignment, link: DispatcherLink | None, call: BlockCall | None, scope: TrialScope
     ) -> RankEnding:
         """Call the function on this rank. Only errors that end the whole search are raised."""
-        name = self.plan.objective.name
         may_end_job = self.plan.folder is not None and not hasattr(sys, "ps1")
         interrupter = Interrupter(assignment.seconds, self.signals, may_end_job)
-        reports = Reports(name, link, call, interrupter.raise_if_due)
+        reports = Reports(self.plan.objective.names, link, call, interrupter.raise_if_due)
         trial = Trial(assignment.number, assignment.parameters, self.plan.searcher.space, scope, reports)
         ending = RankEnding()
         if call is not None:
@@ -109,10 +109,11 @@ class FunctionTrainer(TrialTrainer):
         seed_everything(self.seed)
         try:
             with warn_if_trained(shared), scope, outside_job(), chdir(Path.cwd()), self.end_runs():
+                reports.began = running_time()
                 returned = interrupter.call(partial(self.function, trial))
                 reports.release()
             if returned is not None:
-                ending.returned = read_figures(returned, name, "the function has returned")
+                ending.returned = reports.read(returned, "the function has returned")
             if call is not None and call.error is not None:  # the function has caught it, but its training is broken
                 raise call.error
         except LauncherLost:
@@ -123,7 +124,7 @@ class FunctionTrainer(TrialTrainer):
             self._note_error(ending, call.error if call and call.error else error)
         if interrupter.has_interrupted:
             ending = RankEnding(signal=self.signals.caught, is_timed_out=True)
-        ending.reported = [figures.value for figures in reports.figures]
+        ending.reported = reports.figures
         ending.attributes = select_numbers(trial.user_attrs, "trial.set_user_attr() has got")
         ending.has_met = call is not None and call.has_met
         return ending

@@ -62,12 +62,15 @@ class Trial:
         return self._scope.folder
 
     def report(
-        self, value: SupportsFloat | Mapping[str, Any] | None = None, step: int | None = None, **figures: Any
+        self,
+        value: SupportsFloat | Sequence[SupportsFloat] | Mapping[str, Any] | None = None,
+        step: int | None = None,
+        **figures: Any,
     ) -> None:
         """Report the result of an epoch. Call this on all ranks of the block, or on the first, whose value counts.
 
         Args:
-            value: The figure of merit, or a dict of numbers of which `figure_of_merit` names one.
+            value: The figure of merit, a tuple with a number for each objective, or a dict that has them by name.
             step: If this step has been reported before, the call is skipped, as in Optuna. Pruners compare trials
                 after the same number of reports, whatever their steps.
             **figures: The numbers of such a dict as keywords, in the place of `value`.

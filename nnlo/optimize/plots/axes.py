@@ -126,8 +126,8 @@ class MetricScale(NamedTuple):
     larger_is_worse: bool
 
     @classmethod
-    def of(cls, values: Sequence[float], objective: FigureOfMerit) -> MetricScale:
-        """The scale that suits these values, all of which must be finite."""
+    def of(cls, values: Sequence[float], objective: FigureOfMerit, shown: Sequence[float] = ()) -> MetricScale:
+        """The scale that suits these values, all of which must be finite. Those in `shown` are no outliers."""
         larger_is_worse = objective.mode == "min"
         if not values:
             return cls(0.0, 1.0, False, larger_is_worse)
@@ -135,6 +135,7 @@ class MetricScale(NamedTuple):
         costs = [transform(value) if larger_is_worse else -value for value in values]
         limit = _outlier_limit(costs)
         inliers = [value for value, cost in zip(values, costs, strict=True) if cost <= limit]
+        inliers += shown
         low, high = _widen_if_equal(min(inliers), max(inliers))
         return cls(low, high, larger_is_worse and _is_wide(inliers), larger_is_worse)
 

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from nnlo.optimize.plots import best, blocks, dependence, parallel
+from nnlo.optimize.plots import best, blocks, dependence, front, parallel
 from nnlo.optimize.plots.view import View
 from nnlo.reporting.plots.curves import open_picture
 from nnlo.reporting.plots.style import try_drawing
@@ -17,18 +17,20 @@ if TYPE_CHECKING:
 
 
 class SearchPlot(NamedTuple):
-    """The functions that give a plot its title and its size in inches, and that draw it."""
+    """The functions that give a plot its title and its size in inches, that draw it, and that tell if it has data."""
 
     title: Callable[[View], str]
     inches: Callable[[View], tuple[float, float]]
     draw: Callable[[Figure, View], None]
+    has_data: Callable[[View], bool] = lambda view: True
 
 
 PLOTS = {
     "best.png": SearchPlot(best.title, best.inches, best.draw),
     "parallel.png": SearchPlot(parallel.title, parallel.inches, parallel.draw),
     "dependence.png": SearchPlot(dependence.title, dependence.inches, dependence.draw),
-    "blocks.png": SearchPlot(blocks.title, blocks.inches, blocks.draw),
+    "blocks.png": SearchPlot(blocks.title, blocks.inches, blocks.draw, lambda view: bool(view.stretches)),
+    "pareto.png": SearchPlot(front.title, front.inches, front.draw, front.has_data),
 }
 
 
@@ -42,9 +44,9 @@ def draw(folder: Path, view: View) -> list[Path]:
 
 def _write_plot(name: str, view: View, path: Path) -> bool:
     """Write the plot of that name to `path`; returns False if it has nothing to show."""
-    if not view.tried or (name == "blocks.png" and not view.stretches):
-        return False
     plot = PLOTS[name]
+    if not (view.tried and plot.has_data(view)):
+        return False
     with open_picture(path, plot.inches(view), f"{view.name}: {plot.title(view)}", view.summary()) as figure:
         plot.draw(figure, view)
     return True

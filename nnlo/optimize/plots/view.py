@@ -10,7 +10,7 @@ from typing import Any
 
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plots.axes import MetricScale
-from nnlo.optimize.results import cost_of, rank_trials
+from nnlo.optimize.results import find_front, has_result, rank_trials
 from nnlo.optimize.space import Dimension
 from nnlo.optimize.space_file import parse_dimension
 from nnlo.optimize.trial import BusyInterval, Status, Trial
@@ -48,7 +48,7 @@ class View:
     @cached_property
     def scored(self) -> dict[int, float]:
         """The metric values by number, of the trials that did not fail and have a finite value, the best first."""
-        finite = [trial for trial in rank_trials(self.tried, self.merit) if not math.isnan(cost_of(trial, self.merit))]
+        finite = [trial for trial in rank_trials(self.tried, self.merit) if has_result(trial, self.merit)]
         return {trial.number: trial.figure for trial in finite if trial.figure is not None}
 
     @cached_property
@@ -56,6 +56,11 @@ class View:
         """The part of `scored` that was trained to its end, which has the best trial; all of `scored` if none was."""
         done = {trial.number for trial in self.tried if trial.status is Status.DONE}
         return {number: value for number, value in self.scored.items() if number in done} or self.scored
+
+    @cached_property
+    def front(self) -> list[Trial]:
+        """The Pareto front, by the first objective."""
+        return find_front(self.tried, self.merit)
 
     @cached_property
     def scale(self) -> MetricScale:

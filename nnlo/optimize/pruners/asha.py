@@ -1,13 +1,14 @@
 """Asynchronous successive halving: the best trials of a rung are promoted without waiting for the others.
 
-Li et al. 2020 (arXiv 1810.05934), Algorithm 2, with one bracket.
+Li et al. 2020 (arXiv 1810.05934), Algorithm 2, with one bracket. With several objectives, a rung is sorted into
+fronts, as in MO-ASHA.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice, pairwise
+from itertools import pairwise
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.pruners.base import CostCurves, Curves, Pruner, TrainingSegment
@@ -20,10 +21,6 @@ class AshaOptions(Options):
 
     reduction: int = option(4, help="reduction factor: the best 1/N of a rung's trials are promoted", at_least=2)
     grace: int = option(1, help="epochs before the first rung", at_least=1)
-
-
-def _last_cost(costs: Sequence[float]) -> float:
-    return costs[-1]
 
 
 class AshaPruner(Pruner[AshaOptions]):
@@ -45,8 +42,7 @@ class AshaPruner(Pruner[AshaOptions]):
     def next_leg(self, resting: Mapping[int, int], curves: Curves, ended: Collection[int]) -> TrainingSegment | None:
         curves = CostCurves.of(curves)
         for rung, until in reversed(list(pairwise(self.rungs))):
-            ranking = curves.ranking(_last_cost, rung)
-            for is_nan, _, number in islice(ranking, len(ranking) // self.settings.reduction):
-                if resting.get(number) == rung and not is_nan:
+            for number in curves.best_share(rung, self.settings.reduction):
+                if resting.get(number) == rung:
                     return TrainingSegment(number, until)
         return None

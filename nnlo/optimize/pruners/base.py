@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 import sys
 from bisect import bisect_left, insort
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from nnlo.compress.base import parse_settings
 from nnlo.errors import OptionsError
+from nnlo.optimize.pareto import front_ranks, pareto_order
 from nnlo.options import Options, parse_params
 from nnlo.registry import Registry
 
@@ -25,6 +26,10 @@ Curves = Mapping[int, Sequence[float]]
 
 #: Reduces the costs of a trial's first epochs to the one number by which it is ranked.
 Score = Callable[[Sequence[float]], float]
+
+
+def _last_cost(costs: Sequence[float]) -> float:
+    return costs[-1]
 
 
 class RankedTrial(NamedTuple):
@@ -42,14 +47,17 @@ class RankedTrial(NamedTuple):
 class CostCurves(dict[int, list[float]]):
     """The curves of one search, with the caches that spare a pruner a pass over all trials for each decision.
 
-    Change the curves only through `record`, which keeps the rankings sorted.
+    Its items are the costs in the first objective. Change them only through `record_all`, which keeps the caches valid.
 
     Attributes:
         settled: Ranges of trial numbers from which the pruner has found that it will never promote again.
+        others: The curves in each further objective.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, objectives: int = 1) -> None:
         super().__init__()
+        self.others = [CostCurves() for _ in range(objectives - 1)]
+        self._orders: dict[int, list[int]] = {}  # by epoch
         self.settled: set[range] = set()
         self._rankings: dict[tuple[Score, int], list[RankedTrial]] = {}
 
@@ -62,8 +70,15 @@ class CostCurves(dict[int, list[float]]):
         copy.update((number, list(curve)) for number, curve in curves.items())
         return copy
 
+    def record_all(self, number: int, epoch: int, by_epoch: Sequence[Sequence[float]]) -> None:
+        """Replace the costs of a trial in all objectives from `epoch` on, counted from 1."""
+        for changed in range(epoch, max(len(self.get(number, ())) + 1, epoch + len(by_epoch))):
+            self._orders.pop(changed, None)
+        for index, curves in enumerate([self, *self.others]):
+            curves.record(number, epoch, [costs[index] for costs in by_epoch])
+
     def record(self, number: int, epoch: int, costs: Sequence[float]) -> None:
-        """Replace the costs of a trial from `epoch` on, counted from 1."""
+        """Replace the costs of a trial in this one objective from `epoch` on."""
         old = self.get(number, [])
         unchanged = old[: epoch - 1]
         new = [*unchanged, *costs]
@@ -81,6 +96,35 @@ class CostCurves(dict[int, list[float]]):
                 RankedTrial.of(number, score(curve[:epochs])) for number, curve in self.items() if len(curve) >= epochs
             )
         return self._rankings[score, epochs]
+
+    def reached(self, epoch: int, numbers: Iterable[int]) -> list[int]:
+        """Those of the trials that have completed this epoch."""
+        return [number for number in numbers if len(self.get(number, ())) >= epoch]
+
+    def scores(self, number: int, epochs: int, score: Score = _last_cost) -> list[float]:
+        """The `score` of a trial's first epochs in each objective; by default the costs after the last of them."""
+        return [score(curves[number][:epochs]) for curves in (self, *self.others)]
+
+    def order(self, epoch: int, numbers: Iterable[int]) -> list[int]:
+        """These trials by their fronts after an epoch, then by crowding distance and number; without those at NaN."""
+        finite = sorted(number for number in numbers if not math.isnan(self[number][epoch - 1]))
+        return [finite[index] for index in pareto_order([self.scores(number, epoch) for number in finite])]
+
+    def best_share(self, epoch: int, reduction: int) -> Iterable[int]:
+        """The first 1/`reduction` in the `order` of all trials that have completed an epoch."""
+        ranking = self.ranking(_last_cost, epoch)
+        count = len(ranking) // reduction
+        if not self.others:  # the same order, without sorting anew
+            return (entry.number for entry in ranking[:count] if not entry.is_nan)
+        if epoch not in self._orders:
+            self._orders[epoch] = self.order(epoch, self.reached(epoch, self))
+        return self._orders[epoch][:count]
+
+
+def count_ahead(costs: Sequence[float], rivals: Sequence[Sequence[float]]) -> int:
+    """How many of the rivals' cost vectors are on a better front than `costs`."""
+    own, *ranks = front_ranks([costs, *rivals])
+    return sum(rank < own for rank in ranks)
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,6 @@ Li et al. 2018 (arXiv 1603.06560), Algorithm 1. Trials are promoted once all hav
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle, pairwise
@@ -35,14 +34,14 @@ class Bracket:
 
         A trial that ended before a rung, or whose cost there is NaN, is never selected. Ties go by trial number.
         """
+        curves = CostCurves.of(curves)
         selections = []
         survivors: Collection[int] = self.numbers
         for step, rung in enumerate(self.rungs[:-1], 1):
-            costs = {number: curves[number][rung - 1] for number in survivors if len(curves.get(number, ())) >= rung}
-            if any(number not in costs and number not in ended for number in survivors):
+            arrived = set(curves.reached(rung, survivors))
+            if any(number not in arrived and number not in ended for number in survivors):
                 break
-            ranking = sorted((cost, number) for number, cost in costs.items() if not math.isnan(cost))
-            survivors = [number for _, number in ranking[: max(1, len(self.numbers) // self.reduction**step)]]
+            survivors = curves.order(rung, arrived)[: max(1, len(self.numbers) // self.reduction**step)]
             selections.append(list(survivors))
         return selections
 

@@ -1,6 +1,7 @@
 """The median stopping rule: a trial stops if its best cost is worse than the median of the others' mean costs.
 
-Golovin et al. 2017, "Google Vizier", section 3.2.2.
+Golovin et al. 2017, "Google Vizier", section 3.2.2. Cost vectors have no median: with several objectives, a trial stops
+if more than half of the means are on better fronts than its best costs.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 from statistics import fmean, median
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.pruners.base import CostCurves, Curves, Pruner, RankedTrial
+from nnlo.optimize.pruners.base import CostCurves, Curves, Pruner, RankedTrial, count_ahead
 from nnlo.options import Options, option
 
 
@@ -38,15 +39,23 @@ class MedianPruner(Pruner[MedianOptions]):
         epoch = len(curves[number])
         if not self.settings.grace <= epoch < self.epochs:
             return None
-        ranking = CostCurves.of(curves).ranking(_mean_cost, epoch)
-        others = len(ranking) - 1
-        if others < self.settings.min_trials:
-            return None
-        own_index = bisect_left(ranking, RankedTrial.of(number, _mean_cost(curves[number])))
-        middle = range((others - 1) // 2, others // 2 + 1)  # one or two indices into the ranking without this trial
-        if _best_cost(curves[number]) > median(ranking[index + (index >= own_index)].score for index in middle):
+        curves = CostCurves.of(curves)
+        others = len(curves.ranking(_mean_cost, epoch)) - 1
+        if others >= self.settings.min_trials and _is_behind_median(number, epoch, curves):
             return f"after epoch {epoch} its best is worse than the median of the means of {others} others"
         return None
+
+
+def _is_behind_median(number: int, epoch: int, curves: CostCurves) -> bool:
+    best = curves.scores(number, epoch, _best_cost)
+    ranking = curves.ranking(_mean_cost, epoch)
+    others = len(ranking) - 1
+    if curves.others:
+        means = [curves.scores(entry.number, epoch, _mean_cost) for entry in ranking if entry.number != number]
+        return count_ahead(best, means) > others / 2
+    own_index = bisect_left(ranking, RankedTrial.of(number, _mean_cost(curves[number])))
+    middle = range((others - 1) // 2, others // 2 + 1)  # one or two indices into the ranking without this trial
+    return best[0] > median(ranking[index + (index >= own_index)].score for index in middle)
 
 
 def _best_cost(costs: Sequence[float]) -> float:

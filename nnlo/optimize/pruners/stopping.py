@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.pruners.asha import AshaOptions, AshaPruner
-from nnlo.optimize.pruners.base import UNKNOWN_EPOCHS, Curves, Pruner
+from nnlo.optimize.pruners.base import UNKNOWN_EPOCHS, CostCurves, Curves, Pruner, count_ahead
 from nnlo.optimize.pruners.hyperband import HyperbandOptions, HyperbandPruner
 
 
@@ -49,11 +49,11 @@ class StoppingHyperbandPruner(Pruner[HyperbandOptions]):
 
 
 def _judge_at_rung(number: int, rivals: Iterable[int], curves: Curves, reduction: int) -> str | None:
-    """Why a trial stops; None if it is the best of the `rivals`, which include it, or among the best 1/`reduction`."""
+    """Why a trial stops; None if fewer than 1/`reduction` of the `rivals`, which include it, are on better fronts."""
+    curves = CostCurves.of(curves)
     rung = len(curves[number])
-    own_cost = curves[number][-1]
-    costs = [curves[rival][rung - 1] for rival in rivals if len(curves.get(rival, ())) >= rung]
-    ahead = sum(cost < own_cost for cost in costs)
-    if math.isnan(own_cost) or ahead >= max(1, len(costs) // reduction):
+    own = curves.scores(number, rung)
+    costs = [curves.scores(rival, rung) for rival in curves.reached(rung, rivals)]
+    if math.isnan(own[0]) or count_ahead(own, costs) >= max(1, len(costs) // reduction):
         return f"after epoch {rung} it is not among the best of its rung"
     return None

@@ -8,6 +8,7 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.arguments import SearchArguments
+from nnlo.optimize.objective import UNNAMED, attach_modes
 from nnlo.optimize.pruners import PRUNERS
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
@@ -24,7 +25,7 @@ def check_space(space: Any) -> Space:
 
 
 def translate_keywords(keywords: Mapping[str, Any], trials: int | None, default_figure: str) -> dict[str, Any]:
-    """The keywords with `trials` as num_iterations, `direction` within figure_of_merit, and seconds as text.
+    """The keywords with `trials` as num_iterations, `direction` within the objectives, and seconds as text.
 
     Raises:
         OptionsError: For keywords that contradict each other.
@@ -38,8 +39,9 @@ def translate_keywords(keywords: Mapping[str, Any], trials: int | None, default_
             options[name] = f"{options[name]:f}s"
     if not isinstance(options.get("pruner"), str | None):
         raise OptionsError(f"pruner takes a name, not an object: give one of {', '.join(PRUNERS)}")
-    if (direction := options.pop("direction", None)) is not None:
-        options["figure_of_merit"] = _add_direction(str(options.get("figure_of_merit") or default_figure), direction)
+    for name in ("direction", "directions"):  # Optuna has both
+        if (direction := options.pop(name, None)) is not None:
+            options |= _add_directions(options, direction, default_figure)
     if trials is None:
         return options
     if "num_iterations" in options:
@@ -51,11 +53,25 @@ def translate_keywords(keywords: Mapping[str, Any], trials: int | None, default_
     return options
 
 
-def _add_direction(figure: str, direction: object) -> str:
+def _add_directions(options: Mapping[str, Any], direction: object, default_figure: str) -> dict[str, Any]:
+    """The option that names the objectives, with one direction, or each of a list, written into it."""
+    directions = list(direction) if isinstance(direction, list | tuple) else [direction]
+    texts = attach_modes(SearchArguments(objectives=options.get("objectives") or ()).objectives)
+    figure = str(options.get("figure_of_merit") or default_figure)
+    if not texts and len(directions) == 1:
+        return {"figure_of_merit": _add_direction("figure_of_merit", figure, directions[0])}
+    if not texts and figure == UNNAMED:
+        texts = [f"{UNNAMED}_{index}" for index in range(len(directions))]
+    if not texts or len(texts) != len(directions):
+        raise OptionsError(f"direction={direction!r} does not match objectives={texts}: give as many of each")
+    return {"objectives": [_add_direction("objectives", *pair) for pair in zip(texts, directions, strict=True)]}
+
+
+def _add_direction(option: str, figure: str, direction: object) -> str:
     mode = _DIRECTIONS.get(str(direction))
     if mode is None:
         raise OptionsError(f"direction must be 'minimize' or 'maximize', not {direction!r}")
     name, _, own_mode = map(str.strip, figure.partition(","))
     if own_mode not in ("", mode):
-        raise OptionsError(f"direction={direction!r} contradicts figure_of_merit={figure!r}: drop one")
+        raise OptionsError(f"direction={direction!r} contradicts {option}={figure!r}: drop one")
     return f"{name},{mode}"

@@ -11,16 +11,18 @@ from typing import Any, NamedTuple
 
 from nnlo.comm.agreement import run_everywhere, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport, World
-from nnlo.errors import NnloError, describe_error
+from nnlo.errors import DataError, NnloError, OptionsError, describe_error
 from nnlo.logs import LOG
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.optimize.files import function_folder
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import read_packed_state
-from nnlo.optimize.results import list_metrics, name_columns
+from nnlo.optimize.reporting.weights import FrontWeights
+from nnlo.optimize.results import find_front, list_metrics, name_columns, objective_cells
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters, Status, Trial
 from nnlo.storage.io.atomic import merge_write_errors
+from nnlo.training.seeds import keep_random_state
 
 #: Returns the model of a trial, with the weights in the content of a .pt file.
 ModelFactory = Callable[[Trial, bytes], Any]
@@ -34,13 +36,16 @@ class SearchResult:
 
     Attributes:
         best_params: The hyperparameters of the best trial; empty if the search ended before any trial had a value.
-        best_value: Its figure of merit; NaN if no trial had a value.
+        best_value: Its figure of merit, which is the first of several objectives; NaN if no trial had a value.
         best_model: What `build` returns for it, in eval mode, with the weights that `best_value` was measured with;
             for a cross-validation, the weights of the first fold. None, with a warning, if they are lost.
         trials: A dict for each trial, in the order of their numbers, with the keys trial, status, value, spread (over
             the folds), epochs, seconds and reason (why it has failed or was pruned), then the hyperparameters, and
-            then the losses and metrics of the epoch that counts.
+            then the losses and metrics of the epoch that counts. Several objectives add the key pareto, which is True
+            for `best_trials`, and a key for each objective.
         best_folder: In a search of a function, which has no `best_model`, the best trial's `folder`, if it has used it.
+        best_trials: The Pareto front: the items of `trials` that no complete trial dominates, best first by the first
+            objective. With one objective, only the best trial.
     """
 
     best_params: dict[str, Any]
@@ -48,14 +53,40 @@ class SearchResult:
     best_model: Any = field(repr=False)
     trials: list[dict[str, Any]] = field(repr=False)
     best_folder: Path | None = field(default=None, repr=False)
+    best_trials: list[dict[str, Any]] = field(default_factory=list, repr=False)
+    _load: Callable[[int], Any] | None = field(default=None, repr=False, compare=False)
+
+    def load_model(self, trial: int | Mapping[str, Any]) -> Any:
+        """The trained model of one of `best_trials`, given as that dict or by its number. Any rank may call this alone.
+
+        For the first of them, this is `best_model`. The others are built anew, with weights from the search's folder
+        or, if it has none, from memory.
+
+        Raises:
+            OptionsError: If the trial is not among `best_trials`, or the result has no models.
+            DataError: If its weights are lost.
+        """
+        number = trial["trial"] if isinstance(trial, Mapping) else trial
+        numbers = [row["trial"] for row in self.best_trials]
+        if number not in numbers:
+            raise OptionsError(f"only best_trials keep their weights, and not trial {number}: choose one of {numbers}")
+        if number == numbers[0] and self.best_model is not None:
+            return self.best_model
+        if self._load is None:
+            raise OptionsError(f"this result has no model of trial {number}: load its files from the search's folder")
+        return self._load(number)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """The user's `build` and data are not pickled."""
+        return {**vars(self), "_load": None}
 
 
 class _Findings(NamedTuple):
-    """What rank 0 knows of a search. `weights` is the best trial's .pt file, or empty."""
+    """What rank 0 knows of a search. `weights` has the .pt files of the best trial, and of those without a folder."""
 
     trials: Mapping[int, Trial]
-    best: Trial | None = None
-    weights: bytes = b""
+    front: Sequence[Trial]
+    weights: Mapping[int, bytes]
 
 
 def run_to_result(
@@ -73,7 +104,7 @@ def run_to_result(
     `function_files` holds the folders of the trials of a function.
     """
     plan.keeps_weights = build_best_model is not None
-    describe = partial(_describe, plan.searcher.space, spell, function_files)
+    describe = partial(_describe, plan, build_best_model, spell, function_files)
     try:
         launch()
         run_everywhere(world, partial(run_on_rank_zero, work=partial(_check_files, plan)))
@@ -102,43 +133,62 @@ def _check_files(plan: SearchPlan) -> None:
 
 async def _share_findings(plan: SearchPlan, transport: Transport) -> _Findings:
     own = _collect_findings(plan)
-    weights = (await transport.all_gather_bytes(own.weights))[0]
-    trials, best = (await all_gather_tensors(transport, (own.trials, own.best)))[0]
-    return _Findings(trials, best, weights)
+    trials, front, numbers = (await all_gather_tensors(transport, (own.trials, own.front, list(own.weights))))[0]
+    weights = {number: (await transport.all_gather_bytes(own.weights.get(number, b"")))[0] for number in numbers}
+    return _Findings(trials, front, weights)
 
 
 def _collect_findings(plan: SearchPlan) -> _Findings:
     """What this rank knows: nothing, unless it is rank 0 and the search has begun."""
     if plan.reporter is None:
-        return _Findings({})
+        return _Findings({}, [], {})
     search = plan.reporter.search
-    if search.best is None or not plan.keeps_weights:
-        return _Findings(search.trials, search.best)
-    best = search.best
-    if best.status is Status.RUNNING and plan.reporter.best_weights is not None:
-        best, _ = plan.reporter.best_weights  # a running trial has sent no weights, unlike the best one at a pause
-    return _Findings(search.trials, best, _read_weights(plan, best))
-
-
-def _read_weights(plan: SearchPlan, best: Trial) -> bytes:
-    """The best trial's .pt file, from memory or, if an earlier job has trained it, from the folder; else empty."""
-    assert plan.reporter is not None
-    if plan.reporter.best_weights is not None:
-        trial, weights = plan.reporter.best_weights
-        plan.reporter.best_weights = None  # so that the weights are not in memory twice
-        if (trial.number, trial.figure) == (best.number, best.figure):
-            return read_packed_state(weights)
-    if plan.files is not None and (weights := plan.files.read_weights(best)):
-        return weights
-    if best.status is not Status.RUNNING:  # an interrupted trial has not sent any yet
+    front = search.front
+    if not (front and plan.keeps_weights):
+        return _Findings(search.trials, front, {})
+    if plan.reporter.weights and any(trial.status is Status.RUNNING for trial in front):  # which has sent no weights
+        paused = {trial.number: trial for trial, _ in plan.reporter.weights.values()}
+        front = find_front(({trial.number: trial for trial in search.leaders} | paused).values(), plan.objective)
+    weights = {trial.number: _read_weights(plan, trial) for trial in (front[:1] if plan.files else front)}
+    best = front[0]
+    if not weights[best.number] and best.status is not Status.RUNNING:
         LOG.warning("the weights of trial %d are lost, so best_model is None: train it again", best.number)
-    return b""
+    return _Findings(search.trials, front, weights)
+
+
+def _read_weights(plan: SearchPlan, trial: Trial) -> bytes:
+    """A trial's .pt file, from memory or, if an earlier job has trained the best trial, from the folder; else empty."""
+    assert plan.reporter is not None
+    if trial.number in plan.reporter.weights:
+        origin, weights = plan.reporter.weights.pop(trial.number)  # so that the weights are not in memory twice
+        if origin.values == trial.values:
+            return read_packed_state(weights)
+    return plan.files.best_weights.read(trial) if plan.files else b""
 
 
 def _build_model(build: ModelFactory | None, findings: _Findings) -> Any:
-    if build is None or findings.best is None or not findings.weights:
+    if build is None or not findings.front:
         return None
-    return build(findings.best, findings.weights)
+    best = findings.front[0]
+    return build(best, findings.weights[best.number]) if findings.weights[best.number] else None
+
+
+def _make_loader(build: ModelFactory, findings: _Findings, folder: Path | None) -> Callable[[int], Any]:
+    """A function that builds the model of a trial on the front, by its number."""
+    stored = FrontWeights(folder.absolute()) if folder else None
+    front = {trial.number: trial for trial in findings.front}
+    in_memory = {} if stored else findings.weights
+
+    def load(number: int) -> Any:
+        trial = front[number]
+        weights = stored.of(trial).read(trial) if stored else in_memory[number]
+        if not weights:
+            problem = f"not in {stored.folder}" if stored else "lost"
+            raise DataError(f"the weights of trial {number} are {problem}: train it again")
+        with keep_random_state():
+            return build(trial, weights)
+
+    return load
 
 
 def _try_build_model(build: ModelFactory | None, findings: _Findings) -> Any:
@@ -150,20 +200,36 @@ def _try_build_model(build: ModelFactory | None, findings: _Findings) -> Any:
         return None
 
 
-def _describe(space: Space, spell: Speller, function_files: Path | None, findings: _Findings) -> SearchResult:
-    """The result without its model."""
+def _describe(
+    plan: SearchPlan, build: ModelFactory | None, spell: Speller, function_files: Path | None, findings: _Findings
+) -> SearchResult:
+    """The result without its best model."""
+    space = plan.searcher.space
     trials = [findings.trials[number] for number in sorted(findings.trials)]
-    metrics = list_metrics(trials)
-    rows = [_make_row(trial, space, spell, metrics) for trial in trials]
-    best = findings.best
-    if best is None or best.figure is None:
-        return SearchResult({}, math.nan, None, rows)
+    metrics = list_metrics(trials, plan.objective)
+    front = [trial.number for trial in findings.front]
+    rows = {}
+    for trial in trials:
+        cells = objective_cells(trial.values, plan.objective, trial.number in front)
+        rows[trial.number] = _make_row(trial, cells, space, spell, metrics)
+    if not front:
+        return SearchResult({}, math.nan, None, list(rows.values()))
+    best = findings.front[0]
     folder = function_files and function_folder(function_files, best.number)
-    best_folder = folder if folder and folder.is_dir() else None
-    return SearchResult(spell(space.decode(best.parameters)), best.figure, None, rows, best_folder)
+    return SearchResult(
+        best_params=spell(space.decode(best.parameters)),
+        best_value=best.values[0],
+        best_model=None,
+        trials=list(rows.values()),
+        best_folder=folder if folder and folder.is_dir() else None,
+        best_trials=[rows[number] for number in front],
+        _load=_make_loader(build, findings, plan.folder) if build and len(front) > 1 else None,
+    )
 
 
-def _make_row(trial: Trial, space: Space, spell: Speller, metrics: Sequence[str]) -> dict[str, Any]:
+def _make_row(
+    trial: Trial, objectives: Mapping[str, Any], space: Space, spell: Speller, metrics: Sequence[str]
+) -> dict[str, Any]:
     """A trial as a flat dict."""
     fixed = {
         "trial": trial.number,
@@ -173,6 +239,7 @@ def _make_row(trial: Trial, space: Space, spell: Speller, metrics: Sequence[str]
         "epochs": trial.epochs,
         "seconds": trial.seconds,
         "reason": trial.reason,
+        **objectives,
     }
     parameters = spell({name: trial.parameters.get(name) for name in space.names})
     values = [*fixed.values(), *parameters.values(), *map(trial.metrics.get, metrics)]

@@ -12,10 +12,11 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple, TextIO
 
+from nnlo.optimize.objective import PARAMETERS
 from nnlo.optimize.trial import Trial
 from nnlo.reporting.loggers.progress import LINE_SECONDS, ProgressBar, is_drawable_terminal
 from nnlo.text.formatting import format_metric_short, pluralize
@@ -75,10 +76,10 @@ class SearchProgress:
             self._next_line_at = now + LINE_SECONDS
             self.print(self._last_line)
 
-    def print_trial(self, trial: Trial, metric: str) -> None:
-        """Write the line of a trial that has ended or is paused; `metric` is the name of its value."""
+    def print_trial(self, trial: Trial, names: Sequence[str]) -> None:
+        """Write the line of a trial that has ended or is paused; `names` are those of the objectives."""
         length = f" after {pluralize(trial.epochs, 'epoch')}" if trial.epochs else ""
-        self.print(f"trial {trial.number} {trial.status}{length}: {describe_result(trial, metric)}")
+        self.print(f"trial {trial.number} {trial.status}{length}: {describe_result(trial, names)}")
 
     def print(self, line: str) -> None:
         """Write a line that stays, above the bar if there is one."""
@@ -108,10 +109,12 @@ class SearchProgress:
         return f"ETA {format_duration(elapsed / done * (self.trials - ended)) if done else '?'}"
 
 
-def describe_result(trial: Trial, metric: str) -> str:
+def describe_result(trial: Trial, names: Sequence[str]) -> str:
     """Such as "val_loss 0.0405 (width=64, lr=0.003)"."""
     parameters = ", ".join(f"{name}={format_value(value)}" for name, value in trial.parameters.items())
-    result = f"no {metric}" if trial.figure is None else f"{metric} {trial.figure:.4g}"
+    named = zip(names, trial.values, strict=False)
+    parts = (f"{name} {value:.10g}" if name == PARAMETERS else f"{name} {value:.4g}" for name, value in named)
+    result = ", ".join(parts) or f"no {names[0]}"
     return f"{result} ({parameters})"
 
 

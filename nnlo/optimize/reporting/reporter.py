@@ -23,8 +23,8 @@ class SearchReporter(SearchObserver):
     """Shows the progress of the search, updates its files, and passes ended trials to the searcher's `export`.
 
     Attributes:
-        keeps_weights: Whether to set `best_weights`.
-        best_weights: The latest trial that has been the best, with its serialised weights.
+        keeps_weights: Whether to fill `weights`.
+        weights: The trials of the latest front with their serialised weights; with `files`, only the best one.
         tracker: Records the search for --track; None without it.
     """
 
@@ -33,11 +33,11 @@ class SearchReporter(SearchObserver):
     verbose: bool
     export: Callable[[Trial], None] | None = None
     keeps_weights = False
-    best_weights: tuple[Trial, bytes] | None = None
     tracker: SearchTracker | None = None
 
     def __post_init__(self) -> None:
         self.needs_weights = self.files is not None
+        self.weights: dict[int, tuple[Trial, bytes]] = {}
         search = self.search
         self._restored = dict(search.trials)
         self._reported: dict[int, Trial] = {}  # the ended trials, as they were counted, shown and exported
@@ -46,17 +46,24 @@ class SearchReporter(SearchObserver):
         self._progress = SearchProgress(total, len(search.ended)) if self.verbose else None
         self._report_ended()
 
-    def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
+    def on_weights(self, trial: Trial, weights: bytes) -> None:
+        wanted = self.search.leaders
+        if self.files is not None:
+            self.files.write_weights(self.search, trial, weights)
+            wanted = wanted[:1]
+        if self.keeps_weights:
+            known = {**self.weights, trial.number: (trial, weights)}
+            self.weights = {one.number: known[one.number] for one in wanted if one.number in known}
+
+    def on_trial_end(self, trial: Trial) -> None:
         if trial.status is Status.FAILED:
             LOG.warning("trial %d failed: %s", trial.number, trial.reason)
         if trial.reason == TIMED_OUT:
             LOG.warning("trial %d: %s", trial.number, trial.reason)
-        if self.keeps_weights and weights is not None:
-            self.best_weights = (trial, weights)
         if self.files is not None:
-            self.files.on_trial_ended(self.search, trial, weights)
+            self.files.on_trial_ended(self.search, trial)
         if self._progress is not None and trial.status is Status.RESTING:
-            self._progress.print_trial(trial, self.search.figure.name)
+            self._progress.print_trial(trial, self.search.figure.names)
         if self._reported.get(trial.number, trial) is not trial:  # a pruned trial has been run again
             self._statuses[self._reported[trial.number].status] -= 1
             self._report(trial)
@@ -71,7 +78,7 @@ class SearchReporter(SearchObserver):
         self._reported[trial.number] = trial
         self._statuses[trial.status] += 1
         if self._progress is not None and trial is not self._restored.get(trial.number):
-            self._progress.print_trial(trial, self.search.figure.name)
+            self._progress.print_trial(trial, self.search.figure.names)
         if self.export is None:
             return
         try:
@@ -151,6 +158,6 @@ def _warn_of_better_trial(search: Search) -> None:
         advice = "the winner had better epochs too: train fewer, or give --rank-by best"
     else:
         advice = "train it to its end to compare"
-    result = describe_result(trial, objective.name)
+    result = describe_result(trial, objective.names)
     epochs = pluralize(trial.epochs, "epoch")
     LOG.warning("trial %d was cut short after %s with %s, %s: %s", trial.number, epochs, result, comparison, advice)

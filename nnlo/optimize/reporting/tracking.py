@@ -37,19 +37,20 @@ class SearchTracker:
             if trial is not self._reported.get(number):
                 self._report(trial, self._reported.get(number))
                 self._reported[number] = trial
-        best = search.best
-        if len(search.ended) > self._ended and best is not None and best.figure is not None:
+        if len(search.ended) > self._ended and (front := search.front):
             self._ended = len(search.ended)
-            self._client.log(MAIN, self._ended, {f"best_{search.figure.name}": best.figure})
+            columns = zip(search.figure.all, zip(*(trial.values for trial in front), strict=True), strict=True)
+            best = {f"best_{one.name}": min(values, key=one.cost) for one, values in columns}
+            self._client.log(MAIN, self._ended, best)
 
     def _report(self, trial: Trial, before: Trial | None) -> None:
         key = str(trial.number)
         if before is None or before.status is not Status.RUNNING:
             self._client.open(key, f"trial {trial.number}", "trial", "epoch", trial.parameters)
         known = before.epochs if before else 0
-        for epoch, value in enumerate(trial.figures[known:], known + 1):
+        for epoch, values in enumerate(trial.values_by_epoch[known:], known + 1):
             metrics = self._search.last_metrics.get(trial.number, {}) if epoch == trial.epochs else {}
-            self._client.log(key, epoch, {**metrics, self._search.figure.name: value})
+            self._client.log(key, epoch, {**metrics, **self._search.figure.name_values(values)})
         if trial.status is Status.RUNNING:
             return
         if trial.figure is not None:
@@ -75,6 +76,8 @@ class SearchTracker:
         notes: dict[str, Any] = {"reason": redact_message(describe_error(error)) if error else search.closing}
         if search.best is not None:
             notes |= {"best_trial": search.best.number, "best": search.best.parameters}
+        if search.figure.others:
+            notes["best_trials"] = [trial.number for trial in search.front]
         self._client.end(MAIN, state, notes, files)
         self._client.close()
 

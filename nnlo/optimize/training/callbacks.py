@@ -8,9 +8,12 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
 
+from nnlo.adapter import adapter_of
 from nnlo.comm.base import run_coroutine
-from nnlo.optimize.objective import BEST, FigureOfMerit, metrics_of
+from nnlo.optimize.objective import BEST, PARAMETERS, FigureOfMerit, Values
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, copy_weights
 from nnlo.optimize.training.block import DispatcherLink
 from nnlo.optimize.trial import TIMED_OUT
@@ -22,10 +25,38 @@ from nnlo.training.callbacks import Callback, Logs
 POLL_SECONDS = 0.05
 
 
-class RankedEpoch(NamedTuple):
-    """The metric value that a training counts with so far, and the weights that it was measured with."""
+def count_parameters(module: nn.Module) -> int:
+    """The size of a model as its framework counts it: with frozen weights, and with shared weights once."""
+    adapter = adapter_of(module)
+    weights = adapter.model.weights if adapter.is_keras else module.parameters()
+    return sum(math.prod(one.shape) for one in weights if not is_lazy(one))
 
-    value: float = math.nan
+
+def measure_epoch(entry: Mapping[str, Any], module: nn.Module, objective: FigureOfMerit) -> dict[str, float]:
+    """The metrics of an epoch of this model, including all objectives."""
+    return objective.metrics_of(entry, count_parameters(module) if PARAMETERS in objective.names else math.nan)
+
+
+class ParameterCounter(Callback):
+    """Keeps the model's size as `count`, also in checkpoints: a finished training does not build lazy layers again."""
+
+    may_stop = False
+    count = 0
+
+    def on_epoch_end(self, epoch: int, logs: Logs) -> None:
+        self.count = count_parameters(self.manager.model)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"count": self.count}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.count = state["count"]
+
+
+class RankedEpoch(NamedTuple):
+    """The values that a training counts with so far, and the weights that they were measured with."""
+
+    values: Values = (math.nan,)
     state: Mapping[str, Any] | None = None
 
 
@@ -39,19 +70,21 @@ class WeightKeeper(Callback):
         self.ranked = RankedEpoch()
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        value = self._objective.value_of(logs)
-        if self._objective.replaces(value, self.ranked.value):
-            self.ranked = RankedEpoch(value, copy_weights(self.manager.model))
+        values = self._objective.values_of(measure_epoch(logs, self.manager.model, self._objective))
+        if self._objective.replaces(values, self.ranked.values):
+            self.ranked = RankedEpoch(values, copy_weights(self.manager.model))
 
     def state_dict(self) -> dict[str, Any]:
         file = io.BytesIO()
         torch.save(self.ranked.state, file)  # which keeps ties and metadata
-        return {"value": self.ranked.value, "weights": torch.frombuffer(file.getbuffer(), dtype=torch.uint8)}
+        value, *others = self.ranked.values
+        state = {"value": value, "weights": torch.frombuffer(file.getbuffer(), dtype=torch.uint8)}
+        return {**state, "other_values": others} if others else state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if state:
             weights = read_pt(io.BytesIO(state["weights"].numpy()))
-            self.ranked = RankedEpoch(state["value"], weights)
+            self.ranked = RankedEpoch((state["value"], *state.get("other_values", ())), weights)
 
 
 class ReportingCallback(WeightKeeper):
@@ -91,7 +124,8 @@ class ReportingCallback(WeightKeeper):
         if not self._has_verdict:
             self.reported = self.ranked
         if is_new:
-            report = self._link.report_epoch(epoch + 1, self._objective.value_of(logs), metrics_of(logs))
+            metrics = measure_epoch(logs, self.manager.model, self._objective)
+            report = self._link.report_epoch(epoch + 1, self._objective.value_of(metrics), metrics)
             self._apply(run_coroutine(report))
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:

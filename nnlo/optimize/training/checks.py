@@ -32,19 +32,20 @@ class TrialChecks:
     """Compares the trials that one process leads, and warns once of each finding."""
 
     def __init__(self, objective: FigureOfMerit) -> None:
-        self._objective = objective
+        self.loss_objective = next((one for one in objective.all if one.name in ("loss", "val_loss")), None)
         self._reported: set[str] = set()
         self._loss: set[str] | None = None
         self._courses: dict[str, tuple[float, _Course, bool]] = {}
 
     def report_different_losses(self, cause: str, warns: bool = True) -> None:
         """Say that the loss depends on `cause`, if it ranks the trials. `warns` is False where another rank says so."""
-        if warns and self._objective.name in ("loss", "val_loss") and "loss" not in self._reported:
+        if warns and self.loss_objective and "loss" not in self._reported:
             LOG.warning(
                 "trials are ranked by %s, but compute it differently, because of %s: name a metric that is the same "
-                "for all with --figure-of-merit",
-                self._objective.name,
+                "for all with %s",
+                self.loss_objective.name,
                 cause,
+                self.loss_objective.flag,
             )
         self._reported.add("loss")
 

@@ -24,10 +24,10 @@ from nnlo.data.lists import FileList, resolve_files
 from nnlo.data.scheduler import even_share
 from nnlo.errors import Finished, NnloError, OptionsError, PeerLost, Preempted
 from nnlo.optimize.files import trial_folder
-from nnlo.optimize.objective import FigureOfMerit, metrics_of
+from nnlo.optimize.objective import PARAMETERS, FigureOfMerit, Values
 from nnlo.optimize.protocol import TrialAssignment, TrialOutcome, pack_weights
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
-from nnlo.optimize.training.callbacks import FoldProgressCallback, TimeLimit, WeightKeeper
+from nnlo.optimize.training.callbacks import FoldProgressCallback, ParameterCounter, TimeLimit, WeightKeeper
 from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import TIMED_OUT, Metrics, Status
 from nnlo.roles.coordinator.checkpointer import load_callback_states
@@ -178,13 +178,16 @@ class FoldTrainer(TrialTrainer):
             collect_now()
         checkpoints = self.folder and trial_folder(self.folder, assignment.number) / f"fold-{fold}"
         keepers = [WeightKeeper(self.objective)] if link and fold == 0 else []
+        counter = ParameterCounter()
+        counters = [counter] if self.runner.is_first and PARAMETERS in self.objective.names else []
         try:
             split = Fold(fold, self.folds)
             manager = self.runner.build_manager(assignment.parameters, checkpoints, limit, train_split=split)
             manager.callbacks += [FoldProgressCallback(link), *keepers] if link else []
+            manager.callbacks += counters
             history = self.runner.train(manager)
         except Finished:
-            history = _read_finished_fold(checkpoints, keepers)
+            history = _read_finished_fold(checkpoints, [*keepers, *counters])
         except PeerLost:
             raise
         except Preempted:
@@ -197,7 +200,7 @@ class FoldTrainer(TrialTrainer):
             return TIMED_OUT
         if keepers and keepers[0].ranked.state is not None:
             self._weights = pack_weights(manager.model, keepers[0].ranked.state, self.only_pt)
-        return [metrics_of(entry) for entry in history["epochs"]]
+        return [self.objective.metrics_of(entry, counter.count) for entry in history["epochs"]]
 
 
 def _read_finished_fold(checkpoints: Path | None, callbacks: Sequence[Callback]) -> Mapping[str, Any] | None:
@@ -217,7 +220,7 @@ def fold_group_of(rank: int, ranks: int, folds: int, topology: TopologyFactory) 
 
 
 def _combine_folds(results: Sequence[FoldResult], objective: FigureOfMerit) -> TrialOutcome:
-    """Combine the results of a trial's folds; its metric value is the mean of theirs."""
+    """Combine the results of a trial's folds; its values are the means of theirs."""
     if None in results:
         return TrialOutcome(Status.RUNNING, reason="a signal")
     if reasons := [result for result in results if isinstance(result, str) and result != TIMED_OUT]:
@@ -225,10 +228,14 @@ def _combine_folds(results: Sequence[FoldResult], objective: FigureOfMerit) -> T
     if TIMED_OUT in results:
         return TrialOutcome(Status.PRUNED, reason=TIMED_OUT)
     folds = [result for result in results if isinstance(result, list)]
-    curves = [list(map(objective.value_of, epochs)) for epochs in folds]
-    ranked = [objective.ranked_value(curve) for curve in curves]
+    curves = [list(map(objective.values_of, epochs)) for epochs in folds]
+    ranked = [objective.ranked_values(curve)[0] for curve in curves]
     mean, spread = mean_and_spread(ranked)
-    means = [mean_and_spread(values)[0] for values in zip(*curves, strict=False)]
+    means = [_average(epoch) for epoch in zip(*curves, strict=False)]
     by_fold = [objective.ranked_metrics(epochs) for epochs in folds]
     metrics = {name: mean_and_spread([fold.get(name, math.nan) for fold in by_fold])[0] for name in by_fold[0]}
-    return TrialOutcome(Status.DONE, mean, spread, tuple(ranked), figures=tuple(means), metrics=metrics)
+    return TrialOutcome(Status.DONE, mean, spread, tuple(ranked), metrics=metrics).with_epochs(means)
+
+
+def _average(by_fold: Sequence[Values]) -> Values:
+    return tuple(mean_and_spread(values)[0] for values in zip(*by_fold, strict=True))

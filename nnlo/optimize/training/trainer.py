@@ -19,7 +19,7 @@ from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import BEST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome, pack_weights
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
-from nnlo.optimize.training.callbacks import ReportingCallback, TimeLimit
+from nnlo.optimize.training.callbacks import ReportingCallback, TimeLimit, measure_epoch
 from nnlo.optimize.trial import TIMED_OUT, Parameters, Status
 from nnlo.runtime.watchdog import interrupt_hangs, watched_build
 from nnlo.training.config.checkpoint import AUTO
@@ -166,10 +166,11 @@ def _conclude(
     assert history is not None and manager.model is not None
     is_complete = history["outcome"] == "done"
     ranked = callback.reported
+    epochs = [measure_epoch(entry, manager.model, objective) for entry in history["epochs"]]
     if is_complete and verdict.decision is not EpochDecision.CONTINUE:
         # The verdict came after the end, so it is void, and the epochs since then have not been reported.
-        figures = tuple(map(objective.value_of, history["epochs"]))
-        outcome = TrialOutcome(Status.DONE, figures=figures, metrics=objective.ranked_metrics(history["epochs"]))
+        outcome = TrialOutcome(Status.DONE, metrics=objective.ranked_metrics(epochs))
+        outcome = outcome.with_epochs(map(objective.values_of, epochs))
         ranked = callback.ranked
     elif verdict.decision is EpochDecision.INTERRUPT:
         return TrialOutcome(Status.RUNNING, reason=verdict.reason), None
@@ -179,8 +180,8 @@ def _conclude(
         outcome = TrialOutcome(STATUS_AFTER[verdict.decision], reason=verdict.reason)
     if objective.rank_by == BEST and ranked.state is not None:
         # Epochs that were trained again may differ from their reports.
-        entries = (entry for entry in history["epochs"] if objective.value_of(entry) == ranked.value)
-        outcome = replace(outcome, figure=ranked.value, metrics=objective.ranked_metrics(entries))
+        matching = (metrics for metrics in epochs if objective.values_of(metrics) == ranked.values)
+        outcome = replace(outcome, figure=ranked.values[0], metrics=objective.ranked_metrics(matching))
     elif is_complete:
         return outcome, partial(pack_weights, manager.model, None, only_pt)
     return outcome, partial(pack_weights, manager.model, ranked.state, only_pt)

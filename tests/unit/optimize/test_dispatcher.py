@@ -163,7 +163,7 @@ def test_too_many_failures_end_what_runs_beside_them_so_that_it_can_resume() -> 
     ended: list[int] = []
 
     class Heard(SearchObserver):
-        def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
+        def on_trial_end(self, trial: Trial) -> None:
             ended.append(trial.number)
 
     trainer = Curves(lambda assignment: assignment.number > 1)
@@ -257,10 +257,9 @@ def test_the_dispatcher_receives_the_weights_of_each_new_best() -> None:
     best = [math.inf]
 
     class Shown(SearchObserver):
-        def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
-            if weights is not None:
-                assert weights == str(trial.number).encode()
-                shown.append(trial.number)
+        def on_weights(self, trial: Trial, weights: bytes) -> None:
+            assert weights == str(trial.number).encode()
+            shown.append(trial.number)
             assert (weights is not None) == (trial.figure is not None and trial.figure < best[0])
             best[0] = min(best[0], trial.figure or math.inf)
 
@@ -273,8 +272,8 @@ def test_a_search_too_small_for_a_promotion_trains_its_best_trial_to_the_end(see
     shown: list[bytes] = []
 
     class Shown(SearchObserver):
-        def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
-            shown.extend([] if weights is None else [weights])
+        def on_weights(self, trial: Trial, weights: bytes) -> None:
+            shown.append(weights)
 
     search = search_here(2, 5, Curves(), pruner="asha:reduction=6", seed=seed, watcher=Shown())
     assert sorted(one.epochs for one in search.trials.values()) == [1, 1, 1, 1, EPOCHS]
@@ -296,7 +295,7 @@ def test_a_signal_interrupts_the_trials_so_that_they_can_resume() -> None:
     ended: list[int] = []
 
     class Heard(SearchObserver):
-        def on_trial_end(self, trial: Trial, weights: bytes | None) -> None:
+        def on_trial_end(self, trial: Trial) -> None:
             ended.append(trial.number)
 
     with pytest.raises(Preempted, match="SIGUSR1: --opt-restore"):

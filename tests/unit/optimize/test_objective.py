@@ -97,4 +97,5 @@ def test_the_metric_value_of_an_epoch() -> None:
     [("val_loss", "min", "best", 0.2), ("val_acc", "max", "best", 0.9), ("val_acc", "max", "last", 0.6)],
 )
 def test_the_epoch_with_which_a_trial_counts(name: str, mode: str, rank_by: str, expected: float) -> None:
-    assert FigureOfMerit(name, mode, rank_by).ranked_value([0.5, 0.9, math.nan, 0.2, 0.6]) == expected
+    epochs = [(value,) for value in (0.5, 0.9, math.nan, 0.2, 0.6)]
+    assert FigureOfMerit(name, mode, rank_by).ranked_values(epochs) == (expected,)

@@ -213,7 +213,8 @@ def test_files_are_there_at_any_time(tmp_path: Path) -> None:
     module = torch.nn.Linear(2, 1)
     number = work_on(search, 0.5)
     trial_folder(tmp_path, number).mkdir()
-    watcher.on_trial_end(search.trials[number], pack_weights(module))
+    watcher.on_weights(search.trials[number], pack_weights(module))
+    watcher.on_trial_end(search.trials[number])
     assert not trial_folder(tmp_path, number).exists()
     assert (tmp_path / "results.csv").read_text().count("\n") == 2
     kept = load_file(tmp_path / "best_weights.safetensors")
@@ -277,16 +278,16 @@ def test_weights_of_a_trial_that_is_no_longer_the_best_do_not_stay(tmp_path: Pat
     first = Trial(0, {"lr": 0.5, "optimizer": "sgd"}, Status.RESTING, figure=0.25, figures=(0.25,))
     search.trials = {0: first}
     files = SearchFiles(tmp_path, "search")
-    files.on_trial_ended(search, first, pack_weights(nn.Linear(2, 2)))
+    files.write_weights(search, first, pack_weights(nn.Linear(2, 2)))
     files.finish(search)
-    assert set(files.weights) <= set(files.paths)
+    assert set(files.best_weights.files) <= set(files.paths)
     search.trials = {
         0: replace(first, figure=0.75, figures=(0.25, 0.75)),
         1: Trial(1, {"lr": 0.25, "optimizer": "sgd"}, Status.PRUNED, figure=0.5, figures=(0.5,)),
     }
     files.paths = []
     files.finish(search)
-    assert not any(path.exists() or path in files.paths for path in files.weights)
+    assert not any(path.exists() or path in files.paths for path in files.best_weights.files)
 
 
 @pytest.mark.slow
@@ -296,13 +297,15 @@ def test_weights_that_could_not_be_written_are_not_those_of_an_earlier_best(tmp_
         files, search = SearchFiles(tmp_path, "search"), began(plan(None))
         first, second = (Trial(n, {"lr": 0.5, "optimizer": "sgd"}, Status.DONE, figure=0.5 - n / 4) for n in (0, 1))
         search.trials = {0: first}
-        files.on_trial_ended(search, first, pack_weights(nn.Linear(2, 2)))
+        files.write_weights(search, first, pack_weights(nn.Linear(2, 2)))
         search.trials = {0: first, 1: second}
         with small_files(10):
-            files.on_trial_ended(search, second, None if lost else pack_weights(nn.Linear(2, 2)))
+            if not lost:
+                files.write_weights(search, second, pack_weights(nn.Linear(2, 2)))
+            files.on_trial_ended(search, second)
         files.finish(search)
         assert (files.write_error is None) == lost
-        assert not any(path.exists() for path in (*files.weights, files.origin))
+        assert not any(path.exists() for path in files.best_weights.paths)
 
 
 @pytest.mark.slow
@@ -342,7 +345,7 @@ def test_ten_times_the_trials_take_ten_times_the_work(tmp_path, monkeypatch):
         looks.clear()
         for number in range(trials):
             now[0] += 0.02
-            reports.on_trial_end(search.trials[work_on(search, abs(number - 20))], None)
+            reports.on_trial_end(search.trials[work_on(search, abs(number - 20))])
             reports.on_progress()
         totals.append(len(looks))
         assert search.best.number == 20
@@ -354,7 +357,7 @@ def test_a_long_table_catches_up_without_another_result(tmp_path, monkeypatch):
     now = [0.0]
     search, reports = long_search(tmp_path, 3, lambda: now[0])
     for figure in (1.0, 2.0):
-        reports.on_trial_end(search.trials[work_on(search, figure)], None)
+        reports.on_trial_end(search.trials[work_on(search, figure)])
     assert (tmp_path / "results.csv").read_text().count("\n") == 2
     now[0] = 1.0
     reports.on_progress()

@@ -509,7 +509,7 @@ def texts_of(figure: Any) -> Iterator[list[Any]]:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.parametrize("name", PLOTS)
+@pytest.mark.parametrize("name", [name for name in PLOTS if PLOTS[name].has_data(MIXED)])
 @pytest.mark.slow
 def test_nothing_is_cut_off_and_labels_are_clear_of_one_another(
     case: str, name: str, tmp_path: Path, recwarn: pytest.WarningsRecorder
@@ -532,7 +532,7 @@ def test_nothing_is_cut_off_and_labels_are_clear_of_one_another(
 
 
 def test_the_head_says_what_it_is_and_how_the_search_went() -> None:
-    titles = [picture.title(MIXED) for picture in PLOTS.values()]
+    titles = [picture.title(MIXED) for picture in PLOTS.values() if picture.has_data(MIXED)]
     assert titles == [
         "val_loss of each trial, and the best so far",
         "hyperparameters of each trial, and its val_loss",
