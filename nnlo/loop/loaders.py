@@ -35,7 +35,7 @@ from nnlo.resolve.training import training_options
 from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.named import parameter_dtype
-from nnlo.tensors.structure import to_device
+from nnlo.tensors.staging import Staging
 
 
 class PreparedLoader:
@@ -121,6 +121,7 @@ class Fetcher:
         self._options = options
         self.splitter = options.splitter
         self._thread = threading.current_thread()
+        self._staging = None if self._driver.device.type == "cpu" else Staging(self._driver.device)
         self._prepared: Counter[str] = Counter()
         self._unbegun: WeakSet[LoaderIterator] = WeakSet()
         self._open: dict[LoaderIterator, None] = {}
@@ -345,7 +346,7 @@ class Fetcher:
                 batch, metadata = taken
                 if self.splitter and iterator.shard.is_split:
                     self._warnings.check_part(metadata.share, self.splitter.schedule.current)
-                batch = batch if self._driver.device.type == "cpu" else to_device(batch, self._driver.device)
+                batch = self._upload(batch, iterator)
                 iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
                 iterator.source.groups.fetches += not iterator.evaluates
                 if iterator.use is Use.READING and iterator.shard.ends_within(iterator.queue.fetched):
@@ -353,6 +354,14 @@ class Fetcher:
                 return [batch]
             if not self._end(iterator):
                 return []
+
+    def _upload(self, batch: Any, iterator: LoaderIterator) -> Any:
+        if self._staging is None:
+            return batch
+        worker = self._driver.allreduce
+        if worker and not (self._staging.has_streams or iterator.is_threaded):
+            worker.rendezvous.read_postponed()  # later, the host would wait for this batch's kernels too
+        return self._staging.finish_batch(self._staging.start_batch(batch, remembers=False))
 
     def _leave_batch(self, iterator: LoaderIterator) -> None:
         """Before a fetch, end the micro-step of the batch that the script has trained on or skipped."""

@@ -181,9 +181,9 @@ class Rendezvous:
         return self.exchange(call, value, iterator)
 
     def wait(self, source: Waitable) -> None:
-        """Wait for a collective that all workers have started after an `exchange`."""
+        """Wait for a collective on the devices that all workers have started after an `exchange`."""
         if worker := self.driver.allreduce:
-            self.driver.ask(partial(worker.rendezvous.wait, [source]))
+            self.driver.ask(partial(worker.rendezvous.wait_on_device, [source]))
         elif group := self.driver.group:
             self.driver.ask(partial(group.wait, source))
 

@@ -33,6 +33,11 @@ class LoopStepGroup:
     def is_counted(self) -> bool:
         return not self._state.iterators.is_padding(self._fetcher.find_reading() or self._fetcher.find_training())
 
+    @property
+    def sums_on_device(self) -> bool:
+        driver = self._collectives.driver
+        return driver.allreduce is not None and driver.device_group is not None
+
     def add_up(self, layer: int, vector: Tensor) -> Tensor:
         return self._add_up(layer, vector)
 
@@ -53,12 +58,16 @@ class LoopStepGroup:
             rows = driver.ask(partial(worker.rendezvous.call, Call.NORM, record=[place, len(vector)]))
             if rows is not None:
                 _check_places(rows[:, RECORD : RECORD + 2])
+                if not vector.is_cpu:
+                    vector = vector.clone()
+                    driver.ask(partial(worker.rendezvous.attempt, partial(worker.mean.add_up, vector)))
+                    return vector
                 total: Tensor | None = driver.ask(partial(worker.rendezvous.add_up, vector))
                 return vector if total is None else total
         elif (total := collectives.all_reduce(call, vector, len(collectives.exchange(call)))) is not None:
             return total
         # A worker is lost or has left its loop: those that remain, if they go on with this batch, gather their vectors.
-        return torch.stack([answer.value for answer in collectives.exchange(call, vector)]).sum(0)
+        return torch.stack([answer.value for answer in collectives.exchange(call, vector.cpu())]).sum(0).to(vector)
 
 
 def _describe(place: int, length: int) -> str:

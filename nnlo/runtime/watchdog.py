@@ -35,6 +35,8 @@ T = TypeVar("T")
 CHECKS = 8
 #: The time limit of the alarm, as a multiple of the watchdog's own.
 ALARM_FACTOR = 1.25
+#: The time limit of a batch whose GPU waits for other workers, as such a multiple: the worker at fault ends first.
+WAITING_FACTOR = 1.5
 #: The least time limit of work other than a training batch: it may import libraries, or run at a low priority.
 MIN_SECONDS = 10.0
 #: Activities for `watched`. The first may take any time for as long as it reads data or validates batches.
@@ -73,6 +75,7 @@ class Watchdog:
         work: What `watched` is timing.
         ends_job: Whether the job cannot go on without this rank.
         on_check: Called at each check with the activity and the seconds of all work under way, except training batches.
+        is_device_waiting: Tells whether this rank's GPU waits for other workers, and so holds its batch up.
     """
 
     #: The one that is started in this process.
@@ -92,6 +95,7 @@ class Watchdog:
         self.name = name
         self.ends_job = True
         self.on_check: Callable[[str, float], None] | None = None
+        self.is_device_waiting: Callable[[], bool] = lambda: False
         self._since: float | None = None
         self._trains = False
         self._outer: Watchdog | None = None  # that of a training whose callback has started this one
@@ -154,7 +158,10 @@ class Watchdog:
     def _check(self, now: float) -> None:
         since = self._since
         if since is not None and now - since > self.seconds:
-            self.end_hang(f"it has read or computed one batch for {self.seconds:g} s")
+            if not self.is_device_waiting():
+                self.end_hang(f"it has read or computed one batch for {self.seconds:g} s")
+            elif now - since > WAITING_FACTOR * self.seconds:
+                self.end_hang(f"its GPU has waited for the other workers for {self.seconds:g} s")
             return
         for work in list(self.work):
             if work.activity == SET_UP:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from nnlo.runtime.accelerator import has_streams
 from nnlo.tensors.placement import read_on_host
 from nnlo.tensors.structure import map_tensors
 
@@ -94,7 +95,7 @@ class Parts(NamedTuple):
                 pieces[self.own] = tensor
                 joined.append(torch.cat(pieces))
                 continue
-            rows = torch.cat(pieces).to(tensor.device)  # one copy, however many workers there are
+            rows = torch.cat(pieces).to(tensor.device, non_blocking=has_streams(tensor.device))  # one copy for all
             start = sum(map(len, pieces[: self.own]))
             rows[start : start + len(tensor)] = tensor
             joined.append(rows)

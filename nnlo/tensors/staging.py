@@ -22,6 +22,8 @@ from nnlo.tensors.structure import map_movable, to_device
 PIECE_BYTES = 4 << 20
 #: On a device without streams, so many bytes may be on their way before an upload waits.
 _MOST_IN_FLIGHT = 256 << 20
+#: A smaller upload counts with this size, which limits their number.
+_LEAST_UPLOAD_BYTES = 16 << 10
 
 
 class _Download(NamedTuple):
@@ -50,9 +52,9 @@ class Staging:
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self._module: Any = torch.get_device_module(device)
-        self._has_streams = has_streams(device)
-        self._batch_stream: Any = self._module.Stream(device) if self._has_streams else None
-        self._download_stream: Any = self._module.Stream(device) if self._has_streams else None
+        self.has_streams = has_streams(device)
+        self._batch_stream: Any = self._module.Stream(device) if self.has_streams else None
+        self._download_stream: Any = self._module.Stream(device) if self.has_streams else None
         self._downloads: list[_Download] = []
         self._spare_pieces: defaultdict[int, list[Tensor]] = defaultdict(list)  # by their bytes
         self._sources: list[Tensor] = []  # without streams, those of the uploads that may not have ended
@@ -70,14 +72,14 @@ class Staging:
             _copy_on_host(target, host)
             return
         for piece, values in _pair_pieces(target, host):
-            self._start_upload(piece, values)
+            self._start_upload(piece, values.clone() if self.has_streams and values.is_pinned() else values)
 
     def _start_upload(self, target: Tensor, host: Tensor) -> None:
-        if self._has_streams:
-            target.copy_(host.to(target.dtype, copy=host.is_pinned()).pin_memory(), non_blocking=True)
+        if self.has_streams:
+            target.copy_(host.to(target.dtype).pin_memory(), non_blocking=True)
         elif self._source_bytes < _MOST_IN_FLIGHT:
             self._sources.append(host.to(target.dtype, copy=True))
-            self._source_bytes += target.nbytes
+            self._source_bytes += max(target.nbytes, _LEAST_UPLOAD_BYTES)
             target.copy_(self._sources[-1], non_blocking=True)
         else:
             target.copy_(host)
@@ -96,7 +98,7 @@ class Staging:
             _copy_on_host(host, source)
             return
         pieces = list(_pair_pieces(host, source))
-        if not (pieces and self._has_streams):
+        if not (pieces and self.has_streams):
             self._downloads += [_Download(*pair) for pair in pieces]
             return
         stream = self._download_stream
@@ -116,7 +118,7 @@ class Staging:
         if not (downloads := self._downloads):
             return
         self._downloads = []
-        if not self._has_streams:
+        if not self.has_streams:
             self._copy_in_order(downloads)
             return
         has_waited = False
@@ -145,8 +147,11 @@ class Staging:
             self.start_download(host, source)
         self.finish_downloads()
 
-    def start_batch(self, batch: Any) -> StagedBatch:
-        """Begin to copy the tensors of a batch, beside the kernels that are queued."""
+    def start_batch(self, batch: Any, remembers: bool = True) -> StagedBatch:
+        """Begin to copy the tensors of a batch, beside the kernels that are queued. Pinned ones must not change.
+
+        With `remembers`, `host_values` finds the original of each copy.
+        """
         tensors: list[Tensor] = []
 
         def start(part: Any) -> Any:
@@ -154,10 +159,10 @@ class Staging:
                 return part
             moved = torch.empty_like(part, dtype=supported_dtype(part.dtype, self.device), device=self.device)
             self._start_upload(moved, part if part.stride() == moved.stride() else part.contiguous())
-            tensors.append(remember_host_values(moved, part))
+            tensors.append(remember_host_values(moved, part) if remembers else moved)
             return moved
 
-        if not self._has_streams:
+        if not self.has_streams:
             return StagedBatch(map_movable(batch, start), tensors, None)
         with self._module.stream(self._batch_stream):
             return StagedBatch(map_movable(batch, start), tensors, self._batch_stream.record_event())
@@ -169,7 +174,7 @@ class Staging:
             stream.wait_event(staged.arrival)
             for tensor in staged.tensors:
                 tensor.record_stream(stream)  # else the side stream could reuse its memory too early
-        return to_device(staged.batch, self.device)
+        return to_device(staged.batch, self.device, non_blocking=self.has_streams)
 
 
 def _copy_on_host(target: Tensor, source: Tensor) -> None:

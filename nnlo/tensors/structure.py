@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import inspect
 from collections.abc import Callable, Mapping, MutableMapping
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -81,14 +83,25 @@ def list_non_tensors(batch: Any) -> list[Any]:
     return others
 
 
-def to_device(batch: Any, device: torch.device | str) -> Any:
-    """The batch on a device. Objects with `.to()` move themselves, whether they return the result or not."""
+def to_device(batch: Any, device: torch.device | str, non_blocking: bool = False) -> Any:
+    """The batch on a device. Objects with `.to()` move themselves, whether they return the result or not.
+
+    `non_blocking` goes to each `.to()` that has a parameter of this name.
+    """
 
     def move(part: Any) -> Any:
-        moved = part.to(device)
+        keywords = {"non_blocking": True} if non_blocking and _takes_non_blocking(type(part).to) else {}
+        moved = part.to(device, **keywords)
         return part if moved is None else moved
 
     return map_movable(batch, move)
+
+
+@cache
+def _takes_non_blocking(method: Callable[..., Any]) -> bool:
+    return method is Tensor.to or (
+        inspect.isfunction(method) and "non_blocking" in inspect.signature(method).parameters
+    )
 
 
 def map_movable(batch: Any, function: Callable[[Any], Any]) -> Any:

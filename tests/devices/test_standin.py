@@ -103,3 +103,21 @@ def test_a_side_stream_has_to_wait_for_kernels(device, streams):
     x.zero_()
     with pytest.raises(AssertionError, match="changed on the device"):
         side.synchronize()
+
+
+def test_queued_work_ends_when_the_host_waits_for_it(device, streams, count):
+    from tests.support.standin import work
+
+    begin, end = streams.Event(enable_timing=True), streams.Event(enable_timing=True)
+    begin.record()
+    first = work(0.01)
+    second = work()
+    end.record()
+    assert not first.query()
+    first.synchronize()
+    assert (first.query(), second.query()) == (True, False)
+    with pytest.raises(RuntimeError, match="must be completed"):
+        begin.elapsed_time(end)
+    torch.ones((), device=device).item()
+    assert begin.elapsed_time(end) >= 10
+    assert count["blocking"] == 2

@@ -65,6 +65,7 @@ class GradientMean(Exchange):
         self._weights: list[Any] = []  # of all workers, in the mean under way
         self._queue = BucketQueue(0, self._start_bucket, None)
         self._sums: list[Waitable] = []
+        self._present: set[nn.Parameter] = set()  # those with a gradient on any worker, if the workers tell each other
         self._is_tracking = False
         self._codec_scale: float | None = 1.0  # the loss scale of what is encoded, and so of the residuals
         self._extra_scale: Tensor | float | None = None
@@ -197,7 +198,16 @@ class GradientMean(Exchange):
                 divide_by_samples(bucket.vector, sum(self._weights))
                 self._unpack(bucket)
 
+    def _flag_gradients(self, dtype: torch.dtype) -> Tensor:
+        """On the host, 1 for each parameter to whose mean this worker adds a gradient, and room for one more flag."""
+        has_counted = self._weights[self._transport.rank] > 0
+        flags = [has_counted and parameter.grad is not None for parameter in self.parameters]
+        return torch.tensor([*flags, False], dtype=dtype, device="cpu")
+
     def _unpack(self, bucket: GradientVector) -> None:
+        if self._link or self._codec:
+            bucket.unpack({index for index, part in enumerate(bucket.parameters) if part not in self._present})
+            return
         has_counted = self._weights[self._transport.rank] > 0
         lacking = [index for index, part in enumerate(bucket.parameters) if part.grad is None or not has_counted]
         bucket.unpack(bucket.find_marked(lacking))
@@ -227,19 +237,23 @@ class GradientMean(Exchange):
     async def _sum_buckets(self) -> bool:
         """Returns False if a worker's backward pass may have added to a bucket that had left, so that all leave again.
 
-        Such a worker puts a NaN into the last bucket. To read that on a device, the host would have to wait for it.
+        Such a worker puts a NaN into the last bucket. To read that on a device, or the marks of missing gradients, the
+        host would have to wait for it. So the hosts add up flags instead.
         """
         while self._queue.started < len(self._buckets):
             if not self._has_room():
                 await self._rendezvous.wait([self._sums[-_MOST_OPEN_SUMS]])
             self._queue.start_next()
-        outdated = torch.tensor([float(self._queue.finish())], device="cpu")
-        if self._tracker and self._link:
-            self._sums.append(self._transport.all_reduce(outdated))
+        is_outdated = self._queue.finish()
+        if not self._link:
+            await self._finish_sums()
+            return not (self._tracker and self._buckets[-1].vector[:1].isnan().any())
+        flags = self._flag_gradients(torch.float32)
+        flags[-1] = is_outdated
+        self._sums.append(self._transport.all_reduce(flags))
         await self._finish_sums()
-        if self._tracker and not self._link:
-            return not self._buckets[-1].vector[:1].isnan().any()
-        return not outdated
+        self._present = set(compress(self.parameters, flags.tolist()))
+        return not flags[-1]
 
     def _start_sum(self, vector: Tensor) -> None:
         if self._link:
@@ -251,8 +265,8 @@ class GradientMean(Exchange):
         sums = self._sums
         self._sums = []
         if self._link:
-            sums += self._link.start()  # this waits for the worker's own device, which the watchdog has to time
-        await self._rendezvous.wait(sums)
+            sums += self._link.start()  # through the host, this waits for the device's own work
+        await self._rendezvous.wait_on_device(sums)
         if self._link:
             self._link.finish()
 
@@ -267,10 +281,8 @@ class GradientMean(Exchange):
         vector = self._vector
         if not isinstance(codec, BucketedCast):
             self._pack_for_codec(0)
-        parameters = [parameter for bucket in self._buckets for parameter in bucket.parameters]
-        own = torch.zeros(1 + len(parameters), dtype=torch.uint8, device="cpu")
+        own = self._flag_gradients(torch.uint8)
         if weight := self._weights[transport.rank]:
-            own[:-1] = torch.tensor([parameter.grad is not None for parameter in parameters], device="cpu")
             own[-1] = not codec.submit(vector, vector[:0], weight)
         else:
             codec.submit_empty(vector)
@@ -286,9 +298,9 @@ class GradientMean(Exchange):
                 vector.copy_(await codec.reduce(vector, self._weights, 0))
             if self._extra_scale is not None:
                 vector.mul_(self._extra_scale)
-        present = set(compress(parameters, are_present))
+        self._present = set(compress(self.parameters, are_present))
         for bucket in self._buckets:
-            bucket.unpack({index for index, parameter in enumerate(bucket.parameters) if parameter not in present})
+            self._unpack(bucket)
 
     # At the end of a round.
 

@@ -31,15 +31,15 @@ class DeadlockWatch:
     async def wait(self, sources: Iterable[Waitable]) -> None:
         """Wait until all sources are ready."""
         limit = self._watchdog.seconds
-        pending = await self._wait_at_most(limit, sources)
+        pending = await self.wait_at_most(limit, sources)
         if pending and self._transport.rank == 0:
             await self._listen(pending)
             return
         while pending:
             self._channels[0].send_header(Header(Kind.IDLE))
-            pending = await self._wait_at_most(limit * _NOTICE_INTERVAL, pending)
+            pending = await self.wait_at_most(limit * _NOTICE_INTERVAL, pending)
 
-    async def _wait_at_most(self, seconds: float, sources: Iterable[Waitable]) -> list[Waitable]:
+    async def wait_at_most(self, seconds: float, sources: Iterable[Waitable]) -> list[Waitable]:
         """The sources that are not ready after so many seconds; 0 for no limit."""
         deadline = self._transport.clock() + seconds if seconds else None
         while sources := [source for source in sources if not source.ready]:
@@ -51,7 +51,7 @@ class DeadlockWatch:
         """The notices of the first round may be left over from earlier waits, so it takes two rounds in a row."""
         limit = self._watchdog.seconds
         rounds = 0
-        while pending := await self._wait_at_most(limit * _LISTENING_TIME, pending):
+        while pending := await self.wait_at_most(limit * _LISTENING_TIME, pending):
             are_waiting = [self._take_notices(channel) for channel in self._channels]
             rounds = rounds + 1 if all(are_waiting) else 0
             if rounds == 2:

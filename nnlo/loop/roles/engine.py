@@ -14,12 +14,14 @@ from nnlo.comm.base import Transport
 from nnlo.data.scheduler import BatchSpan
 from nnlo.loop.handover import CheckpointStatus, Handover, MicroStep, Stage
 from nnlo.loop.optimizers import OptimizerLink
+from nnlo.loop.roles.device_waits import DeviceWaits
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
+from nnlo.runtime.accelerator import has_streams
 from nnlo.runtime.work_clock import WorkClock
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.flat import Arena, count_elements
@@ -41,6 +43,8 @@ class LoopEngine(GradientEngine):
 
     Attributes:
         update: The micro-steps that wait for further ones to complete their update.
+        device_waits: The waits in the device's queue; None if the device has no streams.
+        measures_speed: Whether the workers' shares follow their times.
     """
 
     activity = Activity.RESTED
@@ -63,7 +67,12 @@ class LoopEngine(GradientEngine):
         self.prefetcher = _MicroStepNumbers(transport, self.prefetcher.loader)
         slots = {find_parameter(context.module, slot.name): slot for slot in context.layout.parameters}
         self._gradients = GradientVector(slots, self._gradient)
-        self._work_clock = WorkClock(transport.clock, context.shares_cores and job.config.ranks.has_automatic_shares)
+        self._offsets = [slots[parameter].offset for parameter in self._gradients.parameters]
+        self.measures_speed = job.config.ranks.has_automatic_shares
+        self._work_clock = WorkClock(transport.clock, context.shares_cores and self.measures_speed)
+        self.device_waits = DeviceWaits(self._device) if has_streams(self._device) else None
+        if self.device_waits:
+            self._watchdog.is_device_waiting = self.device_waits.is_waiting
         self._has_codec = job.algorithm.codec is not None
         self._used_micro_steps = 0
         self._totals = self._metric_sums.numpy() if self._metric_sums.is_cpu else None
@@ -167,6 +176,12 @@ class LoopEngine(GradientEngine):
         """Fetch what the algorithm needs from the script's objects; returns False if there is nothing for it yet."""
         return True
 
+    def _pack_gradients(self, micro_step: MicroStep) -> None:
+        """Copy `.grad` to the flat gradient, and note what is missing: nobody then has to read that from a device."""
+        self.missing.note([self._offsets[index] for index in self._gradients.pack()])
+        if not micro_step.weight:
+            self.missing.void()
+
     def _add_to_sums(self, loss: Tensor, weight: float) -> None:
         if not weight:
             return
@@ -193,6 +208,10 @@ class LoopEngine(GradientEngine):
         self._team_wait_seconds += self._work_clock.now() - began
         if was_timed or self.activity is Activity.TRAINING:
             self._watchdog.begin()
+
+    def finish_kernels(self) -> None:
+        """Wait for all that the device has in its queue, by reading a number from it."""
+        self._metric_sums[0].item()
 
     @contextmanager
     def use_weights(self, arena: Arena) -> Iterator[None]:
@@ -264,8 +283,7 @@ class GuidedEngine(LoopEngine):
 
     def _collect(self, micro_step: MicroStep) -> bool:
         if micro_step.steps:
-            self._gradients.pack()
-            self.missing.void()
+            self._pack_gradients(micro_step)
         return bool(micro_step.steps)
 
     def _take_guided_step(self, vector: Tensor, gradient: Tensor) -> None:
@@ -313,13 +331,11 @@ class SendingEngine(LoopEngine):
         row = self._follow_settings()
         start = len(self._metric_sums) - len(row)
         if self._totals is None:
-            self._metric_sums[start:].copy_(
-                torch.tensor(row, dtype=self._metric_sums.dtype, device="cpu"), non_blocking=True
-            )
+            settings = torch.tensor(row, dtype=self._metric_sums.dtype, device="cpu")
+            self._metric_sums[start:].copy_(settings, non_blocking=True)
         else:
             self._totals[start:] = row
-        self._gradients.pack()
-        self.missing.void()
+        self._pack_gradients(micro_step)
         return True
 
 

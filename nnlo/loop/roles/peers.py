@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,7 @@ from nnlo.loop.state import LoopState
 from nnlo.manager.sharing import broadcast_tensors
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.peers.collective import CollectiveWorker
+from nnlo.roles.peers.device_link import HostFlag
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.node_mail import Load
 from nnlo.roles.peers.recovery import NewGroup
@@ -242,22 +244,51 @@ class AllreduceWorker(LoopCollectiveWorker):
         self._mean_buffers = buffers.copy_(torch.where(total[-1] > 0, total[:-1] / total[-1], buffers)).clone()
 
     def _submit_update(self, result: ComputeResult) -> bool:
-        """Return whether the loss was finite. The script has stepped already, so that only counts bad updates."""
+        """The script has stepped already. `_read_record` finds out whether its loss was finite."""
         self.model.gather_int_buffers()
-        return result.samples > 0 and math.isfinite(self.model.metric_sums[0].item())
+        return result.samples > 0
+
+    def _submit_from_device(self, result: ComputeResult) -> bool:
+        return self._submit_update(result)
+
+    def _start_record(self, stats: RoundStats) -> Callable[[], list[float]]:
+        """Begin to download what this worker's record of the round needs; returns the function that reads it."""
+        model = self.model
+        stats.sums[-1] = float(self._handover.has_stepped)
+        self._handover.has_stepped = False
+        sums = None
+        if self._is_on_device:
+            sums = torch.empty_like(model.host_sums[:-1])
+            model.staging.start_download(sums, model.metric_sums[:-1].clone())
+        are_averaged = None
+        if self._mean_buffers is not None:
+            are_averaged = HostFlag(model.staging, (self._mean_buffers == model.arena.buffers).all())
+        return partial(self._read_record, stats, sums, are_averaged)
+
+    def _read_record(self, stats: RoundStats, sums: Tensor | None, are_averaged: HostFlag | None) -> list[float]:
+        """On a device, this is the one wait of a step."""
+        if sums is not None:
+            _, seconds = self._engine.wait_for_device(self.model.staging.finish_downloads)
+            waited = self._engine.device_waits.take_seconds() if self._engine.device_waits else 0.0
+            stats.busy = max(0.0, stats.busy + seconds - waited)
+            stats.sums[:-1] = sums.tolist()
+        if not math.isfinite(stats.sums[0]):
+            stats = replace(stats, samples=0, non_finite=stats.samples)
+        return [*stats.to_row(), self.schedule.read_ahead, bool(are_averaged)]
 
     async def _exchange(self, own_stats: RoundStats) -> None:
-        own_stats.sums[-1] = float(self._handover.has_stepped)
-        self._handover.has_stepped = False
         own_stats.report_reason = max(own_stats.report_reason, self._owed_report)
         self._owed_report = NO_FULL_REPORT
         rendezvous = self.rendezvous
-        are_averaged = self._mean_buffers is not None and torch.equal(self._mean_buffers, self.model.arena.buffers)
-        record = [*own_stats.to_row(), self.schedule.read_ahead, are_averaged]
+        read_record = self._start_record(own_stats)
         if self._may_postpone:
-            rendezvous.postponed = PostponedEnd(record, self._commit_postponed)
+            at_hand = None if self._is_on_device else read_record()
+            rendezvous.postponed = PostponedEnd(read_record, self._commit_postponed, at_hand)
             self._owed_report = own_stats.report_reason
+            self.schedule.advance()
             return
+        rendezvous.read_postponed()
+        record = read_record()
         call = Call.END if own_stats.batches else Call.IDLE
         rows = await rendezvous.meet(call, record=record)
         while rows[:, CALL].min() < Call.END:
@@ -276,18 +307,27 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     @property
     def _may_postpone(self) -> bool:
-        """Whether the script may go on before this round is committed. All workers come to the same answer.
-
-        It may not if the round can change how the next batches are cut: by automatic shares, or by a lost worker.
-        """
-        if self._workers.size == 1 or self._workers.is_fault_tolerant or self._job.config.ranks.has_automatic_shares:
+        """Whether the script may go on before this round is committed. All workers come to the same answer."""
+        if self._workers.is_fault_tolerant and self._workers.size > 1:  # a loss changes how the next batch is cut
             return False
-        if self._state.objects.distributed.roots:  # the commit, which grows with the workers, would hold up a forward
+        if not self._gains_by_postponing:
             return False
         if self.rendezvous.is_aborted or self.rendezvous.postponed or (self.has_buffers and self._mean_buffers is None):
             return False
         needs_rank_zero = self._control.is_stepwise or self._job.is_last_step(self.progress.version + 1)
         return self.has_backward and self._was_routine and not needs_rank_zero
+
+    @property
+    def _gains_by_postponing(self) -> bool:
+        """A device that is still computing gains the time of a fetch. Otherwise, workers only save a collective.
+
+        That does not make up for automatic shares that change later, nor for a commit that holds up DDP's or FSDP's
+        forward pass.
+        """
+        is_alone = self._workers.size == 1
+        if self._is_on_device and (is_alone or self.torch_group):
+            return True
+        return not (is_alone or self._engine.measures_speed or self._state.objects.distributed.roots)
 
     def _read_records(self, records: Rows) -> list[RoundStats]:
         """Take in the workers' records of a round; returns their statistics."""
@@ -301,7 +341,10 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     async def _commit_postponed(self, records: Rows) -> None:
         """Commit the round before this one, and report it. A full report has to wait for the end of this one."""
-        self._commit_round(self._read_records(records), self.model.update)
+        stats = self._read_records(records)
+        self._commit_round(stats, self.model.update)
+        if self.share_policy.observe(stats):  # this round's batch is cut already
+            self.schedule.change(self.share_policy.shares, delay=1 + int(records[:, _READ_AHEAD].max()))
         if self._reporter:
             await self._reporter.report(self.progress)
 

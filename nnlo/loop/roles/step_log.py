@@ -46,7 +46,7 @@ class StepLogWriter:
 
     def write(self, rate: float, logs: Means) -> None:
         """Move `logs`, what the loop has logged since the last call, to the current update."""
-        self._sums[_RATE] = rate
+        self._sums[_RATE : _RATE + 1] = rate  # a single element would be uploaded, with a wait for the GPU
         if not logs.keys() <= self._seen:
             self._add_names([name for name in logs if name not in self._seen])
         for name, (total, weight) in logs.items():

@@ -2,14 +2,16 @@
 
 Every call begins with one allgather of the same form, in which each worker says what it is about to do. So none waits
 for what never comes. If a worker is lost or leaves its loop, the others' micro-step is aborted.
-The end of a micro-step is such a call too, but it may be postponed: it then travels with the next call.
+The end of a micro-step is such a call too, but it may be postponed: it then travels with the next call of the next
+micro-step. By then, the script has fetched its batch, so a GPU is not idle while the host waits for the last loss.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
 from enum import IntEnum
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -17,6 +19,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Waitable
+from nnlo.comm.torch_group import TorchRequest
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.roles.deadlock import DeadlockWatch
@@ -30,6 +33,10 @@ Rows = NDArray[np.float64]
 
 #: The columns of a row: the worker's weight, its call, the loader whose batch it has, and what else the call needs.
 WEIGHT, CALL, LOADER, RECORD = range(4)
+#: The last column of a row: whether the worker has postponed an end, and whether the row has the record of that end.
+_NOT_POSTPONED, _HELD_BACK, _ENCLOSED = range(3)
+#: If collectives take longer than this on a device without streams, the host finds out whether that device hangs.
+_PATIENCE_SECONDS = 0.5
 
 
 class Call(IntEnum):
@@ -63,11 +70,19 @@ _DESCRIPTIONS = {
 }
 
 
-class PostponedEnd(NamedTuple):
-    """This worker's record of a micro-step that has ended; `commit` gets the records of all workers."""
+@dataclass(slots=True)
+class PostponedEnd:
+    """A micro-step that has ended.
 
-    record: list[float]
+    Attributes:
+        read: Returns this worker's record, for which it may have to wait for the device.
+        commit: Gets the records of all workers.
+        record: The result of `read`, once that has been called.
+    """
+
+    read: Callable[[], list[float]]
     commit: Callable[[Rows], Awaitable[None]]
+    record: list[float] | None = None
 
 
 class StepRendezvous:
@@ -100,6 +115,7 @@ class StepRendezvous:
     ) -> None:
         self._distributed = distributed
         self.transport = transport
+        self._engine = engine
         self.waiting = engine.waiting
         self._deadlock_watch = DeadlockWatch(transport, watchdog)
         self._padding = [0.0] * record_size
@@ -108,7 +124,7 @@ class StepRendezvous:
         columns = self._table.numpy()
         self._rows: Rows = columns[:, : RECORD + record_size]
         self._postponed_records = columns[:, RECORD + record_size : -1]
-        self._have_postponed = columns[:, -1]
+        self._postponed_states = columns[:, -1]
         self.postponed: PostponedEnd | None = None
         self.loader = 0
         self.short_gradient: GradientVector | None = None
@@ -124,6 +140,27 @@ class StepRendezvous:
         """Wait for other workers, which is timed only if they all wait."""
         with self.waiting():
             await self._deadlock_watch.wait(sources)
+
+    async def wait_on_device(self, sources: Sequence[Waitable]) -> None:
+        """As `wait`, for results that only kernels use. A device with streams waits for torch's collectives itself."""
+        requests = [source for source in sources if isinstance(source, TorchRequest)]
+        if requests and self._engine.device_waits:
+            await self.wait([source for source in sources if not isinstance(source, TorchRequest)])
+            self._engine.device_waits.add(requests)
+            return
+        if requests and (self._engine.measures_speed or await self._are_late(requests)):
+            self._engine.finish_kernels()  # which are this worker's own work
+        await self.wait(sources)
+
+    async def _are_late(self, sources: Sequence[Waitable]) -> bool:
+        with self.waiting():
+            return bool(await self._deadlock_watch.wait_at_most(_PATIENCE_SECONDS, sources))
+
+    def read_postponed(self) -> None:
+        """Read the record of a postponed end. The wait for it counts for that micro-step, and not for this one."""
+        if self.postponed and self.postponed.record is None:
+            with self.waiting():
+                self.postponed.record = self.postponed.read()
 
     async def run_deferred(self) -> None:
         if deferred := self.deferred:
@@ -158,11 +195,15 @@ class StepRendezvous:
 
     async def _gather(self, row: list[float]) -> Rows:
         transport = self.transport
+        if row[CALL] != Call.NEXT_STEP:  # which comes before the fetch
+            self.read_postponed()
+        if self.postponed and self.postponed.record:
+            row = [*row, *self.postponed.record, _ENCLOSED]
+        else:
+            row = [*row, *self._padding, _HELD_BACK if self.postponed else _NOT_POSTPONED]
         if transport.size == 1:
-            self._rows[0] = row
-            return self._rows
-        row = [*row, *self.postponed.record, True] if self.postponed else [*row, *self._padding, False]
-        if self.short_gradient and transport.averaging:
+            self._table.numpy()[0] = row
+        elif self.short_gradient and transport.averaging:
             if row[CALL] == Call.AVERAGE:
                 self.short_gradient.pack()
             vector = self.short_gradient.vector
@@ -175,11 +216,12 @@ class StepRendezvous:
 
     async def _commit_postponed(self) -> None:
         """While some workers are still in the last micro-step, the call of the others counts as its end."""
-        if (postponed := self.postponed) and self._have_postponed.all():
+        least = self._postponed_states.min()
+        if (postponed := self.postponed) and least == _ENCLOSED:
             self.postponed = None
             await postponed.commit(self._postponed_records)
-        elif self._have_postponed.any():
-            self._rows[self._have_postponed > 0, :RECORD] = (0, Call.END, 0)
+        elif least == _NOT_POSTPONED and self._postponed_states.any():
+            self._rows[self._postponed_states != _NOT_POSTPONED, :RECORD] = (0, Call.END, 0)
 
     async def attempt(self, work: Callable[[], Awaitable[T]]) -> T | None:
         """The result of `work`, which involves the other workers; None if the micro-step is aborted, or becomes so."""

@@ -18,6 +18,7 @@ from nnlo.loop.objects import list_parameters
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.averaging import GradientMean
 from nnlo.loop.roles.setup import AllreduceRoles
+from nnlo.loop.roles.step_rendezvous import Call
 from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.base import Stepping, Within
 from nnlo.manager.sharing import broadcast_optimizer
@@ -90,8 +91,10 @@ class AveragedStepping(Stepping):
         distributed.holds_gradients = any(part.requires_grad and is_sharded(part) for part in distributed.parameters)
         if micro_step.loss is None:
             self._collectives.warnings.check_losses([stats.sums[0] for stats in worker.progress.stats])
+        worker.has_backward = True
+        if worker.rendezvous.postponed and not worker.mean.is_needed:  # a single worker makes no other call
+            self._driver.ask(partial(worker.rendezvous.call, Call.AVERAGE))
         if worker.mean.is_needed:
-            worker.has_backward = True
             worker.rendezvous.loader = name_loader(next(iter(self.state.iterators.of_last_loss), None))
             self._follow_script(worker.mean)
             self._average_backward(worker.mean, loss, batches, keywords, held_gradients)
@@ -99,7 +102,7 @@ class AveragedStepping(Stepping):
                 micro_step.total_weight = worker.mean.total_weight
         elif batches.weight:
             self._call(Within.BACKWARD, loss.backward, **keywords)
-        if self._syncs and worker.has_buffers and not worker.rendezvous.is_aborted:
+        if worker.has_buffers and not worker.rendezvous.is_aborted:
             samples = micro_step.samples * (loss.isfinite().all() if batches.weight else 1)
             worker.rendezvous.deferred = partial(worker.average_buffers, samples)
         is_reduced = self._syncs or not (worker.mean.is_needed or distributed.roots)

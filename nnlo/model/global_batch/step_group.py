@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
+from nnlo.runtime.accelerator import has_streams
 from nnlo.tensors.named import as_real
 from nnlo.tensors.rows import list_rows, replace_rows
 from nnlo.tensors.structure import list_non_tensors
@@ -34,6 +35,10 @@ class StepGroup(Protocol):
     @property
     def is_counted(self) -> bool:
         """False if this worker has a padding batch, whose samples must not enter any statistics."""
+
+    @property
+    def sums_on_device(self) -> bool:
+        """Whether a vector may also be on the worker's GPU, in any type. The host then does not wait for the sum."""
 
     def add_up(self, layer: int, vector: Tensor) -> Tensor:
         """In a forward pass, the sum of the workers' vectors."""
@@ -152,7 +157,8 @@ class _Sums(torch.autograd.Function):
         sums = []
         for part, host, tensor in zip(parts, hosts, tensors, strict=True):
             values = part.to(host.dtype, copy=True).view(host.shape)
-            sums.append((torch.view_as_complex(values) if tensor.is_complex() else values).to(tensor.device))
+            values = torch.view_as_complex(values) if tensor.is_complex() else values
+            sums.append(values.to(tensor.device, non_blocking=has_streams(tensor.device)))
         return tuple(sums)
 
     @staticmethod

@@ -1,7 +1,8 @@
 """The maths of BatchNorm over the global batch: statistics that the workers pool, and their gradients.
 
 The workers add up a few numbers for each channel on the host, in float64. Each sum makes the host wait for a GPU once.
-The arithmetic there is NumPy's, whose calls take a fraction of the time of torch's for so few numbers.
+The arithmetic there is NumPy's, whose calls take a fraction of the time of torch's for so few numbers. Where the
+workers can add on their GPUs, the backward pass does, and so waits no more than that of torch's SyncBatchNorm.
 """
 
 from __future__ import annotations
@@ -45,6 +46,15 @@ class LayerSums:
     def add_up_gradients(self, values: _Array) -> _Array:
         """As `add_up`, for values that are linear in each worker's gradient."""
         return self._add_up_by(self._group.add_up_gradients, values)
+
+    def divide_gradient_sums(self, values: Tensor, divisor: float) -> Tensor:
+        """`add_up_gradients` by `divisor`, where `values` lie. A padding batch is in no statistics, and gets zeros."""
+        if self._group.sums_on_device and not values.is_cpu:
+            own = values if self.is_counted else torch.zeros_like(values)
+            result = self._group.add_up_gradients(self._number, own.flatten()).view_as(values) / divisor
+        else:
+            result = _upload(self.add_up_gradients(_download(values)) / divisor, values)
+        return result if self.is_counted else result.zero_()
 
     def _add_up_by(self, add_up: Callable[[int, Tensor], Tensor], values: _Array) -> _Array:
         vector = values.ravel() if self.is_counted else np.zeros(values.size)
@@ -170,11 +180,9 @@ class _Normalize(torch.autograd.Function):
             of_weight, of_bias = torch.zeros_like(weight), torch.zeros_like(weight)
         if not context.needs_input_grad[0]:
             return None, of_weight, of_bias, None, None, None
-        totals = sums.add_up_gradients(_download(torch.stack([of_weight, of_bias])))
-        if not sums.is_counted:  # its samples have not entered the statistics
-            totals[:] = 0
+        means = sums.divide_gradient_sums(torch.stack([of_weight, of_bias]), -max(1, context.count))
         scale = weight * inverse_std
-        slope, offset = _upload(totals / -max(1, context.count), scale).mul_(scale).unbind()
+        slope, offset = means.mul_(scale).unbind()
         of_x = _apply_statistics(x, slope, offset, mean, variance, sums.eps)
         return of_x.addcmul_(gradient, _along_channels(scale, x)), of_weight, of_bias, None, None, None
 

@@ -47,6 +47,7 @@ class PausingEngine(GradientEngine):
     """
 
     is_in_step = True
+    sums_on_device = False
     step_samples = 0
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, *arguments: Any) -> None:

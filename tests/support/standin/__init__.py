@@ -2,7 +2,7 @@
 
 As on a GPU, `.numpy()` fails, kernels refuse a mix of devices, backward runs on another thread, and the device has a
 random generator, pinned memory, streams and events of its own. `COUNT` has the bytes that cross and the calls that
-block. A copy with `non_blocking=True` finishes only when it is waited for: see `streams`.
+block. What is queued ends only when it is waited for, and `work` queues a kernel that takes time: see `streams`.
 Its backend of torch.distributed, in `distributed`, stands for NCCL.
 
 Importing this package registers the device with torch for the rest of the process, as the accelerator.
@@ -12,9 +12,9 @@ Not modelled: several devices, sparse tensors, the device's memory limit, and au
 
 from tests.support.standin.distributed import register_backend
 from tests.support.standin.kernels import DEVICE, register
-from tests.support.standin.streams import COUNT, MissingWait
+from tests.support.standin.streams import COUNT, MissingWait, work
 
-__all__ = ["COUNT", "DEVICE", "MissingWait"]
+__all__ = ["COUNT", "DEVICE", "MissingWait", "work"]
 
 register()
 register_backend()

@@ -1,30 +1,42 @@
 """The stand-in's backend of torch.distributed: gloo on the device's memory, so nothing crosses to the host.
 
 As with NCCL, tensors of the host are refused, and a result may be used only after `wait`: until then it is NaN or 255.
+A collective ends after the work that all ranks have queued before it, and `wait` holds up the stream, not the host.
 torch cannot combine a group in Python with gloo, so for "cpu:gloo,standin:standin_ccl" this group takes both.
 """
+
+import time
 
 import torch
 import torch.distributed as dist
 
+from tests.support.standin import streams
 from tests.support.standin.kernels import NAME, on_host
 
 BACKEND = "standin_ccl"
 
 
 class _Work(dist.Work):
-    def __init__(self, work, targets, results):
+    def __init__(self, gloo, work, targets, results):
         super().__init__()
-        self._work = work
+        self._end = streams.current_stream().record_event()
+        self._ends_at = torch.tensor([self._end.ends_at], dtype=torch.float64, device="cpu")
+        self._works = [work, gloo.allreduce([self._ends_at], dist.ReduceOp.MAX)]
         self._pairs = list(zip(targets, results, strict=True))
         for target in targets:
             target.fill_(torch.nan if target.is_floating_point() else 255)
 
     def is_completed(self):
-        return self._work.is_completed()
+        if not all(work.is_completed() for work in self._works) or time.monotonic() < self._ends_at.item():
+            return False
+        self._end.synchronize("polled")
+        return True
 
     def wait(self, timeout=None):
-        self._work.wait()
+        for work in self._works:
+            work.wait()
+        self._end.ends_at = self._ends_at.item()
+        self._end.wait()
         for target, result in self._pairs:
             target.copy_(result)
         return True
@@ -53,12 +65,14 @@ class _Group(dist.ProcessGroup):
     def allreduce(self, tensors, options):
         targets = _memory_of(tensors)
         sums = [target.clone() for target in targets]
-        return _Work(self._gloo.allreduce(sums, options), targets, sums)
+        return _Work(self._gloo, self._gloo.allreduce(sums, options), targets, sums)
 
     def allgather(self, tables, tensors, options=None):
         targets = _memory_of(tables[0])
         rows = [torch.empty_like(target) for target in targets]
-        return _Work(self._gloo.allgather([rows], [own.clone() for own in _memory_of(tensors)]), targets, rows)
+        return _Work(
+            self._gloo, self._gloo.allgather([rows], [own.clone() for own in _memory_of(tensors)]), targets, rows
+        )
 
     def all_gather_single(self, table, tensor, options=None):
         return self.allgather([list(table.view(self.size(), -1))], [tensor.view(-1)])
@@ -74,18 +88,18 @@ class _Group(dist.ProcessGroup):
     def reduce_scatter_single(self, part, whole, options):
         target, source = _memory_of([part, whole])
         sums = source / self.size() if options.reduceOp == dist.ReduceOp.AVG else source.clone()
-        return _Work(self._gloo.allreduce([sums]), [target], [sums.chunk(self.size())[self.rank()]])
+        return _Work(self._gloo, self._gloo.allreduce([sums]), [target], [sums.chunk(self.size())[self.rank()]])
 
     def broadcast(self, tensors, options):
         targets = _memory_of(tensors)
         copies = [target.clone() for target in targets]
-        return _Work(self._gloo.broadcast(copies, options), targets, copies)
+        return _Work(self._gloo, self._gloo.broadcast(copies, options), targets, copies)
 
     def alltoall_base(self, incoming, outgoing, incoming_sizes, outgoing_sizes, options):
         target, source = _memory_of([incoming, outgoing])
         rows = torch.empty_like(target)
         work = self._gloo.alltoall_base(rows, source.clone(), incoming_sizes, outgoing_sizes, options)
-        return _Work(work, [target], [rows])
+        return _Work(self._gloo, work, [target], [rows])
 
     all_to_all_single = alltoall_base  # its name in newer versions of torch
 

@@ -1,17 +1,21 @@
 """The stand-in's streams and events, with the names of torch.cuda's.
 
-Kernels run at once, but a copy from or to pinned memory is as late as it may be. Until it is waited for, its target
+A stream is a queue, and all in it ends as late as it may: not before the host waits for it. So `Event.query` tells a
+test whether the device still has work at some point of a script, or idles. Only the kernels of `work` take time.
+
+A kernel's values are there at once, unlike those of a copy from or to pinned memory. Until it is waited for, its target
 holds bytes of 0xFF, which are NaN or -1. `MissingWait` is raised if its source has changed by then, and if a side
 stream uses memory that a kernel has used, without having waited for that kernel.
 """
 
 import threading
+import time
 from collections import Counter
 from contextlib import contextmanager
 
 import torch
 
-#: "to device" and "to host" in bytes, and "blocking" in calls.
+#: "to device" and "to host" in bytes, and the waits of the host: "blocking" calls, and "polled" collectives.
 COUNT = Counter()
 _LOCK = threading.RLock()
 _THREAD = threading.local()
@@ -51,11 +55,12 @@ class Transfer:
 
 
 class Stream:
-    """`kernels` is the number of kernels of the default stream that come before this stream's next work."""
+    """This stream's next work follows so many `kernels` of the default stream, and the time `ends_at`."""
 
     def __init__(self, device=None, priority=0):
         self.transfers = []
         self.kernels = 0
+        self.ends_at = 0.0
 
     def add(self, *transfers):
         with _LOCK:
@@ -70,6 +75,7 @@ class Stream:
 
     def wait_event(self, event):
         self.kernels = max(self.kernels, event.kernels)
+        self.ends_at = max(self.ends_at, event.ends_at)
         self.add(*event.transfers)
 
     def wait_stream(self, stream):
@@ -80,34 +86,34 @@ class Stream:
 
 
 class Event:
-    def __init__(self, **_):
+    def __init__(self, enable_timing=False, **_):
         self.transfers = []
         self.kernels = 0
-        self._was_queried = False
+        self.ends_at = 0.0
+        self._is_timed = enable_timing
 
     def record(self, stream=None):
         stream = stream or current_stream()
         self.transfers = list(stream.transfers)
         self.kernels = stream.kernels
-        self._was_queried = False
+        self.ends_at = max(stream.ends_at, time.monotonic())
 
     def wait(self, stream=None):
         (stream or current_stream()).wait_event(self)
 
-    def synchronize(self):
-        """Counts as blocking unless the host has already waited for all that came before the event."""
-        COUNT["blocking"] += not self._is_done()
+    def synchronize(self, kind="blocking"):
+        """Counts as a wait unless the host has already waited for all that came before the event."""
+        COUNT[kind] += not self.query()
         self._finish()
 
     def query(self):
-        """Who asks a second time has waited without blocking."""
-        if self._was_queried:
-            self._finish()
-        self._was_queried = True
-        return self._is_done()
+        is_awaited = self.kernels <= _FINISHED.kernels and not any(transfer.open_sides for transfer in self.transfers)
+        return is_awaited and self.ends_at <= time.monotonic()
 
-    def _is_done(self):
-        return self.kernels <= _FINISHED.kernels and not any(transfer.open_sides for transfer in self.transfers)
+    def elapsed_time(self, end):
+        if not all(event._is_timed and event.query() for event in (self, end)):
+            raise RuntimeError("both events must be completed, and created with enable_timing=True")
+        return 1000 * (end.ends_at - self.ends_at)
 
     def _finish(self):
         with _LOCK:
@@ -115,6 +121,8 @@ class Event:
             for transfer in self.transfers:
                 transfer.settle("device")
                 transfer.settle("host")
+        if (seconds := self.ends_at - time.monotonic()) > 0:
+            time.sleep(seconds)
 
 
 DEFAULT = Stream()
@@ -151,6 +159,14 @@ def block():
     """A call that returns only when the current stream is empty."""
     COUNT["blocking"] += 1
     current_stream().record_event()._finish()
+
+
+def work(seconds=0.0):
+    """Queue a kernel that takes so long; returns the event of its end."""
+    note_use([])
+    current = current_stream()
+    current.ends_at = max(current.ends_at, time.monotonic()) + seconds
+    return current.record_event()
 
 
 def note_allocation(address):

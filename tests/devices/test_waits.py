@@ -1,0 +1,82 @@
+"""When the host waits for its device, and for whose work the device's time counts."""
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from nnlo.tensors.staging import Staging
+from tests.mpi.launch import launch
+from tests.support import loops
+
+pytestmark = pytest.mark.standin
+
+
+def test_a_loop_in_one_process_waits_once_a_step_and_after_the_fetch():
+    from tests.support.device_waits import OVERLAPPING, Step, measure_loop
+
+    found = {name: measure_loop(None, options, **habits) for name, (options, habits) in OVERLAPPING.items()}
+    assert found == dict.fromkeys(found, Step(1, idles=False))
+
+
+def test_a_loop_without_streams_does_so_too(device, monkeypatch):
+    from tests.support.device_waits import measure_loop
+
+    monkeypatch.delattr(torch.get_device_module(device), "stream")
+    assert measure_loop(None, {}) == (1, False)
+
+
+@pytest.mark.parametrize("mode", ["local", "downpour", "easgd"])
+def test_other_modes_wait_once_in_each_exchange(mode, device):
+    from tests.support.device_waits import train, with_unused_parameter
+
+    with loops.running(mode=mode, sync_every=1, device=str(device)) as run:
+        probe, weights = train(run, with_unused_parameter)
+    assert probe.waits == 1
+    with loops.running(mode=mode, sync_every=1, device="cpu") as run:
+        loops.assert_close(weights, train(run, with_unused_parameter)[1])
+
+
+def test_fit_in_one_process_waits_once_a_step():
+    from tests.support.device_waits import measure_fit
+
+    assert measure_fit(None) == 1
+
+
+def test_a_loss_that_is_read_late_is_still_found_not_to_be_finite(device):
+    def record(place):
+        def loss(model, batch):
+            return loops.classify(model, batch) + torch.where(batch[2][0] == 15, torch.inf, 0.0)
+
+        with loops.running(device=place, log_every=1) as run:
+            loops.train(run, loops.network(), loops.batches(5), loss=loss)
+        history = run.finish()
+        return [epoch["refused"] for epoch in history["epochs"]], [step["loss"] for step in history["steps"]]
+
+    expected = record("cpu")
+    assert all(expected[0])
+    torch.testing.assert_close(record(str(device)), expected)
+
+
+def test_an_object_that_moves_itself_is_asked_not_to_block(device, count):
+    class Encoding:
+        def to(self, device, non_blocking=False):
+            return torch.ones(2).pin_memory().to(device, non_blocking=non_blocking)
+
+    staging = Staging(device)
+    moved = staging.finish_batch(staging.start_batch(Encoding()))
+    assert not count["blocking"]
+    assert moved.tolist() == [1, 1]
+
+
+@pytest.mark.slow
+def test_three_workers_count_their_waits_and_find_a_slow_and_a_hanging_device():
+    command = [sys.executable, "-m", "tests.support.device_waits"]
+    result = launch(3, command, timeout=200, cwd=Path(__file__).parents[2], forks=False)
+    assert result.code != 0, result
+    assert "now the device of rank 1 hangs" in result.stderr, result
+    assert re.findall(r"rank (\d) on \S+ hangs: (.*) for 4 s", result.stderr) == [
+        ("1", "it has read or computed one batch")
+    ], result

@@ -1,0 +1,207 @@
+"""Counts the waits of a step on the stand-in. As a program for mpirun -np 3, it does so with sums on the devices."""
+
+import statistics
+import sys
+from typing import NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader
+
+import nnlo
+from tests.support import loops, sharded
+from tests.support.standin import COUNT, DEVICE, work
+
+BATCH = 8  # three workers have unequal parts
+STEPS = 8
+#: In the last step, two of three workers have a padding batch.
+SAMPLES = BATCH * (STEPS - 1) + 2
+
+
+class Step(NamedTuple):
+    """How often the host waits in a step, and whether the device idles while the next batch is read."""
+
+    waits: int
+    idles: bool
+
+
+class Probe:
+    """Is told of each loss and of each batch that is read."""
+
+    def __init__(self):
+        self._losses = []
+        self._waits = []
+        self._is_idle = {}
+
+    def note_loss(self):
+        self._losses.append(work())
+        self._waits.append(COUNT["blocking"] + COUNT["polled"])
+
+    def collate(self, samples):
+        self._is_idle[len(self._losses)] = bool(self._losses) and self._losses[-1].query()
+        return torch.utils.data.default_collate(samples)
+
+    @property
+    def waits(self):
+        """Those of each step in the middle of the last pass, which have to be alike."""
+        [waits] = {self._waits[index + 1] - self._waits[index] for index in range(-6, -2)}
+        return waits
+
+    @property
+    def step(self):
+        return Step(self.waits, any(self._is_idle[len(self._losses) - back] for back in range(2, 6)))
+
+
+def whole_batch_loss(output, y):
+    return F.cross_entropy(output, y) * output.square().mean().sqrt()
+
+
+def with_unused_parameter():
+    model = loops.network()
+    model.unused = nn.Parameter(torch.ones(2))
+    return model
+
+
+def with_norm(kind):
+    return lambda: loops.network(kind(8))
+
+
+def train(run, make=loops.network, gathers=False, by_steps=False, accumulates=1, shards=False):
+    """One pass of the usual loop; returns its probe and the final parameters."""
+    probe = Probe()
+    model = fully_shard(make().to(run.device)) if shards else make()
+    loader = loops.batches(BATCH, SAMPLES, collate_fn=probe.collate, pin_memory=True)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5, weight_decay=0.1)
+    model, optimizer, loader = run.prepare(model, optimizer, loader)
+
+    def take_step(number, batch):
+        steps = (number + 1) % accumulates == 0
+        with run.no_sync(not steps):
+            pair = (model(batch[0]), batch[1])
+            loss = whole_batch_loss(*run.gather(pair)) if gathers else F.cross_entropy(*pair)
+            probe.note_loss()
+            run.backward(loss)
+        if isinstance(run, nnlo.Run):
+            run.log(twice=2 * loss)
+        if steps:
+            nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+            optimizer.step()
+            optimizer.zero_grad()
+
+    if by_steps:
+        batches = loops.cycle(loader)
+        for number in run.steps(STEPS):
+            take_step(number, next(batches))
+    else:
+        for _ in run.epochs(1):
+            for number, batch in enumerate(loader):
+                take_step(number, batch)
+    return probe, [(part.full_tensor() if shards else part).detach().cpu() for part in model.parameters()]
+
+
+def measure_loop(comm, options, is_exact=True, **habits):
+    """A step of an own loop. If it `is_exact`, its weights have to be those of plain torch on the CPU."""
+    running = sharded.running if habits.get("shards") else loops.running
+    with running(comm, device=DEVICE, split_batches=True, **options) as run:
+        probe, weights = train(run, **habits)
+    if is_exact:
+        loops.assert_close(weights, train(loops.Alone(), **habits | {"shards": False})[1])
+        [epoch] = run.finish()["epochs"]
+        assert epoch["samples"] == SAMPLES
+        loops.assert_close(2 * epoch["loss"], epoch["twice"])
+    return probe.step
+
+
+def measure_fit(comm, make=loops.network, **options):
+    """The waits in a step of `fit`, whose weights have to be those on the CPU."""
+    models = []
+    for device in ("cpu", DEVICE):
+        probe = Probe()
+        models.append(make())
+        models[-1].register_forward_hook(lambda *_, probe=probe: probe.note_loss())
+        data = loops.dataset(BATCH * STEPS).tensors[:2]
+        settings = {"split_batches": True, "batch": BATCH, "epochs": 1, "optimizer": "sgd", "verbose": False}
+        nnlo.fit(models[-1], data, comm=comm, device=device, **settings, **options)
+    loops.assert_close(*(model.state_dict() for model in models))
+    return probe.waits
+
+
+#: Loops that wait once a step, with their options. Their device does not idle.
+OVERLAPPING = {
+    "plain": ({}, {}),
+    "log_every": ({"log_every": 2}, {}),
+    "buckets": ({"bucket_mib": 1e-4}, {}),
+    "automatic shares": ({"batch_shares": "auto"}, {}),
+    "steps": ({}, {"by_steps": True}),
+    "unused parameter": ({}, {"make": with_unused_parameter}),
+    "gather": ({}, {"gathers": True}),
+    "buffers": ({"sync_batchnorm": False}, {"make": with_norm(nn.BatchNorm1d), "accumulates": 2, "is_exact": False}),
+}
+
+
+def check_waits(comm):
+    """These are the counts of docs/reference/communication.md."""
+    found = {name: measure_loop(comm, options, **habits) for name, (options, habits) in OVERLAPPING.items()}
+    found["fully_shard"] = measure_loop(comm, {}, shards=True)
+    assert found == dict.fromkeys(found, Step(1, idles=False)), found
+    through_host = {"collective_backend": "mpi"}
+    synchronised = with_norm(nn.SyncBatchNorm)
+    found = [
+        measure_loop(comm, {}, make=synchronised),
+        measure_loop(comm, {"compress": "fp16"}, is_exact=False),
+        measure_loop(comm, through_host),
+        measure_loop(comm, through_host, make=synchronised),
+    ]
+    assert found == [Step(2, idles=False), Step(3, idles=True), Step(2, idles=True), Step(5, idles=True)], found
+    found = [
+        measure_fit(comm),
+        measure_fit(comm, **through_host),
+        measure_fit(comm, synchronised),
+        measure_fit(comm, loss=whole_batch_loss),
+    ]
+    assert found == [1, 1, 3, 2], found
+
+
+def train_with_work(comm, seconds, steps, reads_loss, **options):
+    """A loop whose device takes `seconds(step, samples)`; returns the sizes of this worker's parts."""
+    sizes = []
+    with loops.running(comm, device=DEVICE, split_batches=True, **options) as run:
+        model = nn.Linear(1, 1)
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), DataLoader(torch.ones(30 * steps, 1), 30))
+        for _ in run.epochs(1):
+            for x in loader:
+                loss = model(x).square().mean()
+                work(seconds(len(sizes), len(x)))
+                run.backward(loss)
+                optimizer.step()
+                optimizer.zero_grad()
+                sizes.append(len(x))
+                if reads_loss:
+                    loss.item()
+    return sizes
+
+
+def check_slow_device(comm):
+    for reads_loss in (False, True):
+        per_sample = 0.02 if comm.rank == 1 else 0.001
+        sizes = train_with_work(
+            comm, lambda _, count, each=per_sample: each * count, 24, reads_loss, batch_shares="auto"
+        )
+        assert set(map(sum, zip(*comm.allgather(sizes), strict=True))) == {30}
+        assert (statistics.mean(sizes[-3:]) < 7) == (comm.rank == 1), sizes
+
+
+def main():
+    from mpi4py import MPI
+
+    comm = MPI.COMM_WORLD
+    check_waits(comm)
+    check_slow_device(comm)
+    print("now the device of rank 1 hangs", file=sys.stderr, flush=True)
+    train_with_work(comm, lambda step, _: 1000 * (comm.rank == 1 and step == 3), 8, reads_loss=True, stall_timeout=4)
+
+
+if __name__ == "__main__":
+    main()
