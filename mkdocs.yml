@@ -61,6 +61,7 @@ nav:
       - Learning rates and stopping: howto/rates.md
       - Search hyperparameters: howto/search.md
       - Search any function: howto/search-function.md
+      - Trade accuracy against size: howto/search-objectives.md
       - Run a long search: howto/search-long.md
       - Watch a run: howto/watching.md
       - L-BFGS and the full batch: howto/lbfgs.md

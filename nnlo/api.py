@@ -178,7 +178,7 @@ def search(
 
     Args:
         build: A function or class that returns a new torch module or Keras model. Each rank of a trial calls it.
-            Without data, it is `objective(trial)`, which gets a `nnlo.Trial`, and returns a number or a dict.
+            Without data, it is `objective(trial)`, which gets a `nnlo.Trial`, and returns a number, tuple or dict.
             Within it, `fit` and `init` use the ranks of its block, which has one rank by default. Nothing that it
             changes is reset, and the search takes no options of a training.
         space: The values to try, by name: a list of choices, `(low, high)`, `(low, high, "log")`, `(low, high, step)`,
@@ -193,12 +193,14 @@ def search(
             trial after another is trained on the virtual clock.
         **options: The keywords of `fit`, which apply to every trial, and the options of `OptimizationDriver` by their
             names: `block_size=3`, `figure_of_merit="val_acc"`, `pruner="asha"`, `trial_timeout="10m"`. Other
-            keywords go to `build`, if it names them. `direction` is "minimize" or "maximize".
+            keywords go to `build`, if it names them. `direction` is "minimize" or "maximize", or a list of these
+            for a tuple. `objectives=["val_acc,max", "parameters,min"]` names several figures of merit.
 
     Returns:
         On every rank, a result with `best_params`, `best_value`, `best_model` and `trials`. The model has the weights
         that `best_value` was measured with; with `n_fold`, the weights of the first fold. `trials` is a list of flat
-        dicts, for `pandas.DataFrame(result.trials)`.
+        dicts, for `pandas.DataFrame(result.trials)`. With several objectives, the first one decides the best trial,
+        `best_trials` is the Pareto front, and `load_model` gives its models.
 
     Raises:
         OptionsError: Before the first trial, if the settings cannot work, or differ from the settings of the search to
