@@ -5,6 +5,7 @@ A background thread can read them ahead of training.
 
 from __future__ import annotations
 
+import copy
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -29,7 +30,7 @@ from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
 from nnlo.runtime.rng import RNG_LOCK, RngState, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext
-from nnlo.tensors.structure import Inputs, count_samples, is_array, map_leaves
+from nnlo.tensors.structure import Inputs, count_samples, is_array, map_leaves, map_tensors
 
 __all__ = ["Batch", "BatchLoader", "GeneratorLoader", "IndexedLoader", "PendingBatch", "Tensors", "as_batch"]
 
@@ -130,7 +131,8 @@ class BatchLoader(ABC):
     def iter_batches(self, epoch: int, first: int = 0, stop: int = UNBOUNDED) -> Iterator[Batch]:
         """The batches [first, stop) of an epoch, or as many of them as there are; preloaded if this loader preloads."""
         for k in range(first, stop):
-            batch = self.read(epoch, k)
+            with torch.enable_grad():  # a validation may take derivatives by data that require a gradient
+                batch = self.read(epoch, k)
             if batch is None:
                 return
             self.preload([BatchSpan(epoch, k + 1, stop - k - 1)])
@@ -376,6 +378,11 @@ def cast_numpy_floats(batch: Batch, dtype: torch.dtype) -> Batch:
         return map_leaves(side, lambda part: isinstance(part, NumpyFloats), partial(copy_to_tensor, dtype=dtype))
 
     return replace(batch, x=cast(batch.x, dtype), y=cast(batch.y, labels_dtype(dtype)))
+
+
+def copy_samples(samples: Any) -> Any:
+    """A deep copy, also of rows of a tensor that requires a gradient, which `deepcopy` alone refuses."""
+    return copy.deepcopy(map_tensors(samples, lambda part: part if part.is_leaf else part.detach().requires_grad_()))
 
 
 def iterate_isolated(batches: Iterable[Any], seed: int) -> Iterator[Any]:

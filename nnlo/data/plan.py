@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,7 +12,7 @@ import torch
 from nnlo.data.base import Array, Data, as_list, count_rows, describe_form
 from nnlo.data.cut import BatchCut
 from nnlo.data.index import SampleIndex
-from nnlo.data.loader import Batch, BatchLoader, as_batch, cast_numpy_floats
+from nnlo.data.loader import Batch, BatchLoader, as_batch, cast_numpy_floats, copy_samples
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.data.schema import Schema
 from nnlo.data.shuffle import WindowShuffle
@@ -40,7 +39,7 @@ class ProbeBatch:
     def to_batch(self, dtype: torch.dtype) -> Batch:
         """A copy of the samples as training would get them, for a model of this type."""
         if self.batch:
-            return cast_numpy_floats(copy.deepcopy(self.batch), dtype)
+            return cast_numpy_floats(copy_samples(self.batch), dtype)
         return as_batch(self.x, self.y, dtype)
 
     @property

@@ -70,7 +70,8 @@ def batch_on_device(batch: Any, module: nn.Module) -> tuple[Any, Any]:
 def _move_batch(staging: Staging, batch: T) -> T:
     if staging.device == HOST:
         return batch
-    moved: T = staging.finish_batch(staging.start_batch(batch))
+    with torch.enable_grad():  # which keeps `requires_grad`
+        moved: T = staging.finish_batch(staging.start_batch(batch))
     return moved
 
 

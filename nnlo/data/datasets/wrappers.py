@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence, Sized
 from concurrent.futures import Future
@@ -27,7 +26,7 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.samplers import SampledEpochs
-from nnlo.data.loader import iterate_isolated
+from nnlo.data.loader import copy_samples, iterate_isolated
 from nnlo.errors import DataError, FileSystemError
 from nnlo.io_errors import report_io_error
 from nnlo.observer import PartKeys
@@ -157,7 +156,7 @@ class _MapReader(_Reader):
         with self._reading(), WorkerContext(WorkerInfo), isolated_rng(0):
             samples = self._get_samples(rows)
             half = len(rows) // 2
-            return [self.collate_fn(copy.deepcopy(part)) for part in (samples, samples[:half], samples[half:])]
+            return [self.collate_fn(copy_samples(part)) for part in (samples, samples[:half], samples[half:])]
 
     def _get_samples(self, rows: Any) -> Any:
         keys = rows.tolist() if isinstance(rows, np.ndarray) else rows

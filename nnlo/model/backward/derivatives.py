@@ -25,7 +25,8 @@ def call_with_derivatives(function: Callable[..., Any], module: nn.Module, *argu
     known = _needs_autograd.setdefault(module, {})
     key = id(function)
     if not known.get(key):
-        spare = arguments if key in known else map_tensors(arguments, Tensor.clone)  # a call may change its batch
+        with torch.enable_grad():  # a call may change its batch, and the copy has to keep `requires_grad`
+            spare = arguments if key in known else map_tensors(arguments, Tensor.clone)
         try:
             result = function(module, *arguments)
         except RuntimeError as error:
