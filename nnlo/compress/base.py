@@ -26,6 +26,7 @@ from nnlo.errors import OptionsError
 from nnlo.options import Options, flag_of, parse_params
 from nnlo.registry import Registry
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice
 
 State: TypeAlias = "dict[str, Any]"
@@ -79,7 +80,7 @@ class Codec(ABC, Generic[SettingsT]):
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
         """Encode `vector`, finite and left unchanged, into `memory`, uint8 of shape (nbytes,) aligned to 8 bytes."""
 
-    def room(self, device: torch.device | None = None) -> Tensor:
+    def room(self, device: torch.device = HOST) -> Tensor:
         """Allocate memory for a decoded vector, shape (n,), of the type that suits it best."""
         return torch.empty(self.layout.numel, dtype=self.layout.dtype, device=device)
 

@@ -25,6 +25,7 @@ from torch import Tensor
 from nnlo.compress.base import Codec, Reduction, State
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import flag_finite
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.structure import map_tensors
 
 
@@ -47,7 +48,7 @@ class Compressor:
         feedback: bool,
         seed: int,
         tells: bool = False,
-        device: torch.device | None = None,
+        device: torch.device = HOST,
         in_place: bool = False,
     ) -> None:
         self.codec = codec

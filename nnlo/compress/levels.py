@@ -17,6 +17,7 @@ from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.fused import run_fused
 from nnlo.tensors.ops import iter_blocks, scratch_for
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice
 
 #: Types of integers, the smallest first.
@@ -56,7 +57,7 @@ class PackedLevels(SliceableCodec[LevelSettings]):
             levels = self._decode_codes(torch.arange(1 << settings.bits, device="cpu"))
             self._tables = {dtype: LookupDecoder(levels.to(dtype)) for dtype in (self._integer_type, layout.dtype)}
 
-    def room(self, device: torch.device | None = None) -> Tensor:
+    def room(self, device: torch.device = HOST) -> Tensor:
         return torch.empty(self.layout.numel, dtype=self._integer_type, device=device)
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:
@@ -117,7 +118,7 @@ class IntegerLevels(Codec[LevelSettings]):
         """The levels, shape (n,), in the same memory."""
         return memory.view(self._integer_type)
 
-    def room(self, device: torch.device | None = None) -> Tensor:
+    def room(self, device: torch.device = HOST) -> Tensor:
         return torch.empty(self.layout.numel, dtype=self._integer_type, device=device)
 
     def encode(self, vector: Tensor, memory: Tensor, state: State) -> None:

@@ -18,8 +18,10 @@ from nnlo.errors import DataError
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data
 from nnlo.manager.setup.probe import adapt_job, probe_validation
 from nnlo.manager.weighting import resolve_weights
+from nnlo.model.replica import place_objective
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
+from nnlo.tensors.placement import device_of
 from nnlo.topology import Topology
 from nnlo.training.job import Job
 
@@ -60,7 +62,8 @@ def read_samples(job: Job, module: nn.Module, limit: int) -> LoadedBatches:
         validation = _read_batches(val_plan.make_loader(dtype), val_plan.samples, limit) if val_plan else []
         sample = train_plan.sample or ProbeBatch(train[0].x, train[0].y, batch=train[0])
         job = adapter_of(module).adapt_job(job, sample)
-        job = adapt_job(job, probe_validation(job, module, sample))
+        loss, metrics = place_objective(job.loss, job.metrics, device_of(module), module)
+        job = adapt_job(job, probe_validation(replace(job, loss=loss, metrics=metrics), module, sample))
     return LoadedBatches(job, train, validation)
 
 
