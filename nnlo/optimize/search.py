@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from nnlo.optimize.journal import TrialJournal
-from nnlo.optimize.objective import FigureOfMerit, Values
+from nnlo.optimize.objective import SECONDS, FigureOfMerit, Values
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import Pruner
-from nnlo.optimize.pruners.base import CostCurves
+from nnlo.optimize.pruners.base import UNKNOWN_EPOCHS, CostCurves
 from nnlo.optimize.pruners.finalists import choose_finalist
-from nnlo.optimize.results import costs_of, find_front, has_result
+from nnlo.optimize.results import find_front, has_result
 from nnlo.optimize.searchers import Candidate, Observation, Searcher
 from nnlo.optimize.trial import BusyInterval, Metrics, Parameters, Status, Trial
 from nnlo.storage.io.atomic import WriteError
@@ -394,11 +394,19 @@ class Search:
             return
         observation = Observation(trial.number, trial.parameters, trial.after, None)
         if has_result(trial, self.figure):
-            costs = costs_of(trial, self.figure)
+            costs = self.figure.costs(self._extrapolate_time(trial))
             observation = replace(observation, cost=costs[0], other_costs=costs[1:])
         self._observations[trial.number] = observation
         if trial.status is Status.DONE:
             self._done_front = find_front([*self._done_front, trial], self.figure)
+
+    def _extrapolate_time(self, trial: Trial) -> Values:
+        """A trial's values with the seconds of a whole training, so that being pruned does not make it look fast."""
+        values = self.figure.name_values(trial.values)
+        is_cut_short = trial.status is not Status.DONE and 0 < trial.epochs < self.pruner.epochs < UNKNOWN_EPOCHS
+        if self.figure.others and SECONDS in values and is_cut_short:
+            values[SECONDS] *= self.pruner.epochs / trial.epochs
+        return tuple(values.values())
 
     @property
     def running(self) -> list[int]:
