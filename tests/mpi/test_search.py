@@ -19,6 +19,7 @@ from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from nnlo.training.checkpoint_contents import RECORD_FILE
 from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import Job, Result, available, launch
+from tests.support.fronts import assert_weights_are_kept, front_of
 
 test_from_python = bodies_test("bodies_search.py", ranks=(3,), seconds=90.0, others=())
 test_of_a_function = bodies_test("bodies_function_search.py", ranks=(4,), seconds=60.0, sampled=True)
@@ -236,3 +237,30 @@ def test_ranks_that_do_not_divide_are_refused(home: Path, folder: Path) -> None:
     assert result.code == 2 and len(own) == 1, result
     assert "--block-size 3: 5 ranks are not a dispatcher and blocks of 3: start 4 or 7" in own[0]
     assert not (folder / "base").exists()
+
+
+def test_a_search_with_two_objectives_is_killed_and_resumed(home: Path, folder: Path) -> None:
+    """Trial 5 waits for the kill, while others are paused or complete."""
+    waits = 'while width == 31 and not Path("killed").exists(): Path("waits").touch(); __import__("time").sleep(0.1)'
+    (folder / "model.py").write_text(model(before=waits))
+    points = ";".join(f"width={width},lr=0.003" for width in (4, 8, 16, 6, 12, 31))
+    flags = ("--objectives", "val_acc,max", "parameters,min", "--pruner", "asha:reduction=2", "--opt-restore")
+    flags += ("--hyper-opt", "random", "--points-to-evaluate", points)
+    with Job(5, line(*flags, trials=8), cwd=folder, env={"NNLO_DATA": str(home)}) as job:
+        job.wait_until((folder / "waits").exists)
+        job.wait_until(lambda: any(trial.status is Status.DONE for trial in trials(folder).values()))
+        job.kill()
+    (folder / "killed").touch()
+    before = trials(folder)
+    assert before[5].status is Status.RUNNING
+    again = searched(folder, home, *flags, trials=8)
+    assert again.code == 0, again
+    after = trials(folder)
+    assert len(after) == 8 and {trial.status for trial in after.values()} <= {Status.DONE, Status.PRUNED}
+    assert all(after[number] == trial for number, trial in before.items() if trial.status is Status.DONE)
+    sizes = {number: 795 * trial.parameters["width"] + 10 for number, trial in after.items()}
+    assert all(trial.other_figures == ((sizes[number],) * trial.epochs,) for number, trial in after.items())
+    front = front_of({n: (-trial.values[0], sizes[n]) for n, trial in after.items() if trial.status is Status.DONE})
+    assert len(front) > 1 and all(f"  #{number}, val_acc " in again.stdout for number in front), again
+    assert_weights_are_kept(folder / "base", front)
+    assert (folder / "base" / "pareto.png").exists()
