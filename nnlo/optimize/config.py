@@ -192,8 +192,8 @@ class SearchConfig:
         is_named = (self._options.keys() | model_defaults(self._option_set, source).keys()) & {*OPTIMIZER_OPTIONS}
         if is_named or not may_use_keras(source):
             return False
-        if self._resumed_settings is not None:
-            return COMPILED_OPTIMIZER in self._resumed_settings
+        if self._resumed_settings is not None and COMPILED_OPTIMIZER not in self._resumed_settings:
+            return False
         with suppress(OptionsError):  # which the check of the space reports
             self.space = self._rename_aliases(self._read_space())
             options = TrialOptions(self._option_set, self.resolved, self._names)
@@ -374,6 +374,7 @@ class SearchConfig:
         if self.rank == 0:
             checks.warn_of_ambiguous_names()
             checks.warn_of_model_only_names()
+            checks.warn_of_hidden_settings()
         has_journal = self.rank == 0 and self.folder is not None
         search = self.search
         searcher = search.build_searcher(space)

@@ -64,8 +64,6 @@ _FILE_OPTIONS = (
 )
 #: What the workers' optimizer takes over, in modes that have no other.
 _WORKER_SETTINGS = ("optimizer", "lr", "momentum", "weight_decay", "optimizer_params")
-#: Options that `build` cannot give effect to, unless its model brings an optimizer or the user a function for one.
-_OPTIMIZER_OPTIONS = ("optimizer", "lr", "learning_rate", "weight_decay")
 
 
 def search_options() -> OptionSet:
@@ -139,22 +137,6 @@ class PythonSearchConfig(SearchConfig):
             raise OptionsError("opt_restore needs the folder of the search: give checkpoint= or output=")
         if self._model_loss is not None:
             self._checks.compare_loss(self._model_loss)
-        if self.rank == 0:
-            self._warn_of_hidden_options()
-
-    def _warn_of_hidden_options(self) -> None:
-        """Say so if `build` takes a searched name that only the training can put to use."""
-        optimizer = self._options.get("optimizer")
-        has_function = callable(optimizer) and not inspect.isclass(optimizer)
-        if self._is_compiled or has_function:
-            return
-        for name in self._given_space.names:
-            if name in _OPTIMIZER_OPTIONS and name in self.source.parameters:
-                LOG.warning(
-                    "%s goes to build alone, and not to the optimizer: to search the optimizer's setting, drop it "
-                    "from build",
-                    name,
-                )
 
     def _make_source(self, keywords: Mapping[str, Any]) -> ModelSpec:
         name = getattr(self._build.func, "__name__", "")

@@ -20,8 +20,8 @@ from nnlo.training.config.core import DataArguments, TrainingArguments
 
 #: Options whose value decides which other options have an effect.
 SELECTOR_OPTIONS = ("mode", "optimizer", "graph", "schedule")
-#: The options that name an optimizer.
-OPTIMIZER_OPTIONS = ("optimizer", "worker_optimizer")
+#: The options that name an optimizer. Those of easgd stand for its SGD.
+OPTIMIZER_OPTIONS = ("optimizer", "worker_optimizer", "elastic_lr", "elastic_momentum")
 
 
 @dataclass(frozen=True)

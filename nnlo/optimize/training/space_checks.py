@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator, Sequence
 from itertools import product
 
@@ -16,6 +17,9 @@ from nnlo.optimize.training.options import SELECTOR_OPTIONS, TrialOptions
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, unwrap_optional
 from nnlo.training.config.core import OptimizerArguments, model_option_names
+
+#: Options that the model's function cannot give effect to, unless the model or a function brings the optimizer.
+_OPTIMIZER_SETTINGS = ("optimizer", "lr", "learning_rate", "weight_decay")
 
 
 class SpaceChecks:
@@ -118,6 +122,18 @@ class SpaceChecks:
         for name, option in self._names.find_kept_options().items():
             if problem := self._options.find_refusal(name, option):
                 LOG.warning("%s goes to the model alone, and not to the training (%s): rename it", name, problem)
+
+    def warn_of_hidden_settings(self) -> None:
+        """Say so if the model takes a searched name that only the optimizer can put to use."""
+        for layer, option in product(self._options.shared.layers, ("optimizer", "worker_optimizer")):
+            optimizer = layer.get(option)
+            if optimizer == MODEL_OPTIMIZER or (callable(optimizer) and not inspect.isclass(optimizer)):
+                return
+        function = "get_model" if self._source.file else "build"
+        for name in self._space.names:
+            if name in _OPTIMIZER_SETTINGS and name in self._source.parameters:
+                advice = f"to search the optimizer's setting, drop it from {function}"
+                LOG.warning("%s goes to %s alone, and not to the optimizer: %s", name, function, advice)
 
     def warn_of_ambiguous_names(self) -> None:
         """Say so if another function takes a name away from the optimizer, as a loss with an eps does."""

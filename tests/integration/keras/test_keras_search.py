@@ -65,6 +65,12 @@ def test_a_model_file_trains_with_its_compiled_optimizer_unless_one_is_named(poi
     assert flag in config.trial_command(Trial(0, point, Status.DONE))
 
 
+def test_the_rate_of_easgd_stands_for_its_sgd():
+    given = configure({"pace": 0.1}, mode="easgd", elastic_lr=0.1).trial_options.build({"pace": 0.1})
+    searched = configure({"elastic_lr": 0.1}, mode="easgd").trial_options.build({"elastic_lr": 0.1})
+    assert "worker_optimizer" not in given | searched
+
+
 def test_a_new_search_resumes_with_the_compiled_optimizer():
     point = {"pace": 0.1}
     for restores in (False, True):

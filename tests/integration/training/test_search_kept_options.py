@@ -84,6 +84,14 @@ def test_a_model_file_and_its_command_get_the_batch(tmp_path):
     )
 
 
+def test_a_rate_that_only_a_model_file_gets_is_warned_of(tmp_path):
+    (tmp_path / "rated.py").write_text(MODEL_FILE.replace("batch_size", "lr"))
+    config = SearchConfig(search_options(), {"model": str(tmp_path / "rated.py")}, None)
+    with warnings_of_nnlo() as warnings:
+        config.build_plan(config.load_space())
+    assert ["lr goes to get_model alone" in text for text in warnings] == [True]
+
+
 @pytest.mark.parametrize("is_released", [False, True])
 def test_a_search_resumes_as_it_began(is_released, tmp_path):
     run = functools.partial(
