@@ -2,6 +2,7 @@
 
 import statistics
 import sys
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -11,7 +12,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import nnlo
+from tests.mpi.bodies_ring import count_sent
 from tests.support import loops, sharded
+from tests.support.placed_ranks import place
 from tests.support.standin import COUNT, DEVICE, work
 
 BATCH = 8  # three workers have unequal parts
@@ -164,6 +167,28 @@ def check_waits(comm):
     assert found == [1, 1, 3, 2], found
 
 
+def check_ring(comm):
+    """A summed loss, whose gradient is long enough to go from the devices round a ring of three hosts."""
+
+    def train_wide(run, backward):
+        torch.manual_seed(0)
+        model = loops.network(nn.Linear(8, 1000), nn.Linear(1000, 8))
+        optimizer = torch.optim.SGD(model.parameters(), 0.001)
+        model, optimizer, loader = run.prepare(model, optimizer, loops.batches(BATCH, 3 * BATCH + 2))
+        for _ in run.epochs(1):
+            for x, y, _ in loader:
+                optimizer.zero_grad()
+                backward(F.cross_entropy(model(x), y, reduction="sum"))
+                optimizer.step()
+        return model.cpu().state_dict()
+
+    hosts = place(comm, range(comm.size))
+    with count_sent() as sent, loops.running(hosts, device=DEVICE, split_batches=True, collective_backend="mpi") as run:
+        state = train_wide(run, partial(run.backward, reduction="sum"))
+    assert sent
+    loops.assert_close(state, train_wide(loops.Alone(), torch.Tensor.backward))
+
+
 def train_with_work(comm, seconds, steps, reads_loss, **options):
     """A loop whose device takes `seconds(step, samples)`; returns the sizes of this worker's parts."""
     sizes = []
@@ -198,6 +223,7 @@ def main():
 
     comm = MPI.COMM_WORLD
     check_waits(comm)
+    check_ring(comm)
     check_slow_device(comm)
     print("now the device of rank 1 hangs", file=sys.stderr, flush=True)
     train_with_work(comm, lambda step, _: 1000 * (comm.rank == 1 and step == 3), 8, reads_loss=True, stall_timeout=4)
