@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import torch
 
 from nnlo.comm.base import Task
-from nnlo.runtime.default_device import with_default_device
+from nnlo.tensors.default_device import with_default_device
 
 T = TypeVar("T")
 

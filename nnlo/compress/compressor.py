@@ -48,7 +48,7 @@ class Compressor:
         feedback: bool,
         seed: int,
         tells: bool = False,
-        device: torch.device = HOST,
+        device: torch.device | None = None,
         in_place: bool = False,
     ) -> None:
         self.codec = codec
@@ -56,7 +56,8 @@ class Compressor:
         self._carries_error = feedback or tells
         self._keeps_sent = tells or (feedback and not in_place)
         self._seed = seed
-        self.sent = torch.zeros(codec.layout.numel if self._keeps_sent else 0, dtype=codec.layout.dtype, device=device)
+        numel = codec.layout.numel if self._keeps_sent else 0
+        self.sent = torch.zeros(numel, dtype=codec.layout.dtype, device=device or HOST)
         residual = self.sent.new_zeros(codec.layout.numel) if feedback else None
         self.state: State = {
             "residual": residual,

@@ -5,7 +5,6 @@ A background thread can read them ahead of training.
 
 from __future__ import annotations
 
-import copy
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -30,7 +29,7 @@ from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
 from nnlo.runtime.rng import RNG_LOCK, RngState, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext
-from nnlo.tensors.structure import Inputs, count_samples, is_array, map_leaves, map_tensors
+from nnlo.tensors.structure import Inputs, count_samples, is_array, map_leaves
 
 __all__ = ["Batch", "BatchLoader", "GeneratorLoader", "IndexedLoader", "PendingBatch", "Tensors", "as_batch"]
 
@@ -378,11 +377,6 @@ def cast_numpy_floats(batch: Batch, dtype: torch.dtype) -> Batch:
         return map_leaves(side, lambda part: isinstance(part, NumpyFloats), partial(copy_to_tensor, dtype=dtype))
 
     return replace(batch, x=cast(batch.x, dtype), y=cast(batch.y, labels_dtype(dtype)))
-
-
-def copy_samples(samples: Any) -> Any:
-    """A deep copy, also of rows of a tensor that requires a gradient, which `deepcopy` alone refuses."""
-    return copy.deepcopy(map_tensors(samples, lambda part: part if part.is_leaf else part.detach().requires_grad_()))
 
 
 def iterate_isolated(batches: Iterable[Any], seed: int) -> Iterator[Any]:

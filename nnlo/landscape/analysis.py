@@ -34,10 +34,10 @@ from nnlo.manager.sharing import all_gather_tensors, get_model_state, set_model_
 from nnlo.model import check_fit, load_weights
 from nnlo.model.replica import batch_on_device, place_model, place_objective, try_on_device
 from nnlo.reporting.loggers.progress import QuietTqdm
-from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
+from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.named import compute_checksum
 from nnlo.tensors.placement import HOST, on_host
 from nnlo.tensors.structure import list_arrays

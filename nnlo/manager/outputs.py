@@ -21,11 +21,11 @@ from nnlo.reporting.plots.style import open_figure, try_drawing
 from nnlo.reporting.profiling.timeline import RankSpans, write_timeline
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
-from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.status import describe_ending
 from nnlo.storage.io.atomic import WriteError, atomic_write, try_overwrite
 from nnlo.storage.io.export import ModelExporter, export_inputs
+from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.placement import on_host
 from nnlo.text.redaction import redact_message
 from nnlo.training.history import PREEMPTED, History

@@ -50,9 +50,9 @@ from nnlo.roles.dispatch import run_role
 from nnlo.roles.peers.route import choose_route
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
-from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.threads import Placement, binding_warning, has_own_core, name_machine, own_placement, set_threads
 from nnlo.storage.io.weights import select_saved_tensors
+from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList

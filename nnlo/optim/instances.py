@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import inspect
 from collections import OrderedDict
 from typing import Any
@@ -15,6 +14,7 @@ from nnlo.errors import OptionsError
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.saved_state import join_slices, load_optimizer, place_state
 from nnlo.optim.wrappers import drives_any, named_optimizers
+from nnlo.tensors.placement import deep_copy
 from nnlo.torch_compat import detach_schedulers, has_scheduler, mark_stepped
 
 
@@ -66,7 +66,7 @@ class OptimizerInstances:
         for optimizer in filter(has_scheduler, (scheduler.optimizer for scheduler in self.schedulers)):
             # A scheduler warns if its wrapper is gone. `drop_schedulers` removes the wrapper before any step.
             copies[id(optimizer)].step = optimizer.step
-        return copy.deepcopy((self._given, self.schedulers), copies)
+        return deep_copy((self._given, self.schedulers), copies)
 
     def keep_control(self, control: dict[str, Any]) -> None:
         """Take `settings` and `scheduler_states` from the final `TrainingController.state_dict()`."""
@@ -95,7 +95,7 @@ def _copy_optimizer(optimizer: Optimizer, copies: dict[int, Any]) -> None:
     for value in vars(optimizer).values():
         if isinstance(value, OrderedDict):  # hooks stay the user's own objects
             copies.update({id(hook): hook for hook in value.values() if callable(hook)})
-    vars(twin).update(copy.deepcopy(vars(optimizer), copies))
+    vars(twin).update(deep_copy(vars(optimizer), copies))
     detach_schedulers(twin)
     if inspect.isfunction(vars(twin).get("step")):
         raise OptionsError("the optimizer's step was replaced: give a function of the model that makes the optimizer")

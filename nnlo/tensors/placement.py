@@ -81,6 +81,21 @@ def copy_to(value: T, device: torch.device, memo: dict[int, Any] | None = None) 
         return copy.deepcopy(value, memo)
 
 
+class _Cloning(TorchFunctionMode):
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        if func is not Tensor.__deepcopy__ or (args[0].is_cpu and args[0].is_leaf):
+            return func(*args, **kwargs or {})
+        return args[0].detach().clone().requires_grad_(args[0].requires_grad)
+
+
+def deep_copy(value: T, memo: dict[int, Any] | None = None) -> T:
+    """As `copy.deepcopy`, which refuses a tensor with a graph, and would copy all of a view's storage on a device."""
+    with _Cloning():
+        return copy.deepcopy(value, memo)
+
+
 def placed_on(value: T, device: torch.device, shared: Sequence[object] = ()) -> T:
     """`copy_to`, without copies of the parts in `shared`; `value` itself if it has no tensor elsewhere, or no copy."""
     try:

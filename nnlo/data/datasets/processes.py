@@ -36,9 +36,9 @@ from nnlo.errors import DataError, LoaderKilled
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.runtime.clock import wait_running
-from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.launcher import LAUNCHERS
 from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.default_device import redirect_default_device
 from nnlo.torch_compat import set_worker_info
 
 #: Seconds between two checks of a loader process whether its rank still lives.

@@ -26,12 +26,13 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.samplers import SampledEpochs
-from nnlo.data.loader import copy_samples, iterate_isolated
+from nnlo.data.loader import iterate_isolated
 from nnlo.errors import DataError, FileSystemError
 from nnlo.io_errors import report_io_error
 from nnlo.observer import PartKeys
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo, get_worker_info
+from nnlo.tensors.placement import deep_copy
 from nnlo.tensors.structure import map_leaves
 from nnlo.torch_compat import set_worker_info
 
@@ -156,7 +157,7 @@ class _MapReader(_Reader):
         with self._reading(), WorkerContext(WorkerInfo), isolated_rng(0):
             samples = self._get_samples(rows)
             half = len(rows) // 2
-            return [self.collate_fn(copy_samples(part)) for part in (samples, samples[:half], samples[half:])]
+            return [self.collate_fn(deep_copy(part)) for part in (samples, samples[:half], samples[half:])]
 
     def _get_samples(self, rows: Any) -> Any:
         keys = rows.tolist() if isinstance(rows, np.ndarray) else rows

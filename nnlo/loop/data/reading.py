@@ -24,9 +24,9 @@ from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
 from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
 from nnlo.observer import Observer
-from nnlo.runtime.default_device import allow_host_seed
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.tensors.default_device import allow_host_seed
 from nnlo.tensors.structure import list_arrays
 from nnlo.torch_compat import forget_iterator
 from nnlo.training.seeds import seed_everything

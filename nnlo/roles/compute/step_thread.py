@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 
 from nnlo.runtime.accelerator import use_device
-from nnlo.runtime.default_device import with_default_device
+from nnlo.tensors.default_device import with_default_device
 
 T = TypeVar("T")
 

@@ -19,9 +19,9 @@ from nnlo.model.step import Evaluation, eval_without_grad
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import SecondValidationModel
 from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
-from nnlo.runtime.default_device import redirect_default_device
 from nnlo.runtime.rng import has_random_draws
 from nnlo.storage.checkpoint.serialize import serialize
+from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.tensors.named import list_parts
 from nnlo.tensors.placement import HOST, copy_to, on_host

@@ -24,8 +24,8 @@ from nnlo.model.inputs import as_positional, split_labels
 from nnlo.model.step import eval_without_grad
 from nnlo.options import split_words
 from nnlo.registry import Registry
-from nnlo.runtime.default_device import redirect_default_device
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
+from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.placement import HOST, move_attributes
 from nnlo.tensors.structure import LABEL_NAMES
 
