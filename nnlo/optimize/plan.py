@@ -146,6 +146,7 @@ class SearchPlan:
     reporter: SearchReporter | None = None
 
     def __post_init__(self) -> None:
+        self.searcher.check_objectives(len(self.objective.all))
         self._settings: dict[str, Any] = {"space": self.searcher.space.recorded()}
         if self.objective.others:
             self._settings |= {"format": FORMAT, "objectives": list(map(str, self.objective.all))}

@@ -99,6 +99,9 @@ class Searcher(ABC):
         """What the user should know before the search begins."""
         return None
 
+    def check_objectives(self, count: int) -> None:  # noqa: B027 - most searchers take any number
+        """Raises OptionsError if the searcher cannot work with so many objectives."""
+
     def try_first(self, points: Sequence[Parameters]) -> None:
         """Give these points to the first trials. Raises OptionsError if the search has fewer trials than points."""
         self.first_points = [self._complete(number, point) for number, point in enumerate(points)]
