@@ -25,6 +25,14 @@ def body_every_rank_gets_the_weights_of_the_best_epoch(comm):
     assert comm.allgather(result.trials) == [result.trials] * comm.size
 
 
+def body_every_rank_gets_the_models_of_the_front(comm):
+    options = {"objectives": ["val_loss", "parameters"], "epochs": 1, "lr": 0.03, "batch": 10, **GRID}
+    result = nnlo.search(build, {"width": [32, 1]}, TRAIN, VAL, comm=comm, **options)
+    weights = [result.load_model(row)[0].weight.tolist() for row in result.best_trials]
+    assert list(map(len, weights)) == [32, 1]
+    assert comm.allgather(weights) == [weights] * comm.size
+
+
 def body_every_rank_gets_the_same_weights_of_a_cross_validation(comm):
     result = nnlo.search(build, {"width": [4]}, TRAIN, n_fold=2, comm=comm, **BY_BEST_EPOCH)
     assert len(set(comm.allgather(result.best_model[0].weight.sum().item()))) == 1

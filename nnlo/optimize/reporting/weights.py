@@ -84,6 +84,5 @@ class FrontWeights:
 def _describe_origin(trial: Trial) -> dict[str, Any]:
     """The description of the trial that the weights come from, as it reads back from JSON."""
     origin = {"trial": trial.number, "epochs": trial.epochs, "figure": trial.figure, "parameters": trial.parameters}
-    if trial.other_values:
-        origin["other_values"] = trial.other_values
-    return dict(json.loads(json.dumps(origin)))
+    others = {"other_values": trial.other_values} if trial.other_values else {}
+    return dict(json.loads(json.dumps({**origin, **others})))

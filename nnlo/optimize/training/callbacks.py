@@ -28,7 +28,7 @@ POLL_SECONDS = 0.05
 def count_parameters(module: nn.Module) -> int:
     """The size of a model as its framework counts it: with frozen weights, and with shared weights once."""
     adapter = adapter_of(module)
-    weights = adapter.model.weights if adapter.is_keras else module.parameters()
+    weights: Any = adapter.model.weights if adapter.is_keras else module.parameters()
     return sum(math.prod(one.shape) for one in weights if not is_lazy(one))
 
 
