@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import nullcontext
@@ -25,7 +24,7 @@ from nnlo.roles.validation.shared_pass import SharedPass
 from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.named import list_parts
-from nnlo.tensors.placement import HOST, device_of
+from nnlo.tensors.placement import HOST, deep_copy, device_of
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 
@@ -115,7 +114,7 @@ class Validator:
         """Copy the loss and the metrics in their present state; to be called on the thread that trains with them."""
         model = {id(part): part for part in list_parts(self._module)}
         try:
-            self._loss, self._metrics = copy.deepcopy(self._originals, model)
+            self._loss, self._metrics = deep_copy(self._originals, model)
         except Exception:  # such as an object with an open file
             self.is_exclusive = True
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import importlib.util
 import io
 import logging
@@ -26,7 +25,7 @@ from nnlo.options import split_words
 from nnlo.registry import Registry
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
 from nnlo.tensors.default_device import redirect_default_device
-from nnlo.tensors.placement import HOST, move_attributes
+from nnlo.tensors.placement import HOST, deep_copy, move_attributes
 from nnlo.tensors.structure import LABEL_NAMES
 
 Inputs = tuple[Tensor, ...]
@@ -161,7 +160,7 @@ def _two_samples(value: Tensor) -> Tensor:
 
 def _clone_unshared(module: nn.Module) -> nn.Module:
     """A copy on the CPU with no parameter or buffer that is a view of a larger tensor, which would be saved whole."""
-    clone = copy.deepcopy(module).cpu()
+    clone = deep_copy(module).cpu()
     move_attributes(clone, HOST)
     for submodule in clone.modules():
         for name, buffer in list(submodule.named_buffers(recurse=False, remove_duplicate=False)):
