@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.errors import TrialFailed
-from tests.support.placed_ranks import finish, place
+from tests.support.placed_ranks import count_sent, finish, place
 
 UNEQUAL = [0, 1, 0, 2, 1, 0, 3]
 TYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int32, torch.uint8]
@@ -27,22 +27,6 @@ def short_segments():
         mock.patch.multiple("nnlo.comm.mpi.pipeline", MESSAGE_BYTES=700, OPEN_PIECES=3),
     ):
         yield
-
-
-@contextmanager
-def count_sent():
-    """Gives a list of the bytes of each segment that this rank sends."""
-    from nnlo.comm.mpi.pipeline import Pipeline
-
-    sizes = []
-    send_and_receive = Pipeline._send_and_receive
-
-    def counted(pipeline, tag, sent, *rest):
-        sizes.append(len(sent))
-        return send_and_receive(pipeline, tag, sent, *rest)
-
-    with mock.patch.object(Pipeline, "_send_and_receive", counted):
-        yield sizes
 
 
 def run(comm, hosts, main):

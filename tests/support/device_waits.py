@@ -12,9 +12,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import nnlo
-from tests.mpi.bodies_ring import count_sent
 from tests.support import loops, sharded
-from tests.support.placed_ranks import place
+from tests.support.placed_ranks import count_sent, place
 from tests.support.standin import COUNT, DEVICE, work
 
 BATCH = 8  # three workers have unequal parts

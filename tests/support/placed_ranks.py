@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
+from unittest import mock
+
 
 def place(comm, hosts):
     """A communicator of the same ranks, of which those with the same entry in `hosts` share memory."""
@@ -12,6 +15,22 @@ def place(comm, hosts):
             return self.Split(hosts[self.rank], self.rank)
 
     return Placed(comm)
+
+
+@contextmanager
+def count_sent():
+    """Gives a list of the bytes of each segment that this rank sends."""
+    from nnlo.comm.mpi.pipeline import Pipeline
+
+    sizes = []
+    send_and_receive = Pipeline._send_and_receive
+
+    def counted(pipeline, tag, sent, *rest):
+        sizes.append(len(sent))
+        return send_and_receive(pipeline, tag, sent, *rest)
+
+    with mock.patch.object(Pipeline, "_send_and_receive", counted):
+        yield sizes
 
 
 async def finish(transport, *sources):
