@@ -2,10 +2,12 @@
 
     python benchmarks/optimize.py --out optimize.json
     python benchmarks/optimize.py --branin 0 --hartmann6 0 --real
+    python benchmarks/optimize.py --branin 0 --hartmann6 0 --results 1000 10000 --large 1000 --fronts 100
 
 nnlo's searchers run on 2, 4 and 8 blocks on the virtual clock, scikit-optimize and Optuna (if installed) alone. A
 minimum counts as reached when a search has come within 1 % of the distance from it to the median of the function at
-random points. --real adds whole searches on the digits data, with and without a pruner.
+random points. --real adds whole searches on the digits data, with and without a pruner. --results, --large and
+--fronts add the time of a choice, searches on many blocks, and searches with several objectives.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any
 
+import fronts
+import large_searches
 import pruning
 from functions import FUNCTIONS
 from launch import ONE_THREAD
@@ -32,7 +36,7 @@ from searches import ALONE, OURS, figures, on_blocks
 
 BUDGETS = {"branin": 60, "hartmann6": 120}
 BLOCKS = (2, 4, 8)
-Save = Callable[[list[dict[str, Any]], list[dict[str, Any]]], None]
+Save = Callable[[list[dict[str, Any]]], None]
 HEAD = "| | blocks | evaluations | seconds | reached | gap left | idle | s of a core for the last point (longest) |"
 
 
@@ -79,7 +83,7 @@ def measure_all(wanted: Sequence[Run], jobs: int, save: Save) -> list[dict[str, 
             reached = "not reached" if row["evaluations"] is None else f"reached after {row['evaluations']}"
             print(f"{run.function:10} seed {run.seed}  {run!s:20} {reached} of {run.budget}", flush=True)
             found.append(row)
-            save(found, [])
+            save(found)
     return found
 
 
@@ -116,6 +120,12 @@ def parse_arguments() -> argparse.Namespace:
         help_text = f"evaluations of {FUNCTIONS[name].name} in a search; 0: none"
         parser.add_argument(f"--{name}", type=int, default=budget, metavar="N", help=help_text)
     parser.add_argument("--blocks", type=int, nargs="+", default=BLOCKS, metavar="N")
+    parser.add_argument("--methods", nargs="+", choices=sorted({*OURS, *ALONE}), help="only these seek the minima")
+    parser.add_argument("--results", type=int, nargs="+", default=[], metavar="N", help="time choices after N results")
+    parser.add_argument("--choices", type=int, default=100, help="of --results")
+    parser.add_argument("--large", type=int, metavar="N", help="also search with N trials of a minute on many blocks")
+    parser.add_argument("--large-blocks", type=int, default=64, metavar="N", help="of --large")
+    parser.add_argument("--fronts", type=int, metavar="N", help="also search ZDT1 and DTLZ2 with N trials")
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="searches at a time")
     parser.add_argument("--real", action="store_true", help="also search the digits, with and without a pruner")
@@ -129,22 +139,41 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> None:
     arguments = parse_arguments()
     budgets = {name: getattr(arguments, name) for name in BUDGETS}
-    save = partial(write, arguments.out)
-    rows = measure_all(runs(budgets, arguments.blocks, arguments.seeds), arguments.jobs, save)
-    real = pruning.measure(arguments.rounds, arguments.trials, arguments.epochs) if arguments.real else []
-    save(rows, real)
+    save = partial(write, arguments.out, {"real": []})
+    wanted = runs(budgets, arguments.blocks, arguments.seeds)
+    wanted = [run for run in wanted if not arguments.methods or run.searcher in arguments.methods]
+    rows = measure_all(wanted, arguments.jobs, partial(save, "virtual"))
+    save("virtual", rows)
     for name in dict.fromkeys(row["function"] for row in rows):
         own = [row for row in rows if row["function"] == name]
         print(f"\n{FUNCTIONS[name].name}, seeds 0 to {arguments.seeds - 1}\n\n{table(own)}")
     if rows and not find_spec("optuna"):
         print("\nOptuna is not installed: left out")
-    if real:
-        print(f"\n{pruning.table(real)}")
+    seeds = range(arguments.seeds)
+    if arguments.real:
+        rows = pruning.measure(arguments.rounds, arguments.trials, arguments.epochs)
+        save("real", rows)
+        print(f"\n{pruning.table(rows)}")
+    if arguments.results:
+        rows = [large_searches.time_choices(results, arguments.choices) for results in arguments.results]
+        save("choices", rows)
+        print(f"\n{large_searches.choices_table(rows)}")
+    if arguments.large:
+        measure = partial(large_searches.measure_blocks, arguments.large_blocks, arguments.large)
+        rows = [row for seed in seeds for row in measure(seed)]
+        save("large", rows)
+        print(f"\n{large_searches.blocks_table(rows)}")
+    if arguments.fronts:
+        rows = [row for seed in seeds for row in fronts.measure(arguments.fronts, seed)]
+        save("fronts", rows)
+        print(f"\n{fronts.table(rows)}")
 
 
-def write(path: Path | None, virtual: list[dict[str, Any]], real: list[dict[str, Any]]) -> None:
+def write(path: Path | None, parts: dict[str, Any], name: str, rows: list[dict[str, Any]]) -> None:
+    """Enter the rows of one part in `parts`, and write all of them."""
+    parts[name] = rows
     if path is not None:
-        path.write_text(json.dumps({"virtual": virtual, "real": real}, indent=1))
+        path.write_text(json.dumps(parts, indent=1))
 
 
 if __name__ == "__main__":

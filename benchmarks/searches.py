@@ -1,13 +1,13 @@
 """Searches for the minima of test functions: nnlo's on blocks of the virtual clock, others with one point at a time.
 
-On the virtual clock an evaluation takes one second, with a jitter of 20 %, and the searcher's computations no time.
+On the virtual clock, the time of an evaluation has a jitter of 20 %.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
@@ -17,7 +17,7 @@ from functions import Function
 from skopt import Optimizer
 from skopt.space import Real
 
-from nnlo.comm.base import Transport
+from nnlo.comm.base import Task, Transport
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.arguments import POPULATION
@@ -28,13 +28,14 @@ from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS, Asked, Searcher, Told
+from nnlo.optimize.space import Space
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.trial import BusyInterval, Parameters, Status
 from nnlo.topology import Blocks
 from nnlo.training.signals import SignalCatcher
 
 OURS = ("bayesian", "random", "genetic", *(["optuna"] if find_spec("optuna") else []))
-COSTS = Costs(compute=1.0, jitter=0.2)
+MICROSECOND = 1e-6
 BLOCK_SIZE = 2
 
 
@@ -99,19 +100,46 @@ class TimedSearcher(Searcher):
         return point
 
 
-def on_blocks(name: str, blocks: int, function: Function, seed: int, budget: int) -> Found:
-    """Search until the minimum is reached, or for `budget` evaluations."""
-    iterations = budget // POPULATION if name == "genetic" else budget
-    searcher = TimedSearcher(SEARCHERS[name](function.space, seed, iterations))
-    limits = Limits(target=function.target)
+def make_searcher(name: str, space: Space, seed: int, trials: int) -> Searcher:
+    return SEARCHERS[name](space, seed, math.ceil(trials / POPULATION) if name == "genetic" else trials)
+
+
+def offload_timed(transport: Transport, work: Callable[[], Any], name: str) -> Task[Any]:
+    """Background work that reports each microsecond of its core time to the virtual clock as one sample."""
+
+    def steps() -> Generator[int, None, Any]:
+        began = time.process_time()
+        result = work()
+        yield round((time.process_time() - began) / MICROSECOND)
+        return result
+
+    return transport.offload_steps(steps(), name)
+
+
+def on_blocks(
+    name: str, blocks: int, function: Function, seed: int, budget: int, trial_seconds: float | None = None
+) -> Found:
+    """Search until the minimum is reached, or for `budget` evaluations of a second each; choices take no time.
+
+    With `trial_seconds`, the whole budget is spent on evaluations of that length, and choices take their measured time.
+    """
+    searcher = TimedSearcher(make_searcher(name, function.space, seed, budget))
+    limits = Limits(target=None if trial_seconds else function.target)
+    costs = Costs(compute=trial_seconds or 1.0, jitter=0.2, offload=MICROSECOND)
 
     def make(clock: Callable[[], float]) -> tuple[Search, SearchObserver]:
         pruner, figure = pruner_of("none", 1, searcher.trials), FigureOfMerit.of("val_loss")
         return Search(searcher, pruner, figure, clock, limits=limits), SearchObserver()
 
-    world = VirtualWorld(1 + BLOCK_SIZE * blocks, costs=COSTS, seed=seed)
+    world = VirtualWorld(1 + BLOCK_SIZE * blocks, costs=costs, seed=seed)
     plan, trainer = Blocks.of(world.size, BLOCK_SIZE), Evaluation(function)
-    search = world.run(lambda transport: run_search(transport, plan, make, trainer, SignalCatcher()))
+
+    async def run(transport: Any) -> Search | None:
+        if trial_seconds:
+            transport.offload = partial(offload_timed, transport)
+        return await run_search(transport, plan, make, trainer, SignalCatcher())
+
+    search = world.run(run)
     assert search is not None
     trials = [search.trials[number] for number in search.ended]
     values, ended = [one.figure for one in trials], [one.ended for one in search.stretches]

@@ -40,7 +40,7 @@ def pareto_order(costs: CostVectors) -> list[int]:
         return []
     matrix = _to_matrix(costs)
     ranks = np.array(front_ranks(matrix))
-    crowding = sum(_neighbour_distances(column, ranks) for column in matrix.T)
+    crowding = np.sum([_neighbour_distances(column, ranks) for column in matrix.T], axis=0)
     order: list[int] = np.lexsort((matrix[:, 0], -crowding, ranks)).tolist()
     return order
 

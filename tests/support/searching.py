@@ -13,7 +13,7 @@ from nnlo.optimize.searchers import SEARCHERS, Candidate, Observation, Searcher
 from nnlo.optimize.space import Categorical, Integer, Real, Space
 from nnlo.optimize.trial import Parameters
 
-Cost = Callable[[Parameters], float | None]
+Cost = Callable[[Parameters], float | tuple[float, ...] | None]
 
 MIXED = Space(
     [
@@ -29,6 +29,12 @@ SQUARE = Space([Real("x", -2, 2), Real("y", 0, 10)])
 def quadratic(point: Parameters) -> float:
     """At least 0, at (0.7, 3)."""
     return float((point["x"] - 0.7) ** 2 + ((point["y"] - 3) / 2.5) ** 2)
+
+
+def two_distances(point: Parameters) -> tuple[float, float]:
+    """Two objectives on SQUARE, whose front is the line from (-1, 3) to (1, 3)."""
+    offset = ((point["y"] - 3) / 2.5) ** 2
+    return (point["x"] + 1) ** 2 + offset, 1000 * ((point["x"] - 1) ** 2 + offset)
 
 
 optuna = pytest.mark.skipif(importlib.util.find_spec("optuna") is None, reason="optuna is not installed")
@@ -61,6 +67,13 @@ class AskCall:
     answer: Parameters
 
 
+def observe(trial: Candidate, cost: Cost) -> Observation:
+    """The result of a trial; `cost` returns a tuple for several objectives."""
+    costs = cost(trial.parameters)
+    first, *others = costs if isinstance(costs, tuple) else [costs]
+    return Observation(trial.number, trial.parameters, trial.after, first, tuple(others))
+
+
 def search(searcher: Searcher, cost: Cost, trials: int, blocks: int = 3) -> list[AskCall]:
     """Run the first trials of a search. When all blocks are busy, the trial of a varying block ends."""
     ended: list[Observation] = []
@@ -69,7 +82,7 @@ def search(searcher: Searcher, cost: Cost, trials: int, blocks: int = 3) -> list
     for number in range(trials):
         if len(running) == blocks:
             finished = running.pop((number * 7) % blocks)
-            ended.append(Observation(finished.number, finished.parameters, finished.after, cost(finished.parameters)))
+            ended.append(observe(finished, cost))
         answer = searcher.choose(number, ended, running)
         calls.append(AskCall(number, tuple(ended), tuple(running), answer))
         running.append(Candidate(number, answer, len(ended)))

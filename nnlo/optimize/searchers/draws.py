@@ -22,6 +22,7 @@ class RandomStream(IntEnum):
     BAYESIAN = 18
     DESIGN = 19
     OPTUNA = 20
+    KERNEL = 21
 
 
 def trial_rng(seed: int, purpose: RandomStream, number: int) -> np.random.Generator:
@@ -29,9 +30,10 @@ def trial_rng(seed: int, purpose: RandomStream, number: int) -> np.random.Genera
     return np.random.default_rng(np.random.SeedSequence([seed, purpose, number]))
 
 
-def successful_trials(ended: Iterable[Observation]) -> list[tuple[float, Observation]]:
-    """(cost, trial) of the trials with a finite cost, in their order."""
-    return [(trial.cost, trial) for trial in ended if trial.cost is not None and math.isfinite(trial.cost)]
+def has_succeeded(trial: Observation) -> bool:
+    """Whether the trial has a finite cost in every objective."""
+    costs = trial.costs
+    return costs is not None and all(map(math.isfinite, costs))
 
 
 def first_untried(

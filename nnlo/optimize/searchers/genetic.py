@@ -1,12 +1,12 @@
 """Steady-state genetic search: whenever a block is idle, a child is bred from the trials that have ended by then.
 
 It uses the heuristic crossover and non-uniform mutation of Michalewicz (Genetic Algorithms + Data Structures =
-Evolution Programs, 1996) in the coordinates of the unit cube.
+Evolution Programs, 1996) in the coordinates of the unit cube. With several objectives, trials are ranked as in
+NSGA-II: by their front, and then by crowding distance.
 """
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Mapping, Sequence
 from itertools import islice
 from operator import itemgetter
@@ -16,8 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.errors import OptionsError
+from nnlo.optimize.pareto import pareto_order
 from nnlo.optimize.searchers.base import Candidate, Observation, Searcher
-from nnlo.optimize.searchers.draws import RandomStream, first_untried, successful_trials, trial_rng
+from nnlo.optimize.searchers.draws import RandomStream, first_untried, has_succeeded, trial_rng
 from nnlo.optimize.space import Categorical, Space, UnitPoint
 from nnlo.optimize.trial import Parameters
 
@@ -27,7 +28,7 @@ COOLING = 3
 #: How many children are bred in search of an untried point before a random one is taken.
 MAX_BREEDING_ATTEMPTS = 10
 
-#: A member of the population: its cost, and its trial.
+#: A member of the population: its rank, where less is better, and its trial.
 Member = tuple[float, Observation]
 
 
@@ -63,8 +64,14 @@ class GeneticSearcher(Searcher):
 
     def members(self, ended: Sequence[Observation]) -> list[Member]:
         """The population: the best trials so far, then those that ended last; none that failed."""
-        scored = successful_trials(ended)
-        elite = heapq.nsmallest(max(1, self.population // 5), scored, key=itemgetter(0))
+        trials = list(filter(has_succeeded, ended))
+        order = pareto_order(np.array([trial.costs for trial in trials]))
+        ranks: dict[object, int] = {}  # by costs, so that equal trials tie
+        for index in order:
+            ranks.setdefault(trials[index].costs, len(ranks))
+        scored = [(ranks[trial.costs], trial) for trial in trials]
+        elite_size = min(max(1, self.population // 5) * len(self.modes), self.population - 1)
+        elite = [scored[index] for index in order[:elite_size]]
         recent = (member for member in reversed(scored) if member not in elite)
         return [*elite, *islice(recent, self.population - len(elite))]
 

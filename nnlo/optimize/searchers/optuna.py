@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.searchers.base import Candidate, Observation, Searcher
-from nnlo.optimize.searchers.draws import RandomStream, first_untried, successful_trials, trial_rng
+from nnlo.optimize.searchers.draws import RandomStream, first_untried, has_succeeded, trial_rng
 from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange, Space, Value
 from nnlo.optimize.trial import Parameters, Status, Trial
 
@@ -52,7 +52,11 @@ class OptunaSearcher(Searcher):
         if sampler == "cmaes":
             _import_optional("cmaes")
         self._optuna.logging.set_verbosity(self._optuna.logging.WARNING)
-        self._study = self._new_study()
+        self._study: _ReplayedStudy | None = None
+
+    def check_objectives(self, count: int) -> None:
+        if self.sampler == "cmaes" and count > 1:
+            raise OptionsError(f"--optuna-sampler cmaes takes one objective, not {count}: choose tpe or nsga2")
 
     def _complete(self, number: int, point: Parameters) -> Parameters:
         """The sampler chooses what the user has left out, when the trial begins."""
@@ -63,7 +67,7 @@ class OptunaSearcher(Searcher):
 
     def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
         events = search_events(ended, running)
-        if self._study.seen != events[: len(self._study.seen)]:
+        if self._study is None or self._study.seen != events[: len(self._study.seen)]:
             self._study = self._new_study()
         self._study.replay(events, self.first_points)
         point = self._study.draw(number, self.first_points)
@@ -92,20 +96,20 @@ class OptunaSearcher(Searcher):
 
     def journal(self, folder: Path, less_is_better: bool) -> Callable[[Trial], None]:
         """Writes a journal for Optuna's dashboard."""
-        return OptunaJournal(folder / JOURNAL, self.space, "search", less_is_better).write
+        return OptunaJournal(folder / JOURNAL, self.space, "search", less_is_better, self.modes[1:]).write
 
     def _new_study(self) -> _ReplayedStudy:
         """A study that has seen no events."""
         sampler = SAMPLERS[self.sampler](self._optuna.samplers, self.seed % 2**32)
-        return _ReplayedStudy(self._optuna, self.space, sampler)
+        return _ReplayedStudy(self._optuna, self.space, sampler, len(self.modes))
 
 
 class _ReplayedStudy:
     """An Optuna study that replays a search; `seen` lists the events that it has processed, in order."""
 
-    def __init__(self, optuna: Any, space: Space, sampler: Any) -> None:
+    def __init__(self, optuna: Any, space: Space, sampler: Any, objectives: int) -> None:
         self._fail_state = optuna.trial.TrialState.FAIL
-        self._study = optuna.create_study(sampler=sampler)
+        self._study = optuna.create_study(sampler=sampler, directions=["minimize"] * objectives)
         self._space = space
         self._trials: dict[int, Any] = {}
         self.seen: list[Candidate] = []
@@ -144,10 +148,11 @@ class _ReplayedStudy:
         self.seen.append(candidate)
 
     def _tell(self, observation: Observation) -> None:
-        failed = not successful_trials([observation])
-        self._study.tell(
-            self._trials[observation.number], None if failed else observation.cost, self._fail_state if failed else None
-        )
+        trial = self._trials[observation.number]
+        if has_succeeded(observation):
+            self._study.tell(trial, observation.costs)
+        else:
+            self._study.tell(trial, state=self._fail_state)
         self.seen.append(observation)
 
 
@@ -218,18 +223,21 @@ class OptunaJournal:
     OptionsError if Optuna is not installed.
     """
 
-    def __init__(self, path: Path, space: Space, study: str, less_is_better: bool) -> None:
+    def __init__(
+        self, path: Path, space: Space, study: str, less_is_better: bool, other_modes: Sequence[str] = ()
+    ) -> None:
         self._optuna = _import_optional("optuna")
         self._optuna.logging.set_verbosity(self._optuna.logging.WARNING)
         self._distributions = {
             dimension.name: _optuna_distribution(self._optuna, dimension) for dimension in space.dimensions
         }
         path.unlink(missing_ok=True)
+        minimizes = [less_is_better, *(mode == "min" for mode in other_modes)]
         storages = self._optuna.storages
         self._study = self._optuna.create_study(
             storage=storages.JournalStorage(storages.journal.JournalFileBackend(str(path))),
             study_name=study,
-            direction="minimize" if less_is_better else "maximize",
+            directions=["minimize" if less else "maximize" for less in minimizes],
         )
 
     def write(self, trial: Trial) -> None:
@@ -238,7 +246,7 @@ class OptunaJournal:
         self._study.add_trial(
             self._optuna.trial.create_trial(
                 state=self._optuna.trial.TrialState[STATES[trial.status]],
-                value=trial.figure,
+                values=list(trial.values) if trial.values and trial.status is not Status.FAILED else None,
                 params=_to_optuna_params(trial.parameters),
                 distributions={name: self._distributions[name] for name in trial.parameters},
                 intermediate_values=dict(enumerate(trial.figures, start=1)),

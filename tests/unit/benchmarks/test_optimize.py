@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -27,7 +29,7 @@ from nnlo.optimize.trial import BusyInterval, Status
 from nnlo.topology import Blocks
 from nnlo.training.signals import SignalCatcher
 
-NAMES = ("functions", "searches", "pruning", "optimize")
+NAMES = ("functions", "searches", "fronts", "large_searches", "pruning", "optimize")
 
 
 # The functions.
@@ -132,6 +134,43 @@ def test_blocks_are_idle_between_their_trials(parts: dict[str, Any]) -> None:
     spans = [(1, 0.0, 2.0), (2, 0.0, 1.0), (1, 3.0, 6.0), (2, 4.0, 5.0)]
     stretches = [BusyInterval(block, trial, *span, Status.DONE) for trial, (block, *span) in enumerate(spans)]
     assert parts["searches"].idle(stretches, 2) == pytest.approx((1 + 3) / 8)
+
+
+def test_blocks_wait_for_choices_that_take_time(parts: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    """A choice spans three ticks of the clock, 30 s, which keeps two of four blocks busy with trials of a minute."""
+    monkeypatch.setattr(parts["searches"], "time", SimpleNamespace(process_time=itertools.count(0, 10).__next__))
+    found = parts["searches"].on_blocks("random", 4, parts["functions"].FUNCTIONS["branin"], 0, 40, 60.0)
+    assert len(found.values) == 40 and found.idle == pytest.approx(0.5, abs=0.06)
+
+
+def test_the_tables_of_large_searches(parts: dict[str, Any]) -> None:
+    large = parts["large_searches"]
+    assert "\n| 5 | " in large.choices_table([large.time_choices(5, 1)])
+    assert "\n| bayesian | -" in large.blocks_table(large.measure_blocks(4, 4, 0))
+
+
+# Several objectives.
+
+
+@pytest.mark.parametrize(
+    ("name", "free", "rest", "volume"),
+    [
+        ("ZDT1", 1, 0.0, 1.1**2 - 1 / 3),
+        ("DTLZ2", 1, 0.5, 1.1**2 - math.pi / 4),
+        ("DTLZ2, 3 objectives", 2, 0.5, 1.1**3 - math.pi / 6),
+    ],
+)
+def test_the_hypervolume_of_a_true_front(
+    name: str, free: int, rest: float, volume: float, parts: dict[str, Any]
+) -> None:
+    fronts = parts["fronts"]
+    grid = itertools.product(np.linspace(0, 1, 16), repeat=free)
+    costs = np.array([fronts.PROBLEMS[name](np.array([*x, *[rest] * (6 - free)])) for x in grid])
+    assert volume - 0.05 < fronts.hypervolume(costs) < volume
+
+
+def test_the_table_of_hypervolumes(parts: dict[str, Any]) -> None:
+    assert "\n| bayesian | 0." in parts["fronts"].table(parts["fronts"].measure(1, 0))
 
 
 # The table.

@@ -9,35 +9,65 @@ from typing import Any
 import numpy as np
 import pytest
 import skopt
+from sklearn.gaussian_process import GaussianProcessRegressor
 from threadpoolctl import threadpool_info, threadpool_limits
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.searchers import Candidate, Observation
+from nnlo.optimize.searchers.acquisition import rank_candidates, snap
 from nnlo.optimize.searchers.bayesian import BayesianSearcher, clipped_costs
+from nnlo.optimize.searchers.surrogate import Surrogate, fit_kernel
 from nnlo.optimize.space import Categorical, Integer, Real, Space
 from nnlo.optimize.trial import Parameters
-from tests.support.searching import MIXED, SQUARE, Cost, observations_at, points, quadratic, search
+from tests.support.searching import (
+    MIXED,
+    SQUARE,
+    Cost,
+    observations_at,
+    observe,
+    points,
+    quadratic,
+    search,
+    two_distances,
+)
 
 COSTS = [3.0, None, math.nan, -1.0, math.inf, 0.5]
+MODULE = "nnlo.optimize.searchers.bayesian"
+BRANCHED = Space(
+    [
+        Categorical("kind", ("a", "b", [1])),
+        Integer("k", 1, 9, log=True, when={"kind": ["a", "b"]}),
+        Real("x", 0, 1, when={"k": [1, 2]}),
+        Real("y", 0, 1, step=0.1),
+    ]
+)
+CHOICES = Space([Categorical(name, tuple("uvwx")) for name in "abc"])
 
 
 def some(costs: list[float | None], space: Space) -> list[Observation]:
     return observations_at(costs, space, np.random.default_rng(0).random((len(costs), len(space.names))))
 
 
-class Recorder:
-    """In the place of skopt.Optimizer: keeps what it is given, and wants to try `wanted`."""
+@pytest.fixture
+def fits(monkeypatch: pytest.MonkeyPatch) -> list[GaussianProcessRegressor]:
+    """All processes that are fitted, each with its `costs` and the numbers of BLAS `threads`."""
+    processes = []
+    fit = GaussianProcessRegressor.fit
 
-    wanted: list[Any]
+    def record(process: Any, features: Any, costs: Any) -> Any:
+        process.costs = costs
+        process.threads = {one["num_threads"] for one in threadpool_info() if one["user_api"] == "blas"}
+        processes.append(process)
+        return fit(process, features, costs)
 
-    def __init__(self, dimensions: list[Any], **settings: Any) -> None:
-        Recorder.dimensions, Recorder.settings = dimensions, settings
+    monkeypatch.setattr(GaussianProcessRegressor, "fit", record)
+    return processes
 
-    def tell(self, known: list[list[Any]], costs: list[float]) -> None:
-        Recorder.told = list(zip(known, costs, strict=True))
 
-    def ask(self) -> list[Any]:
-        return Recorder.wanted
+@pytest.fixture
+def low_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, bound in {"MAX_FITTED": 8, "MAX_RESULTS": 12, "MAX_RUNNING": 2, "REFIT_BITS": 2}.items():
+        monkeypatch.setattr(f"{MODULE}.{name}", bound)
 
 
 def test_the_first_points_fill_the_space() -> None:
@@ -55,40 +85,102 @@ def test_they_are_ten_or_half_of_a_short_search(iterations: int, designed: int) 
 
 
 def test_the_process_comes_after_them_and_needs_a_trial_that_succeeded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(skopt, "Optimizer", Recorder)
-    Recorder.wanted = [0.125, 0.25]
+    monkeypatch.setattr(f"{MODULE}.rank_candidates", lambda *_: [SQUARE.to_unit(wanted)])
     bayesian, wanted = BayesianSearcher(SQUARE, 0, 8), {"x": 0.125, "y": 0.25}
     assert bayesian.ask(3, some([1.0], SQUARE), []) == bayesian.ask(3, [], []) != wanted
     assert bayesian.ask(4, some([None, math.nan], SQUARE), []) == bayesian.ask(4, [], []) != wanted
     assert bayesian.ask(4, some([None, 1.0], SQUARE), []) == wanted
 
 
-def test_the_inputs_of_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Failed trials cost as much as the worst; a choice is told by its place. The kernel is fitted once."""
-    monkeypatch.setattr(skopt, "Optimizer", Recorder)
-    Recorder.wanted = [0.01, np.int64(5), np.int64(64), np.int64(2)]
+def test_the_inputs_of_the_process(fits: list[Any]) -> None:
+    """Failed trials cost as much as the worst; a choice is a one-hot vector. The kernel is fitted once."""
     ended = some(COSTS, MIXED)
     running = [Candidate(number, MIXED.sample(np.random.default_rng(number)), 0) for number in (6, 7)]
-    found = BayesianSearcher(MIXED, 0, 12).ask(8, ended, running)
-    assert found == {"lr": 0.01, "width": 5, "batch": 64, "optimizer": True}
-    assert [type(value) for value in found.values()] == [float, int, int, bool]
-    assert [cost for _, cost in Recorder.told][:6] == [3.0, 3.0, 3.0, -1.0, 3.0, 0.5]
-    assert Recorder.settings["acq_func"] == "EI" and Recorder.settings["base_estimator"].optimizer is None
-    kinds = ("sgd", None, True, 0.5)
-    for (values, _), one in zip(Recorder.told, [*ended, *running], strict=True):
-        assert [*values[:3], kinds[values[3]]] == list(one.parameters.values())
-    assert [(type(one).__name__, one.bounds, one.prior) for one in Recorder.dimensions] == [
-        ("Real", (1e-5, 1e-1), "log-uniform"),
-        ("Integer", (2, 40), "uniform"),
-        ("Integer", (8, 512), "log-uniform"),
-        ("Categorical", (0, 1, 2, 3), None),
+    MIXED.check(BayesianSearcher(MIXED, 0, 12).ask(8, ended, running))
+    assert [process.optimizer is None for process in fits] == [False, True, True]
+    assert fits[-1].costs[:6].tolist() == [0.0, 0.375, 1.0, 1.0, 1.0, 1.0]
+    by_cost = [ended[number] for number in (3, 5, 0, 1, 2, 4)]
+    for features, trial in zip(fits[-1].X_train_, [*by_cost, *running], strict=True):
+        lr, width, batch, optimizer = trial.parameters.values()
+        numbers = [(math.log10(lr) + 5) / 4, (width - 1.5) / 39, math.log(batch / 7.5, 512.5 / 7.5)]
+        assert features == pytest.approx([*numbers, *(float(optimizer == kind) for kind in ("sgd", None, True, 0.5))])
+
+
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
+def test_the_expected_improvement_is_that_of_scikit_optimize() -> None:
+    rng = np.random.default_rng(0)
+    units, candidates = rng.random((2, 20, 2))
+    costs = np.sin(5 * units[:, 0]) + units[:, 1] + rng.normal(0, 0.1, 20)
+    process = skopt.utils.cook_estimator("GP", [skopt.space.Real(0, 1)] * 2, random_state=1).fit(units, costs)
+    expected = skopt.acquisition.gaussian_ei(candidates, process, costs.min(), xi=0)
+    surrogate = Surrogate(SQUARE, [fit_kernel(SQUARE, units, costs, 1)], units, costs[None], units[:0], np.ones(1))
+    assert expected.max() > 1e-3
+    assert surrogate.expected_improvement(candidates) == pytest.approx(1.05 * expected, abs=1e-6)
+
+
+@pytest.mark.parametrize("space", [MIXED, BRANCHED, CHOICES])
+def test_candidates_are_scored_where_their_points_lie(space: Space) -> None:
+    units = np.random.default_rng(0).uniform(-0.1, 1.1, (100, len(space.names))).clip(0, 1)
+    assert snap(space, units) == pytest.approx(np.array([space.to_unit(space.from_unit(unit)) for unit in units]))
+
+
+def test_the_best_candidate_is_near_the_maximum() -> None:
+    space = Space([Real(name, 0, 1) for name in "abcdef"])
+    peak = np.linspace(0, 1, 6)
+    rng = np.random.default_rng(0)
+    ranked = rank_candidates(space, lambda units: -np.square(units - peak).sum(axis=1), np.zeros((1, 6)), rng)
+    assert ranked[0] == pytest.approx(peak, abs=0.005)
+
+
+@pytest.mark.usefixtures("low_bounds")
+def test_the_kernel_is_fitted_rarely_and_the_points_are_bounded(fits: list[Any]) -> None:
+    """The order of the results does not matter, which changes as trials pause. The best and the latest are kept."""
+    ended = [observe(trial, quadratic) for trial in some([0.0] * 80, SQUARE)]
+    bayesian = BayesianSearcher(SQUARE, 0, 100)
+    for count in (64, 65, 70):
+        bayesian.ask(80, ended[:count][::-1], ended[count:])
+    assert [len(process.costs) for process in fits] == [8, 12, 14, 12, 14, 12, 14]
+    for trial in [*sorted(ended[:70], key=lambda trial: trial.cost)[:4], *ended[66:70], *ended[-2:]]:
+        assert SQUARE.to_unit(trial.parameters).tolist() in fits[-1].X_train_.tolist()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("error")
+@pytest.mark.usefixtures("low_bounds")
+@pytest.mark.parametrize(("space", "objectives"), [(SQUARE, 2), (BRANCHED, 1), (CHOICES, 1)])
+def test_a_fresh_searcher_chooses_what_a_used_one_does(space: Space, objectives: int) -> None:
+    """Every fifth trial fails. The first ten pause, continue, and end with other costs."""
+
+    def cost(point: Parameters) -> tuple[float, ...]:
+        return tuple(np.square(space.to_unit(point) - centre).sum() for centre in (0.3, 0.8)[:objectives])
+
+    trials = [observe(trial, cost) if trial.number % 5 else trial for trial in some([None] * 30, space)]
+    running = [Candidate(trial.number, trial.parameters, 0) for trial in trials]
+    paused = [replace(trial, cost=float(trial.number)) if trial.cost else trial for trial in trials[:10]]
+    states = [
+        (trials[10:25] + paused, running[25:]),
+        (trials[10:26] + paused, running[26:]),
+        (trials[10:26] + trials[:10], running[26:]),
+        (trials[10:27] + paused[4:], running[:4] + running[27:]),
     ]
+    used = BayesianSearcher(space, 1, 50)
+    used.choose(29, *states[0])
+    for number, state in enumerate(states[1:], 30):
+        point = used.choose(number, *state)
+        space.check(point)
+        assert point == BayesianSearcher(space, 1, 50).choose(number, *state)
 
 
-def test_a_running_trial_counts_as_what_is_expected_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_objectives_spread_the_points_along_the_front() -> None:
+    ended = [observe(trial, two_distances) for trial in some([0.0] * 40, SQUARE)]
+    bayesian = BayesianSearcher(SQUARE, 0, 100)
+    x, y = np.array([[*bayesian.ask(number, ended, []).values()] for number in range(40, 56)]).T
+    assert np.abs(y - 3).max() < 0.5 and np.abs(x).max() < 1.2
+    assert set(np.digitize(x, [-0.4, 0.4])) == {0, 1, 2}
+
+
+def test_a_running_trial_counts_as_what_is_expected_of_it(fits: list[Any]) -> None:
     """Of a smooth function that is known all around, that is about its value."""
-    monkeypatch.setattr(skopt, "Optimizer", Recorder)
-    Recorder.wanted = [0.125, 0.25]
     units = [[x, y] for x in np.linspace(0, 1, 5) for y in np.linspace(0, 1, 5)]
     ended = [Observation(n, SQUARE.from_unit(np.array(unit)), 0, cost=0.0) for n, unit in enumerate(units)]
     ended = [replace(one, cost=quadratic(one.parameters)) for one in ended]
@@ -96,26 +188,21 @@ def test_a_running_trial_counts_as_what_is_expected_of_it(monkeypatch: pytest.Mo
         Candidate(25 + n, SQUARE.from_unit(np.array(unit)), 0) for n, unit in enumerate(([0.6, 0.3], [0.1, 0.9]))
     ]
     BayesianSearcher(SQUARE, 0, 40).ask(30, ended, running)
-    expected = [cost for _, cost in Recorder.told[-2:]]
+    costs = [one.cost for one in ended]
+    expected = min(costs) + np.ptp(costs) * fits[-1].costs[-2:]
     assert expected == pytest.approx([quadratic(one.parameters) for one in running], rel=0.05, abs=0.02)
 
 
-def test_the_process_leaves_the_other_cores_to_the_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Counts(Recorder):
-        def tell(self, known: list[list[Any]], costs: list[float]) -> None:
-            Counts.threads = {one["num_threads"] for one in threadpool_info() if one["user_api"] == "blas"}
-
-    monkeypatch.setattr(skopt, "Optimizer", Counts)
-    Recorder.wanted = [0.125, 0.25]
+def test_the_process_leaves_the_other_cores_to_the_blocks(fits: list[Any]) -> None:
     with threadpool_limits(2, "blas"):
         BayesianSearcher(SQUARE, 0, 4).ask(2, some([1.0, 2.0], SQUARE), [])
-    assert Counts.threads == {1}
+    assert [process.threads for process in fits] == [{1}, {1}]
 
 
 def test_a_known_point_is_not_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(skopt, "Optimizer", Recorder)
-    ended = some([1.0, 2.0], SQUARE)
-    Recorder.wanted = list(ended[0].parameters.values())
+    units = np.array([[0.25, 0.5], [0.75, 0.5]])
+    monkeypatch.setattr(f"{MODULE}.rank_candidates", lambda *_: units)
+    ended = observations_at([1.0, 2.0], SQUARE, units)
     found = BayesianSearcher(SQUARE, 0, 4).ask(2, ended, [])
     SQUARE.check(found)
     assert found not in [one.parameters for one in ended]
@@ -143,7 +230,7 @@ def diverging(point: Parameters) -> float:
 @pytest.mark.parametrize("cost", [quadratic, diverging])
 @pytest.mark.slow
 def test_it_closes_in_on_the_minimum(cost: Cost) -> None:
-    tried = points(search(BayesianSearcher(SQUARE, 2, 24), cost, 24, blocks=1))
+    tried = points(search(BayesianSearcher(SQUARE, 3, 24), cost, 24, blocks=1))
     assert min(map(cost, tried[10:])) < min(min(map(cost, tried[:10])) / 10, 1e-2)
 
 
@@ -157,7 +244,14 @@ def test_it_closes_in_on_the_minimum(cost: Cost) -> None:
 )
 def test_outliers_are_clipped(ended: list[float | None], expected: list[float]) -> None:
     """The median of the first is 3, which is 2 above the lowest; in the others, most are alike."""
-    assert clipped_costs(some(ended, SQUARE)) == pytest.approx(expected)
+    assert clipped_costs(some(ended, SQUARE))[0] == pytest.approx(expected)
+
+
+def test_the_far_end_of_a_front_is_no_outlier() -> None:
+    """Most models have size 1, but larger ones have lower losses. The smallest has diverged."""
+    costs = [*[(9.0, 1.0)] * 6, (3.0, 10.0), (2.0, 20.0), (1.0, 30.0), (1e10, 0.0)]
+    ended = [Observation(number, {}, 0, loss, (size,)) for number, (loss, size) in enumerate(costs)]
+    assert list(zip(*clipped_costs(ended), strict=True)) == [*costs[:-1], (33.0, 0.0)]
 
 
 def test_more_dimensions_than_a_process_can_learn() -> None:

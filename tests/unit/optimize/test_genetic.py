@@ -37,10 +37,18 @@ def test_the_population_is_the_elite_and_those_that_ended_last(costs: list[float
     assert found == (elite + others)[:population]
 
 
+def test_the_elite_of_two_objectives_are_the_ends_of_the_front() -> None:
+    costs = [(5.0, 0.0), (0.0, 5.0), (1.0, 6.0), (3.0, 3.0), (2.0, 7.0), (-1.0, math.nan)]
+    genetic = GeneticSearcher(SQUARE, 0, 5, population=4)
+    genetic.modes = ("min", "max")
+    members = genetic.members([Observation(n, {}, 0, first, (second,)) for n, (first, second) in enumerate(costs)])
+    assert [(rank, trial.number) for rank, trial in members] == [(0, 1), (1, 0), (4, 4), (2, 3)]
+
+
 def test_the_best_never_worsens() -> None:
     genetic = GeneticSearcher(SQUARE, 4, 8, population=4)
     bests = [
-        min(cost for cost, _ in genetic.members(asking.ended))
+        min(trial.cost for _, trial in genetic.members(asking.ended))
         for asking in search(genetic, quadratic, genetic.trials)
         if asking.ended
     ]

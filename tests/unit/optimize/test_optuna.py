@@ -6,6 +6,7 @@ import importlib
 import json
 import math
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,17 @@ from nnlo.optimize.training.block import TrialTrainer
 from nnlo.optimize.trial import Status, Trial
 from nnlo.topology import Blocks
 from nnlo.training.signals import SignalCatcher
-from tests.support.searching import MIXED, SQUARE, cmaes, observations_at, optuna, points, quadratic, search
+from tests.support.searching import (
+    MIXED,
+    SQUARE,
+    cmaes,
+    observations_at,
+    optuna,
+    points,
+    quadratic,
+    search,
+    two_distances,
+)
 
 SAMPLERS = ("tpe", pytest.param("cmaes", marks=cmaes), "nsga2")
 SEED = 3
@@ -242,3 +253,42 @@ def test_the_journal_holds_all_trials_that_ended(tmp_path: Path, less_is_better:
     assert [one.value for one in found] == [0.75, None, 0.25]
     assert [one.user_attrs["number"] for one in found] == [0, 2, 1]
     assert (found[0].user_attrs["seconds"], found[1].user_attrs["reason"]) == (1.5, "ran out of memory")
+
+
+@optuna
+@pytest.mark.parametrize(("sampler", "kind", "trials"), [("tpe", "TPESampler", 16), ("nsga2", "NSGAIISampler", 56)])
+def test_two_objectives_give_the_points_of_optuna(sampler: str, kind: str, trials: int) -> None:
+    def objective(trial: Any) -> tuple[float, float]:
+        first, second = two_distances({"x": trial.suggest_float("x", -2, 2), "y": trial.suggest_float("y", 0, 10)})
+        return first, -second
+
+    package = importlib.import_module("optuna")
+    searcher = OptunaSearcher(SQUARE, SEED, trials, sampler=sampler)
+    searcher.modes = ("min", "max")
+    study = package.create_study(
+        sampler=getattr(package.samplers, kind)(seed=SEED), directions=["minimize", "maximize"]
+    )
+    study.optimize(objective, trials)
+    assert points(search(searcher, two_distances, trials, blocks=1)) == [trial.params for trial in study.trials]
+
+
+@optuna
+@cmaes
+def test_cmaes_refuses_two_objectives() -> None:
+    objectives = replace(FigureOfMerit.of("val_loss"), others=(FigureOfMerit.of("val_acc"),))
+    with pytest.raises(OptionsError, match="--optuna-sampler cmaes takes one objective, not 2: choose tpe or nsga2"):
+        SearchPlan(OptunaSearcher(SQUARE, 0, 5, sampler="cmaes"), pruner_of("none", 1, 5), objectives)
+
+
+@optuna
+def test_the_journal_has_all_objectives(tmp_path: Path) -> None:
+    searcher = OptunaSearcher(SQUARE, 0, 5)
+    searcher.modes = ("max", "min")
+    write = searcher.journal(tmp_path, False)
+    for number, status in enumerate([Status.DONE, Status.PRUNED, Status.FAILED]):
+        write(Trial(number, {"x": 0.0, "y": 1.0}, status, figure=0.5, figures=(0.5,), other_values=(number,)))
+    package = importlib.import_module("optuna")
+    backend = package.storages.journal.JournalFileBackend(str(tmp_path / "optuna_journal.log"))
+    study = package.load_study(study_name="search", storage=package.storages.JournalStorage(backend))
+    assert [direction.name for direction in study.directions] == ["MAXIMIZE", "MINIMIZE"]
+    assert [trial.values for trial in study.trials] == [[0.5, 0], [0.5, 1], None]
