@@ -1,12 +1,13 @@
-"""`fit`, `search` and `predict`: a model and its data in one call, in a single process or on all ranks of a job."""
+"""`fit` and `predict`: a model and its data in one call, in a single process or on all ranks of a job."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
@@ -16,19 +17,14 @@ from nnlo.comm import choose_comm, is_inside_job
 from nnlo.comm.agreement import run_everywhere, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.compatibility import TRIAL_SEARCH, refuse
 from nnlo.data import names_files
 from nnlo.data.base import piece_size
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
-from nnlo.loop.run import separate_runs
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.setup.instances import load_trained_state
 from nnlo.manager.sharing import broadcast_model
-from nnlo.optimize.function.run import run_function_search
-from nnlo.optimize.python.config import search_options
-from nnlo.optimize.python.run import SearchResult, run_python_search
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.noise import ScriptNoise
@@ -38,11 +34,9 @@ from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model, wra
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import Values, training_options
-from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RNG_LOCK
 from nnlo.runtime.scoped import keep_torch_threads
-from nnlo.runtime.trial_scope import TrialScope
 from nnlo.tensors.placement import device_of
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import DataArguments, OutputArguments
@@ -50,6 +44,12 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.history import History
 from nnlo.training.seeds import EARLIER_FITS, JobSeeds, keep_random_state
+
+if TYPE_CHECKING:
+    from nnlo.optimize.python.result import SearchResult
+    from nnlo.search_api import search
+
+__all__ = ["SearchResult", "fit", "predict", "search"]
 
 _PREDICTION_OPTIONS = (
     "batch",
@@ -155,80 +155,6 @@ def fit(
     return history
 
 
-@name_keywords(search_options)
-def search(
-    build: Callable[..., Any],
-    space: Mapping[str, Any] | Sequence[Any],
-    train_data: Any = None,
-    val_data: Any = None,
-    *,
-    trials: int | None = None,
-    verbose: bool = True,
-    comm: Any = None,
-    **options: Any,
-) -> SearchResult:
-    """Search hyperparameters: train many models as `fit` does or, without data, call a function for each trial.
-
-    One process trains one trial after another. Under mpirun, all ranks call this: rank 0 chooses the points, and the
-    others train trials side by side, in blocks of `block_size` ranks. A trial that fails does not end the search.
-    No file is written unless `output` or `checkpoint` names a folder.
-
-    Each trial starts from the same seed, and with callbacks, loss and metrics in the state in which they were given.
-    What these objects store in their own attributes is gone after the trial.
-
-    Args:
-        build: A function or class that returns a new torch module or Keras model. Each rank of a trial calls it.
-            Without data, it is `objective(trial)`, which gets a `nnlo.Trial`, and returns a number, tuple or dict.
-            Within it, `fit` and `init` use the ranks of its block, which has one rank by default. Nothing that it
-            changes is reset, and the search takes no options of a training.
-        space: The values to try, by name: a list of choices, `(low, high)`, `(low, high, "log")`, `(low, high, step)`,
-            or a dict as in a `--search-space` file. Two ints give whole numbers. A name goes to `build` and to the
-            optimizer, scheduler, loss and step functions that take it; the others are options of `fit` or settings of
-            the optimizer. The `**kwargs` of `build` get the names that are not options.
-        train_data: The training data, in any form that `fit` takes.
-        val_data: The validation data, by which trials are compared.
-        trials: The number of trials; 10 by default.
-        verbose: Shows the progress of the search.
-        comm: An mpi4py communicator; by default all ranks that the launcher has started. With a `VirtualWorld`, one
-            trial after another is trained on the virtual clock.
-        **options: The keywords of `fit`, which apply to every trial, and the options of `OptimizationDriver` by their
-            names: `block_size=3`, `figure_of_merit="val_acc"`, `pruner="asha"`, `trial_timeout="10m"`. Other
-            keywords go to `build`, if it names them. `direction` is "minimize" or "maximize", or a list of these
-            for a tuple. `objectives=["val_acc,max", "parameters,min"]` names several figures of merit.
-
-    Returns:
-        On every rank, a result with `best_params`, `best_value`, `best_model` and `trials`. The model has the weights
-        that `best_value` was measured with; with `n_fold`, the weights of the first fold. `trials` is a list of flat
-        dicts, for `pandas.DataFrame(result.trials)`. With several objectives, the first one decides the best trial,
-        `best_trials` is the Pareto front, and `load_model` gives its models.
-
-    Raises:
-        OptionsError: Before the first trial, if the settings cannot work, or differ from the settings of the search to
-            resume.
-        DataError: If the results cannot be written.
-        TrainingError: If no trial gives a result, or more than `max_failures` fail in a row.
-        Preempted: If a signal has stopped a search that has a folder; `opt_restore=True` resumes it.
-
-    Example:
-        >>> def build(width):
-        ...     return torch.nn.Sequential(torch.nn.Linear(8, width), torch.nn.ReLU(), torch.nn.Linear(width, 2))
-        >>> x = torch.randn(200, 8)
-        >>> data = x, (x.sum(1) > 0).long()
-        >>> space = {"width": [16, 32], "lr": (1e-3, 1e-1, "log")}
-        >>> result = nnlo.search(build, space, data, split_batches=True, train_split=0.8, trials=3, epochs=2)
-        >>> sorted(result.best_params), len(result.trials)
-        (['lr', 'width'], 3)
-        >>> result.best_model(x).shape
-        torch.Size([200, 2])
-    """
-    if TrialScope.current is not None:
-        refuse(TRIAL_SEARCH)
-    with keep_random_state(), keep_torch_threads(), alarm_scope():
-        if train_data is None and val_data is None:
-            return run_function_search(build, space, trials, verbose, choose_comm(comm), options, separate_runs)
-        return run_python_search(build, space, (train_data, val_data), trials, verbose, choose_comm(comm), options)
-
-
 @name_keywords(training_options)
 def predict(
     model: nn.Module,
@@ -306,3 +232,10 @@ def _make_predictor(
         keys = SampleKeys.of(options, needs_labels=False, warns=launched_rank() == 0)
         sources = [DatasetInputs(resolve_list(model, data), keys, batch)]
     return Predictor(model, sources, batch, build_options(DeviceArguments, options), verbose, step)
+
+
+def __getattr__(name: str) -> Any:
+    """Import the names of a search on first use."""
+    if name in __all__:
+        return getattr(import_module("nnlo.search_api"), name)
+    raise AttributeError(f"module 'nnlo.api' has no attribute {name!r}")

@@ -138,11 +138,15 @@ def test_every_rank_gets_the_same_random_split_from_a_model_file(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_single_process_imports_neither_mpi_nor_sympy():
+def test_a_single_process_imports_only_what_it_needs(tmp_path):
     program = (
         "import sys, nnlo; assert 'torch' not in sys.modules; import torch\n"
         "model = torch.nn.Linear(2, 2); x = torch.randn(4, 2)\n"
         "nnlo.fit(model, (x, x.argmax(1)), epochs=1); nnlo.predict(model, x)\n"
-        "assert 'mpi4py' not in sys.modules; assert 'sympy' not in sys.modules, 'which is slow to import'"
+        "nnlo.fit(model, (x, x.argmax(1)), epochs=1, split_batches=True, train_split=0.5, checkpoint='saved')\n"
+        "needless = sys.modules.keys() & {'mpi4py', 'sympy', 'nnlo.loop', 'nnlo.optimize'}\n"
+        "assert not needless, needless\n"
+        "import typing; from nnlo.api import SearchResult, search\n"
+        "assert search is nnlo.search and typing.get_type_hints(search)['return'] is SearchResult"
     )
-    assert subprocess.run([sys.executable, "-c", program], timeout=120).returncode == 0
+    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=120).returncode == 0

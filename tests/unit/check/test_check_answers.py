@@ -55,7 +55,10 @@ def test_one_process_is_wrong_use(capsys):
 
 @pytest.mark.slow
 def test_a_training_imports_nothing_of_the_check():
-    program = "import sys, nnlo.api, nnlo.main, nnlo.drivers.TrainingDriver; sys.exit('nnlo.check' in sys.modules)"
+    program = (
+        "import sys, nnlo.api, nnlo.search_api, nnlo.main, nnlo.drivers.TrainingDriver\n"
+        "sys.exit('nnlo.check' in sys.modules)"
+    )
     assert subprocess.run([sys.executable, "-c", program], timeout=120).returncode == 0
 
 
