@@ -1,7 +1,7 @@
 # nnlo with MPICH in a container. From the checkout:
 #   docker build -f examples/container/Dockerfile -t nnlo .
 #   docker run --rm nnlo mpirun -np 3 TrainingDriver --model mnist
-# It was written where no container can be built: only `make demo` in a fresh checkout on Debian was tried.
+# This file is untested.
 
 # any Debian with Python >= 3.11
 FROM python:3.11-slim

@@ -49,7 +49,7 @@ class AllreduceOptions(SyncEveryOptions, CompressOptions):
 
 
 class Allreduce(MeanGradient, CollectiveAlgorithm):
-    """The step of the module's docstring."""
+    """Every worker steps its optimizer with the mean gradient of all workers."""
 
     sends_gradient = True
     alike = frozenset(("optimizer",))

@@ -61,7 +61,7 @@ def cut_probe(samples: int, shares: Shares) -> slice:
 
 
 def choose_least_part(batch_size: int, workers: int) -> int:
-    """The `least` of `cut_batch` for a run: 1 if full batches have parts of one sample.
+    """The fewest samples in a part, for `cut_batch`: 1 if full batches have parts of one sample.
 
     Raises:
         OptionsError: If a full batch has fewer samples than there are workers.

@@ -320,7 +320,7 @@ class RowsLoader(BatchLoader):
 
 
 def join_sides(x: Any, y: Any) -> Any:
-    """The batch of which `split_batch` has made these."""
+    """The inverse of `split_batch`: one batch from its inputs and labels."""
     return x if y is None else (x, y)
 
 

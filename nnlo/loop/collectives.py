@@ -68,7 +68,7 @@ class Collectives:
 
     def begin_call(self, call: str) -> LoaderIterator | None:
         """The script is about to make a call of all workers; returns the iterator whose batch it has."""
-        self.progress.settle()
+        self.progress.end_pass_if_over()
         self.check_call(call)
         iterator = self.fetcher.find_reading()
         if iterator is not None and not iterator.is_trained:

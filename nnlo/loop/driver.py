@@ -17,7 +17,7 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, World
 from nnlo.comm.torch_group import TorchGroup, count_group_ranks, default_backend, has_place_in_group
 from nnlo.errors import Finished, NnloError, Preempted, TrainingError
-from nnlo.logs import LOG
+from nnlo.logs import LOG, RunWarnings
 from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.distributed.process_group import GroupOptions, start_process_group
 from nnlo.loop.group import ScriptRelay, WorkerGroup
@@ -70,6 +70,7 @@ class RoleDriver:
         roles: The loop's parts of the roles, from the start of the training.
         history: The history, once training is done.
         files: The output files, if there are any.
+        last_checks: Is closed before `at_end`, while the history still takes warnings.
         at_end: Is closed when training ends, however it does.
         at_close: Is closed once the workers can no longer meet.
     """
@@ -97,6 +98,7 @@ class RoleDriver:
         self._wanted: tuple[Length, tuple[Any, ...]] | None = None
         self._swallowed: BaseException | None = None
         self.handover = Handover()
+        self.last_checks = ExitStack()
         self.at_end = ExitStack()
         self.at_close = ExitStack()
         self.device = torch.device("cpu")
@@ -109,6 +111,7 @@ class RoleDriver:
         self._state = RoleState.PAUSED
         self._parent_only = ParentOnly(self._detach)
         self._coroutines = world.start(self._run_rank)
+        self._early_warnings = self.at_end.enter_context(RunWarnings())
         self._send(None)
 
     # The script's side.
@@ -171,7 +174,7 @@ class RoleDriver:
         return self.roles.allreduce if self.handover.stage is Stage.TRAINING else None
 
     def ask(self, request: Request) -> Any:
-        """Have the paused worker await something; returns the result."""
+        """Run a coroutine function within the paused worker, which then pauses again; returns its result."""
         self._send(request)
         answer = self.handover.answer
         self.handover.answer = None
@@ -298,6 +301,8 @@ class RoleDriver:
         self._objects.distributed.reshard()
         if not transport.is_one_process:
             await broadcast_model(transport, module, module)
+        self.last_checks.close()
+        await session.add_late_warnings(transport, result)
         self.history = (await all_gather_tensors(transport, result and result.history))[0]
         await self._write_sharded_weights(transport)
 
@@ -311,11 +316,13 @@ class RoleDriver:
         if self._session is None:  # two roles may share this process
             self.at_end.enter_context(name_keywords(training_options))
             manager = self._build_manager(length, seeds)
+            manager.build_warnings.prepend(self._early_warnings.texts)
             assert isinstance(manager.job.loop, LoopRoles)
             self.roles = manager.job.loop
             self.files = manager.files
             self.at_end.callback(self.roles.release)
             self._session = self.at_end.enter_context(manager.open_session())
+            self.at_end.enter_context(self.last_checks)
         return self._session
 
 

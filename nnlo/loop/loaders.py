@@ -151,7 +151,7 @@ class Fetcher:
         return PreparedLoader(source, self)
 
     def _gather_states(self, own: torch.Tensor) -> list[torch.Tensor]:
-        self._progress.settle()
+        self._progress.end_pass_if_over()
         call = "prepares a loader with a generator, or begins a pass after seeding the generator"
         return [answer.value for answer in self._rendezvous.exchange(call, own)]
 
@@ -229,7 +229,7 @@ class Fetcher:
         progress = self._progress
         iterator.is_threaded = threading.current_thread() is not self._thread
         if not (iterator.is_threaded or partners):
-            progress.settle()
+            progress.end_pass_if_over()
             progress.policy.begin_pass()
         if progress.policy.epoch is not None:
             iterator.earlier_reads = 0 if iterator.epoch is None else self._iterators.reads[source.key] - partners

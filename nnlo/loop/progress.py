@@ -223,7 +223,7 @@ class Progress:
 
     # Passes and epochs.
 
-    def settle(self) -> None:
+    def end_pass_if_over(self) -> None:
         """End the leading pass if the script has left it, as by `break`, or has stepped for its last queued batch."""
         if is_in_backward_pass():  # which has taken its batch from the queue, but has left no gradients yet
             return

@@ -47,7 +47,7 @@ _ADVICE = {
 
 @dataclass(eq=False)
 class Rendezvous:
-    """Brings the workers' scripts together.
+    """Runs the scripts' collective calls, and checks that all workers make the same call.
 
     Attributes:
         is_lockstep: Whether all workers make the same calls, as in `allreduce`.
@@ -147,7 +147,7 @@ class Rendezvous:
         return may_drift and answers[0].call == END_EPOCH and any(answer.call not in _ENDINGS for answer in answers)
 
     def exchange(self, call: str, value: Tree = None, iterator: LoaderIterator | None = None) -> list[Answer]:
-        """Make a call, in `allreduce` without a sync point.
+        """Gather a value from each worker. Outside `allreduce`, this needs a sync point.
 
         Returns:
             The answers of all workers. An aborted micro-step gives only this worker's, and so may a call that comes

@@ -27,7 +27,7 @@ from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.distributed.process_group import GroupOptions
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
-from nnlo.loop.gather.whole_batch import WholeBatch
+from nnlo.loop.gather.whole_batch import BatchGatherer
 from nnlo.loop.handover import OPEN_END
 from nnlo.loop.job import build_loop_manager
 from nnlo.loop.loaders import Fetcher
@@ -205,9 +205,9 @@ class Run:
         self._collectives = Collectives(self._progress, self._fetcher, options)
         self._stepping = stepping(self._collectives)
         self._preparation = Preparation(self._collectives, self._stepping)
-        self._whole_batch = WholeBatch(self._collectives)
-        LOOP_GATHERS.append(self._whole_batch.gather_part)
-        driver.at_close.callback(LOOP_GATHERS.remove, self._whole_batch.gather_part)
+        self._gatherer = BatchGatherer(self._collectives)
+        LOOP_GATHERS.append(self._gatherer.gather_part)
+        driver.at_close.callback(LOOP_GATHERS.remove, self._gatherer.gather_part)
         self._left_loops: WeakSet[Generator[int, None, None]] = WeakSet()
         if self._world.outlives_errors:  # the function of a trial may join its results by trial.comm
             comm.call.on_join.append(self._collectives.note_join)
@@ -486,7 +486,7 @@ class Run:
             >>> output, y = run.gather((model(x), y))
             >>> run.backward(dice_loss(output, y))
         """
-        return cast(T, self._whole_batch.gather(tensor))
+        return cast(T, self._gatherer.gather(tensor))
 
     def broadcast(self, value: T) -> T:
         """The first worker's value, which may be anything that can be pickled; all workers have to call this.
@@ -526,7 +526,7 @@ class Run:
             >>> with run.centre():
             ...     torch.save(model.state_dict(), "model.pt")
         """
-        self._progress.settle()
+        self._progress.end_pass_if_over()
         return self._stepping.use_centre()
 
     # Files of weights.

@@ -24,7 +24,7 @@ from nnlo.training.scale import Scale
 #: What the report calls ranks: singular and plural.
 _ROLE_NAMES = {
     Role.HEAD: ("master", ""),
-    Role.MASTER: ("aggregator", "aggregators"),
+    Role.AGGREGATOR: ("aggregator", "aggregators"),
     Role.SERVER: ("server", "servers"),
     Role.WORKER: ("worker", "workers"),
     Role.MEMBER: ("team member", "team members"),
@@ -82,16 +82,18 @@ def format_report(
         *_memory_lines(history, layout, one_process),
     ]
     width = max(len(name) for name, _ in lines)
-    head = f"{history['model']}: {layout.numel:,} parameters, {job.topology}; a dry run, nothing was written"
+    ranks = job.topology.describe(job.has_server, all_train="processes" in history)
+    head = f"{history['model']}: {layout.numel:,} parameters, {ranks}; a dry run, nothing was written"
     return "\n".join([head, *(f"  {name:{width}}  {text}" for name, text in lines)])
 
 
 def _rank_lines(job: Job, history: History, rank_in_job: Callable[[int], int]) -> Iterator[_Line]:
     """A line for each group of consecutive ranks that are alike."""
     peak = history["peak_memory_bytes"]
+    roles = _ROLE_NAMES if job.has_server else _ROLE_NAMES | {Role.HEAD: ("coordinator", "")}
     descriptions = [
         (
-            _ROLE_NAMES[node.role],
+            roles[node.role],
             history["hosts"][node.rank],
             history["devices"][node.rank],
             history["threads"][node.rank],

@@ -39,7 +39,7 @@ def weight_index(names: Sequence[str]) -> int:
 def update_weight(
     samples: int, sums: Sequence[float] | Tensor, index: int | None, least: float = LEAST_WEIGHT
 ) -> float:
-    """What an update counts with in a mean of gradients: its `samples`, or the sum at `index` if there is one.
+    """The weight of an update in a mean of gradients: its `samples`, or the sum at `index` if there is one.
 
     An update with samples has at least the weight `least`, so that every mean of them is defined.
     """

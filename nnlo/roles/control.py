@@ -54,7 +54,7 @@ class Control:
     attributes: Mapping[str, str] = field(default_factory=dict)
 
     def factor_at(self, job: Job, lr_samples: int, epoch_samples: int) -> float:
-        """The schedule's factor after `lr_samples` samples. Times `lr_ratio`, it is that for `Algorithm.scale`."""
+        """The schedule's factor after `lr_samples` samples. `Algorithm.scale` gets it times `lr_ratio`."""
         if self.schedule_factor is None:
             return job.schedule_factor(lr_samples, epoch_samples)
         return self.schedule_factor

@@ -69,7 +69,7 @@ async def _run_training(transport: Transport, job: Job, context: RankContext) ->
     plan = context.plan
     if group is None:
         await TeamMember(transport, job, context).run()
-    elif job.topology.nodes[transport.rank].role is Role.MASTER:
+    elif job.topology.nodes[transport.rank].role is Role.AGGREGATOR:
         await Aggregator(group, job, context).run()
     elif job.topology.nodes[transport.rank].role is Role.SERVER:
         await SliceServer(group, job, context).run()

@@ -28,7 +28,8 @@ class Role(Enum):
     """What a rank does."""
 
     HEAD = "head"  # rank 0: the master, or the root above the aggregators
-    MASTER = "master"  # an aggregator, between the root and its own workers
+    MASTER = "master"  # the released name of AGGREGATOR
+    AGGREGATOR = MASTER  # merges the updates of its own workers for the root
     SERVER = "server"  # holds a slice of the centre weights, as rank 0 does
     WORKER = "worker"  # trains; the leader of a team where workers are teams
     MEMBER = "member"  # computes for the leader of its team
@@ -91,8 +92,17 @@ class Topology:
         """In words: "a master and 4 workers"."""
         masters = f"a head of {_pluralize(self.masters - 1, 'master')}" if self.masters > 1 else "a master"
         masters = f"{self.servers} servers" if self.servers > 1 else masters
+        return f"{masters} and {self._describe_workers()}"
+
+    def describe(self, has_server: bool, all_train: bool) -> str:
+        """In words, for any mode. With `all_train`, the coordinator shares the first worker's process."""
+        if has_server:
+            return str(self)
+        return self._describe_workers() if all_train else f"a coordinator and {self._describe_workers()}"
+
+    def _describe_workers(self) -> str:
         each = f" of {self.processes} ranks" if self.processes > 1 else ""
-        return f"{masters} and {_pluralize(self.workers, 'worker')}{each}"
+        return f"{_pluralize(self.workers, 'worker')}{each}"
 
     @property
     def size(self) -> int:
@@ -137,7 +147,7 @@ def _assign_roles(size: int, masters: int, processes: int) -> list[Node]:
     nodes = [Node(0, Role.HEAD, None, tuple(starts) if has_aggregators else leads[1])]
     worker = 0
     for start, block_leads in leads.items():
-        nodes += [Node(start, Role.MASTER, 0, block_leads)] if has_aggregators else []
+        nodes += [Node(start, Role.AGGREGATOR, 0, block_leads)] if has_aggregators else []
         for lead in block_leads:
             worker += 1
             nodes += _team_nodes(lead, processes, start if has_aggregators else 0, worker)

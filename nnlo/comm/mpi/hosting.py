@@ -78,7 +78,7 @@ class HostedCoordinator:
 
 
 class HostingEngine(ProgressEngine):
-    """The engine of each rank of such a job. On rank 0, every wait also runs the coordinator.
+    """The progress engine of a job in which every rank trains. On rank 0, each wait also runs the coordinator.
 
     Attributes:
         coordinator: On rank 0, the coordinator.
@@ -290,7 +290,7 @@ class JointTransport(Transport):
 
 
 class CoordinatorTransport(JointTransport):
-    """The coordinator's end of that group. To wait, it hands control back to the first worker."""
+    """The coordinator's end of its group with the workers. To wait, it hands control back to the first worker."""
 
     def __init__(self, workers: MpiTransport, loopback: Loopback) -> None:
         super().__init__(workers, loopback)

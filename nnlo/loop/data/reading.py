@@ -225,7 +225,7 @@ class BatchReader:
         self._requested = deque([None])
 
     def _widen(self, metadata: BatchMetadata) -> BatchMetadata:
-        """What has to be read for a batch of the plan."""
+        """The samples to read for a batch of the plan."""
         return metadata._replace(rows=None) if self.collates_whole else metadata
 
     def _restart(self, plan: list[BatchMetadata], position: int) -> None:

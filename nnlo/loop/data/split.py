@@ -100,7 +100,7 @@ class SplitShard(MapShard):
         self._plan[start:] = [self._describe(part.order, part.number, splitter) for part in parts if part.order]
 
     def _follow_shares(self) -> None:
-        """The shares of the round decide. The plan foresees them for one batch a round, or the reader starts anew."""
+        """Cut the planned batches by the shares of their rounds. If a cut was mispredicted, the reader starts anew."""
         schedule = self._splitter.schedule
         for part in self._plan[self.position : self.position + 1]:
             if part.order and part != self._describe(part.order, part.number, self._splitter):

@@ -27,7 +27,7 @@ from nnlo.tensors.structure import map_leaves
 _LOSS_TOLERANCE = 1e-5
 
 
-class WholeBatch:
+class BatchGatherer:
     """Gathers tensors in any structure, by the same few collectives as a single tensor."""
 
     def __init__(self, collectives: Collectives) -> None:
@@ -78,7 +78,7 @@ class WholeBatch:
     # The way of the rows.
 
     def _exchange(self, own: list[Tensor]) -> list[Answer]:
-        """Answers whose values are the workers' tensors. Those on the device go by its group, if there is one."""
+        """Gather each worker's tensors. Tensors on a GPU travel by torch.distributed, if the workers have a group."""
         driver = self._driver
         group = driver.device_group
         on_device = [tensor.detach() for tensor in own if group and not tensor.is_cpu]

@@ -137,7 +137,7 @@ class LoopEngine(GradientEngine):
                 break
             if micro_step.loss is not None:
                 self._take_micro_step(micro_step, after)
-            result.busy += self._work_clock.now() - began_work - self._team_wait_seconds
+            result.busy += self._work_clock.now() - began_work - self._waited_seconds
             self._transport.trace.add("compute", began, micro_step.samples)
             result.samples += micro_step.samples
             result.count += 1
@@ -152,7 +152,7 @@ class LoopEngine(GradientEngine):
 
     async def _await_micro_step(self, before: BatchHook) -> MicroStep | None:
         handover = self._handover
-        self._team_wait_seconds = 0.0
+        self._waited_seconds = 0.0
         self._expect_micro_step(before)
         if self.activity is Activity.TRAINING:
             self._watchdog.begin()
@@ -205,7 +205,7 @@ class LoopEngine(GradientEngine):
         self._watchdog.end()
         began = self._work_clock.now()
         yield
-        self._team_wait_seconds += self._work_clock.now() - began
+        self._waited_seconds += self._work_clock.now() - began
         if was_timed or self.activity is Activity.TRAINING:
             self._watchdog.begin()
 

@@ -266,7 +266,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         return partial(self._read_record, stats, sums, are_averaged)
 
     def _read_record(self, stats: RoundStats, sums: Tensor | None, are_averaged: HostFlag | None) -> list[float]:
-        """On a device, this is the one wait of a step."""
+        """This worker's statistics of a round, as a row of numbers. On a device, this is the one wait of a step."""
         if sums is not None:
             _, seconds = self._engine.wait_for_device(self.model.staging.finish_downloads)
             waited = self._engine.device_waits.take_seconds() if self._engine.device_waits else 0.0
@@ -308,7 +308,7 @@ class AllreduceWorker(LoopCollectiveWorker):
     @property
     def _may_postpone(self) -> bool:
         """Whether the script may go on before this round is committed. All workers come to the same answer."""
-        if self._workers.is_fault_tolerant and self._workers.size > 1:  # a loss changes how the next batch is cut
+        if self._workers.is_fault_tolerant and self._workers.size > 1:  # a lost worker changes the next parts
             return False
         if not self._gains_by_postponing:
             return False
@@ -319,10 +319,10 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     @property
     def _gains_by_postponing(self) -> bool:
-        """A device that is still computing gains the time of a fetch. Otherwise, workers only save a collective.
+        """Whether it saves time to commit a round only in the script's next call.
 
-        That does not make up for automatic shares that change later, nor for a commit that holds up DDP's or FSDP's
-        forward pass.
+        A GPU then computes during the fetch. Otherwise, workers only save a collective, which is not worth a later
+        change of automatic shares, nor a commit that holds up DDP's or FSDP's forward pass.
         """
         is_alone = self._workers.size == 1
         if self._is_on_device and (is_alone or self.torch_group):

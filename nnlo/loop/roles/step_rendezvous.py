@@ -86,7 +86,7 @@ class PostponedEnd:
 
 
 class StepRendezvous:
-    """The allgather that begins each call.
+    """Begins each collective call of the script with an allgather, in which the workers compare their calls.
 
     Args:
         transport: The group of workers.
@@ -137,7 +137,7 @@ class StepRendezvous:
         return self.is_cut_short or self.lost is not None
 
     async def wait(self, sources: Iterable[Waitable]) -> None:
-        """Wait for other workers, which is timed only if they all wait."""
+        """Wait for other workers. The time limit applies only while all workers wait."""
         with self.waiting():
             await self._deadlock_watch.wait(sources)
 
@@ -215,7 +215,10 @@ class StepRendezvous:
         return self._rows
 
     async def _commit_postponed(self) -> None:
-        """While some workers are still in the last micro-step, the call of the others counts as its end."""
+        """Commit the last micro-step once all workers have sent their records.
+
+        While some workers are still in that micro-step, the call of the others counts as `Call.END`.
+        """
         least = self._postponed_states.min()
         if (postponed := self.postponed) and least == _ENCLOSED:
             self.postponed = None

@@ -78,7 +78,7 @@ class AveragedStepping(Stepping):
             self.handover.micro_step.steps += self._stepped_in_backward[:-1]
             self._end_step(self._stepped_in_backward[-1])
         elif not self.state.objects.optimizers and self._syncs:
-            self._show_step(None)
+            self._notify_observer(None)
             self._end_step(None)
 
     def _add_gradient(self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any]) -> MicroStep | None:
@@ -164,7 +164,7 @@ class AveragedStepping(Stepping):
             if self._driver.worker.world_size > 1 and not all(map(is_sharded, list_parameters(optimizer))):
                 refuse(STEP_IN_BACKWARD)
             self._stepped_in_backward += (optimizer,)
-            self._show_step(optimizer)
+            self._notify_observer(optimizer)
             return step()
         if self.state.gradients is Gradients.LOCAL:
             iterators = self.state.iterators.of_last_loss
@@ -175,10 +175,10 @@ class AveragedStepping(Stepping):
         if closure is not None:
             step = partial(step.func, **step.keywords | {"closure": partial(self._average_closure, optimizer, closure)})
         else:
-            self._show_step(optimizer)
+            self._notify_observer(optimizer)
         return super()._take_step(optimizer, step, closure)
 
-    def _show_step(self, optimizer: Optimizer | None) -> None:
+    def _notify_observer(self, optimizer: Optimizer | None) -> None:
         if Observer.current:
             optimizers = self.state.objects.optimizers
             weights = list_parameters(optimizer) if optimizer else self.state.objects.list_optimized()
@@ -189,7 +189,7 @@ class AveragedStepping(Stepping):
         loss = closure()
         if self._has_foreign_gradients:
             refuse(OWN_BACKWARD)
-        self._show_step(optimizer)
+        self._notify_observer(optimizer)
         micro_step = self.handover.micro_step
         if loss is None or micro_step is None:
             return loss

@@ -230,7 +230,7 @@ class Stepping(ABC):
                 iterator.queue.is_advanced = True
             if not iterators or iterators[0].is_threaded:
                 state.count_step()
-            progress.settle()
+            progress.end_pass_if_over()
             progress.policy.end_step(has_optimizer=optimizer is not None)
 
     def _awaits_optimizer(self, micro_step: MicroStep) -> bool:

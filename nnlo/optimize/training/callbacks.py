@@ -54,14 +54,14 @@ class ParameterCounter(Callback):
 
 
 class RankedEpoch(NamedTuple):
-    """The values that a training counts with so far, and the weights that they were measured with."""
+    """The values of the objectives by which a trial is ranked so far, and the weights that gave them."""
 
     values: Values = (math.nan,)
     state: Mapping[str, Any] | None = None
 
 
 class WeightKeeper(Callback):
-    """Keeps the epoch that counts as `ranked`, also in checkpoints."""
+    """Keeps the values and weights of the epoch by which the trial is ranked. Checkpoints hold them too."""
 
     may_stop = False
 

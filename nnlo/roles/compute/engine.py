@@ -107,7 +107,7 @@ class GradientEngine:
         self._watchdog = context.watchdog
         self._delay = job.config.delay
         self._skips_bad_batches = job.config.fault_tolerance.on_bad_file == "skip"
-        self._team_wait_seconds = 0.0
+        self._waited_seconds = 0.0
         self._weight_index = job.weight_index
         self._least_weight = job.least_weight
         adopts = context.shared is not None or context.common_weights is not None
@@ -205,12 +205,12 @@ class GradientEngine:
                 Observer.current.see_numbered_batch([batch.x, batch.y], self.prefetcher.taken)
             began = transport.clock()
             await self._compute_batch(batch, before, after)
-            if self._staging and (ahead := self.prefetcher.prepare()) and ahead.samples and not ahead.fault:
+            if self._staging and (ahead := self.prefetcher.assemble_next()) and ahead.samples and not ahead.fault:
                 self._staged = (ahead, self._staging.start_batch(self._own_part(ahead)))
             if self._delay is not None:
                 await transport.wait([], transport.clock() + self._delay(transport.id))
-            result.busy += transport.clock() - began - self._team_wait_seconds
-            self._team_wait_seconds = 0.0
+            result.busy += transport.clock() - began - self._waited_seconds
+            self._waited_seconds = 0.0
             transport.trace.add("compute", began, batch.samples)
             result.samples += batch.samples
             result.count += 1
@@ -251,7 +251,7 @@ class GradientEngine:
             await self._run(partial(self._forward_backward, batch, before, after), batch.samples)
 
     async def _run(self, work: Callable[[], T], samples: int) -> T:
-        """Run a step on so many samples, or with 0 the rest of a step that has begun."""
+        """Run `work`, a step on `samples` samples. With 0 samples, it continues a step that has begun."""
         return await self._transport.compute(work, samples) if samples else work()
 
     async def _skip_part(self) -> None:
@@ -286,7 +286,7 @@ class GradientEngine:
         self._watchdog.end()
         began = self._transport.clock()
         result = await operation()
-        self._team_wait_seconds += self._transport.clock() - began
+        self._waited_seconds += self._transport.clock() - began
         self._watchdog.begin()
         return result
 

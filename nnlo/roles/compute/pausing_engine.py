@@ -115,7 +115,7 @@ class PausingEngine(GradientEngine):
             partial(self._run_step, *self._inputs(batch), torch.zeros_like(self._metric_sums), batch.samples)
         )
         self._watchdog.end()
-        self._team_wait_seconds = 0.0
+        self._waited_seconds = 0.0
 
     def wait_for(self, operation: Callable[[], Awaitable[T]], is_device_idle: bool = False) -> T:
         """Await `operation()` from within the step, and return its result. The wait does not count as computing.

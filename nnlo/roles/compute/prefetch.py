@@ -1,4 +1,4 @@
-"""Reads a worker's next batches in the background while it computes."""
+"""Reads a worker's next batches ahead: in the background, or while the worker waits for an exchange."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class Prefetcher:
                 self._transport.trace.add("batch wait", began)
         return self._assemble(span.epoch, span.first, pending)
 
-    def prepare(self) -> Batch | None:
+    def assemble_next(self) -> Batch | None:
         """Assemble and return the next batch if its data have been read, else return None. This never waits."""
         if self.spans:
             span = self.spans[0]

@@ -75,8 +75,8 @@ class RepeatingEngine(GradientEngine):
             await self._evaluate(batch, before, after)
             if self._delay is not None:
                 await self._transport.wait([], self._transport.clock() + self._delay(self._transport.id))
-            result.busy += self._transport.clock() - began - self._team_wait_seconds
-            self._team_wait_seconds = 0.0
+            result.busy += self._transport.clock() - began - self._waited_seconds
+            self._waited_seconds = 0.0
             self._transport.trace.add("compute", began, batch.samples)
         self._watchdog.end()
 

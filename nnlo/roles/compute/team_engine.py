@@ -115,7 +115,7 @@ class TeamEngine(GradientEngine):
         tensors = (self._host_gradient[0], self._totals, self._host_buffers[0])
         await self._team.all_reduce([tensor for tensor in tensors if tensor.numel()])
         self._transport.trace.add("team wait", trace_start)
-        self._team_wait_seconds += self._transport.clock() - began
+        self._waited_seconds += self._transport.clock() - began
 
 
 class TeamLeader(TeamEngine):

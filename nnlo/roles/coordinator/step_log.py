@@ -23,8 +23,9 @@ class StepProgress(Protocol):
 
 
 class StepLog:
-    """Adds up what comes with each update anyway, so that no worker waits or sends more for it.
+    """Records the mean loss and metrics of every N steps.
 
+    Each update already carries their sums, so workers neither wait nor send more.
     The steps of an entry may lie in two epochs, and on both sides of a checkpoint.
 
     Args:
@@ -32,7 +33,7 @@ class StepLog:
         progress: The run.
         epoch_samples: The samples of an epoch.
         history: Gets the entries as "steps".
-        callbacks: Are told of each.
+        callbacks: Get each entry.
     """
 
     def __init__(

@@ -33,7 +33,7 @@ from nnlo.training.job import Job
 
 
 class PeerCoordinator(Coordinator):
-    """Rank 0 of a collective. It takes no part in the maths, and follows the reports of the first worker.
+    """Rank 0 of a collective. It counts steps and runs callbacks as the first worker reports the rounds.
 
     That worker reports every round, and at each sync point it sends a full report, which also has the weights. A round
     is counted once all workers are known to have completed it: with the next report, or with its full report.

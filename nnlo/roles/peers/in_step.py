@@ -31,7 +31,7 @@ from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 from nnlo.tensors.placement import sum_dtype
 from nnlo.tensors.structure import map_tensors
 
-#: What a worker does next, besides averaging for the optimizer of a number from 0.
+#: Workers compare their calls by a code: the optimizer's index for a mean, and these at the start and end of a step.
 _BEGIN = -2
 _END = -1
 #: The sums of two workers' weights may differ by this share of the sum of their magnitudes, for rounding.

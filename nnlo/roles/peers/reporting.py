@@ -70,7 +70,7 @@ class StatsReporter:
         return True
 
     async def report(self, progress: RoundState) -> None:
-        """Report what all workers did in the last round, perhaps a little later."""
+        """Queue all workers' statistics of the last round; send the queue if it is full or `FLUSH_SECONDS` old."""
         slot, last_send = self._free_slots[0]
         if last_send and not last_send.ready:
             await self._transport.wait([last_send])

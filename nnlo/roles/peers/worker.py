@@ -61,6 +61,7 @@ class PeerWorker(ABC):
 
     def __init__(self, transport: Transport, workers: CollectiveTransport, job: Job, context: RankContext) -> None:
         self.transport = transport
+        self._warnings = context.warnings
         self._workers = workers
         self._job = job
         self._context = context
@@ -210,7 +211,7 @@ class PeerWorker(ABC):
     async def _exchange(self, own_stats: RoundStats) -> None:
         """Exchange statistics and updates, and commit the round."""
         sources = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
-        self._engine.prefetcher.prepare()
+        self._engine.prefetcher.assemble_next()
         while pending := [source for source in sources if not source.ready]:
             await self._workers.wait(pending)
         stats = self._stats_gather.result()
@@ -260,7 +261,7 @@ class PeerWorker(ABC):
         )
 
     def _commit_round(self, stats: list[RoundStats], merged: Tensor | None) -> None:
-        """Apply the outcome of a round. This never awaits, so it happens as a whole or, after a loss, not at all."""
+        """Apply the outcome of a round. This never awaits, so a lost worker cannot leave it half done."""
         progress = self.progress
         bad_updates = 0
         for worker in stats:
@@ -298,7 +299,7 @@ class PeerWorker(ABC):
             self.progress.lr_factor = factor
 
     async def _report_round(self) -> bool:
-        """Report to rank 0, with a full report if it needs one; returns whether to go on, which it then decides."""
+        """Report the round to rank 0; returns whether to go on. Only a full report waits for its decision."""
         progress = self.progress
         finished = self._finished
         counters = (progress.samples_done, progress.batches_done, finished)
@@ -357,6 +358,7 @@ class PeerWorker(ABC):
             "ranges": [[span.epoch, span.first, span.count] for span in self._remaining_spans()],
             "weights": self._private_weights(),
             "alike": replicated if self._init_context().index == 1 else None,
+            **self._warnings.recorded(),
         }
 
     async def _restore(self) -> None:

@@ -62,6 +62,7 @@ class Worker:
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
         plan = context.plan
         self.transport = transport
+        self._warnings = context.warnings
         self._job = job
         self._plan = plan
         self._algorithm = job.server
@@ -217,10 +218,10 @@ class Worker:
     def _prepare_next_batch(self) -> None:
         """Use the wait for a reply to assemble the next batch, which counts towards the time of the next update."""
         if self._work_clock is None:
-            self._engine.prefetcher.prepare()
+            self._engine.prefetcher.assemble_next()
             return
         with self._work_clock:
-            self._engine.prefetcher.prepare()
+            self._engine.prefetcher.assemble_next()
 
     async def _compute_batches(self) -> Header:
         """Compute an update from at most `_share` times `sync_every` batches of one span; returns its header.
@@ -534,6 +535,7 @@ class Worker:
             "held": self._held_reply is not None,
             "owed": needs_weights,
             "waits": self._needs_version,
+            **self._warnings.recorded(),
         }
 
     async def _load_state_dict(self, saved: dict[str, Any], reply: Header) -> None:

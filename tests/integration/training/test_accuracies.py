@@ -100,7 +100,7 @@ def test_each_worker_on_its_share(workers: int) -> None:
 
 
 def test_a_worker_alone_is_measured_with_the_weights_that_it_had_last() -> None:
-    """They are those before its last update: with a rate of zero they are the centre's."""
+    """A worker's last weights precede its last update. With a learning rate of 0, they equal the centre weights."""
     weights = Weights()
     algo = Algo("sgd", lr=0.0, loss="sparse_categorical_crossentropy")
     run = train_here(VirtualWorld(2), Rows(X, Y, 8), algo, linear, callbacks=[weights], worker_accuracy=True)

@@ -333,7 +333,7 @@ def taken(data, order, ranges, world=None):
         for assigned in ranges:
             prefetch.add(assigned)
         for _ in range(sum(assigned.count for assigned in ranges)):
-            prefetch.prepare()
+            prefetch.assemble_next()
             got.append((await prefetch.next()).y.tolist())
         assert prefetch.spans == []
         return len(prefetch.loader._pending_windows)
