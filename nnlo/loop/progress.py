@@ -178,7 +178,7 @@ class Progress:
         state = self.state
         if self._handover.micro_step is not None:  # a worker that was lost in this batch's forward pass aborts its step
             self.rendezvous.end_micro_step()
-        self.settle()
+        self.end_pass_if_over()
         if iterator is not None:
             state.count_step()
         self.policy.begin_micro_step(iterator)

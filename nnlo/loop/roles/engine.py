@@ -345,7 +345,7 @@ class _MicroStepNumbers(Prefetcher):
     def _fill(self) -> None:
         """Do nothing."""
 
-    def prepare(self) -> None:
+    def assemble_next(self) -> None:
         """Do nothing."""
 
 
