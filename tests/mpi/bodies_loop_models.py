@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
 
 import pytest
 import torch
@@ -10,6 +11,19 @@ from torch.utils.data import DataLoader
 
 from tests.integration.models import workloads
 from tests.support.loops import Alone, assert_alike_on_all, assert_close, running, train
+
+
+def mean_over_workers(loss, model, batch):
+    """The mean loss of batches of 2 that are each normalised alone; the model gets the mean of their buffers."""
+    losses = []
+    copies = []
+    for own in zip(*(tensor.split(2) for tensor in batch), strict=True):
+        buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
+        losses.append(loss(partial(torch.func.functional_call, model, buffers), own))
+        copies.append(buffers)
+    for name, buffer in model.named_buffers():
+        buffer.copy_(sum(buffers[name] for buffers in copies) / len(copies))
+    return sum(losses) / len(losses)
 
 
 @pytest.mark.parametrize(
@@ -21,12 +35,12 @@ def body_the_table_of_models(comm, name):
     one = getattr(workloads, name)()
     settings = {"optimizer": one.optimizer, "loss": one.loss, "clip": 0.5}
     whole = DataLoader(one.samples, 6, collate_fn=one.collate)
-    expected = train(Alone(), copy.deepcopy(one.model), whole, **settings)
+    reference = {"loss": partial(mean_over_workers, one.loss)} if one.has_batch_norm else {}
+    expected = train(Alone(), copy.deepcopy(one.model), whole, **settings | reference)
     with running(comm) as run:
         state = train(run, one.model, DataLoader(one.samples, 2, collate_fn=one.collate), **settings)
         assert_alike_on_all(run, state)
-    if not one.has_batch_norm:
-        assert_close(state, expected)
+    assert_close(state, expected)
 
 
 @pytest.mark.parametrize("name", ["causal_lm", "lora"])

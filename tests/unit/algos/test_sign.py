@@ -11,6 +11,7 @@ from torch import Tensor
 from nnlo.algos.sign import Sign, SignOptions
 from nnlo.errors import OptionsError
 from nnlo.optim import OptimizerSpec
+from nnlo.storage.checkpoint.serialize import algorithm_state_dict, deserialize, load_algorithm_state, serialize
 from tests.support.voting import SGD, Workers, layout
 
 RATE = 2.0**-5
@@ -141,13 +142,12 @@ def test_bad_settings(options: dict[str, Any], message: str) -> None:
 
 
 def test_momentum_goes_on_from_a_saved_state() -> None:
-    whole, first = (Workers(sign(vote_momentum=0.9), 1, torch.zeros(101), SGD) for _ in range(2))
-    second = Workers(sign(vote_momentum=0.9), 1, torch.zeros(101), SGD)
+    first, resumed = (Workers(sign(vote_momentum=0.5), 1, torch.zeros(101), SGD) for _ in range(2))
     turns = gradients(4)
-    for workers in (whole, first):
-        for gradient in turns[:3]:
-            workers.round([gradient])
-    second.states[0]["velocity"].copy_(first.states[0]["velocity"])
-    forgetful = Workers(sign(vote_momentum=0.9), 1, torch.zeros(101), SGD)
-    votes = [one.round([turns[3]]) for one in (whole, second, forgetful)]
-    assert torch.equal(votes[0], votes[1]) and not torch.equal(votes[0], votes[2])
+    for gradient in turns[:3]:
+        first.round([gradient])
+    saved = serialize(algorithm_state_dict(first.algorithm, first.states[0], first.update[0]))
+    load_algorithm_state(resumed.states[0], deserialize(saved, "the checkpoint"))
+    velocity = turns[0] / 16 + turns[1] / 8 + turns[2] / 4 + turns[3] / 2
+    assert not torch.equal(velocity.sign(), turns[3].sign())
+    assert resumed.round([turns[3]]).tolist() == velocity.sign().tolist()

@@ -162,13 +162,15 @@ def test_sent_values_and_residual_add_up_to_the_input(shares: tuple[float, ...],
     close(got + sum(rank.state["residual"] for rank in ranks), given)
 
 
-def test_without_feedback_nothing_is_kept() -> None:
-    layout = layout_of()
-    compressor = compressor_of("powersgd:rank=1", layout, feedback=False)
-    first, _ = reduced([compressor], [random_vector(layout)], [1.0])
-    assert compressor.state["residual"] is None
-    fresh = compressor_of("powersgd:rank=1", layout, feedback=False)
-    assert torch.equal(reduced([fresh], [random_vector(layout)], [1.0])[0], first)
+@pytest.mark.parametrize("feedback", [False, True])
+def test_only_feedback_carries_an_error_into_the_next_vector(feedback: bool) -> None:
+    """A vector of rank 1 passes unchanged, unless the error of the vector before is added to it."""
+    layout = layout_of(dtype=torch.float64)
+    compressor = compressor_of("powersgd:rank=1", layout, feedback=feedback)
+    reduced([compressor], [random_vector(layout)], [1.0])
+    assert (compressor.state["residual"] is not None) == feedback
+    vector = low_rank(layout, 1, seed=1)
+    assert torch.allclose(reduced([compressor], [vector], [1.0])[0], vector) != feedback
 
 
 def test_the_power_iteration_goes_on_from_vector_to_vector() -> None:
