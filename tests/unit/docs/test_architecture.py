@@ -1,5 +1,6 @@
 """The files and classes that the page on the architecture names exist."""
 
+import ast
 import re
 from pathlib import Path
 
@@ -20,7 +21,14 @@ def test_every_class_exists():
     assert named - set(re.findall(r"^class (\w+)", source, re.MULTILINE)) == set()
 
 
-def test_the_classes_on_the_way_of_a_gradient_are_in_their_files():
-    rows = re.findall(r"^\| \d+ \| `(\S+)` \| `(\w+)`", PAGE, re.MULTILINE)
-    assert len(rows) > 10
-    assert [row for row in rows if f"\nclass {row[1]}" not in (ROOT / "nnlo" / row[0]).read_text()] == []
+def list_definitions(path):
+    """The classes of a file, and their methods as `Class.method`."""
+    classes = [node for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef)]
+    methods = [f"{owner.name}.{node.name}" for owner in classes for node in owner.body if hasattr(node, "name")]
+    return [owner.name for owner in classes] + methods
+
+
+def test_the_code_on_the_way_of_a_batch_is_in_its_files():
+    rows = re.findall(r"^\| \d+ \| `(\S+)` \| `([\w.]+)`", PAGE, re.MULTILINE)
+    assert len(rows) > 40
+    assert [name for path, name in rows if name not in list_definitions(ROOT / "nnlo" / path)] == []
