@@ -85,8 +85,8 @@ def fit(
     it passes, and at the end all have the same weights. Files are written only with an option such as `output`.
 
     With `split_batches=True`, the batch size is the size of the global batch. Each rank computes a part of every batch,
-    so any number of ranks takes the steps of one process. Without this option, each worker takes whole batches, and
-    by default rank 0 is a parameter server.
+    so any number of ranks takes the steps of one process. Without this option, each worker takes batches of its
+    own, and by default rank 0 is a parameter server.
 
     Args:
         model: A torch module or a Keras model. A Keras model keeps the loss, metrics and optimizer of its `compile()`,
