@@ -13,7 +13,7 @@ from nnlo.cli.training import PROG, command
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import run_on_all_sync
 from nnlo.errors import OptionsError
-from nnlo.logs import configure_logging
+from nnlo.logs import RunWarnings, configure_logging
 from nnlo.options import build_options, flag_of
 from nnlo.reporting.loggers.run_log import log_command
 from nnlo.resolve.stored_model import StoredModel
@@ -97,11 +97,13 @@ def train(argv: Sequence[str] | None = None, command_line: Command | None = None
     `fixed` are options that replace those of the user.
     """
     command_line = command_line or command()
-    user_options = run_on_all_sync(lambda: command_line.parse(argv), undo=lambda _: None) | fixed
+    with RunWarnings() as warnings:
+        user_options = run_on_all_sync(lambda: command_line.parse(argv), undo=lambda _: None) | fixed
     if user_options.get("predict") is not None:
         predict(command_line, user_options)
         return
     manager = run_on_all_sync(lambda: make_manager(command_line, user_options), undo=MPIManager.close)
+    manager.build_warnings.prepend(warnings.texts)
     if user_options.get("check_data"):
         manager.check_data()
     elif user_options.get("dry_run"):

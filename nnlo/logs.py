@@ -1,8 +1,8 @@
 """Log lines with time, role and rank, on stderr and, if one is given, in a log file.
 
-       1.234 s  master 0  mnist: 12,810 parameters, ...
+       1.234 s  rank 0  mnist: 12,810 parameters, ...
 
-Seconds count from the call of `configure_logging`.
+Seconds count from the call of `configure_logging`. Rank 0 is "master 0" while it is a parameter server.
 The file gets the lines of all ranks, stderr those of rank 0 and only warnings
 and errors of the others. The `extra` of a log call may say that the line belongs to the worker on a rank,
 {"worker": 3}, and may keep the line off the screen: `DETAIL`, `OFF_SCREEN`. Ranks are those of the launcher.
@@ -18,7 +18,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
@@ -31,7 +31,7 @@ from nnlo.text.redaction import redact_message
 
 LOG = logging.getLogger("nnlo")
 #: The start of every line in a log file.
-LINE = re.compile(rb" *\d+\.\d{3} s  (master|worker) \d+  ")
+LINE = re.compile(rb" *\d+\.\d{3} s  (rank|master|worker) \d+  ")
 
 DETAIL: dict[str, Any] = {"screen": logging.DEBUG}
 """For the log file; the screen shows the line only at level debug."""
@@ -41,6 +41,54 @@ OFF_SCREEN: dict[str, Any] = {"screen": logging.NOTSET}
 PATIENCE_SECONDS = 3.0
 #: What each open `relay_search_warnings` has collected.
 _relays: list[list[str]] = []
+#: The most warnings that a run keeps: some name a step or a file, and may come without end.
+MAX_WARNINGS = 100
+#: For the warnings of the run only, and not for the log.
+_UNLOGGED: dict[str, Any] = {"is_unlogged": True}
+#: The texts that `warn_once` has logged.
+WARNED_ONCE: set[str] = set()
+_collectors: list[RunWarnings] = []
+
+
+class RunWarnings:
+    """The distinct warnings of a run, in order.
+
+    As a context, it collects those that this process logs, except while a context that was entered later is open.
+    """
+
+    def __init__(self, texts: Iterable[str] = ()) -> None:
+        self.texts = list(texts)
+
+    def __enter__(self) -> RunWarnings:
+        _collectors.append(self)
+        warn_once.cache_clear()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        _collectors.remove(self)
+        warn_once.cache_clear()
+
+    def extend(self, texts: Iterable[str]) -> None:
+        for text in texts:
+            if len(self.texts) < MAX_WARNINGS and text not in self.texts:
+                self.texts.append(text)
+
+    def prepend(self, texts: Iterable[str]) -> None:
+        self.texts = list(dict.fromkeys([*texts, *self.texts]))[:MAX_WARNINGS]
+
+    def redacted(self) -> list[str]:
+        """The texts without secrets."""
+        return list(dict.fromkeys(map(redact_message, self.texts)))
+
+    def recorded(self) -> dict[str, list[str]]:
+        """The entry for a history or a checkpoint; empty if there are no warnings."""
+        return {"warnings": self.redacted()} if self.texts else {}
+
+
+def _collect_warning(record: logging.LogRecord) -> bool:
+    if _collectors and record.levelno == logging.WARNING:
+        _collectors[-1].extend([record.getMessage()])
+    return not hasattr(record, "is_unlogged")
 
 
 def _prefix_unhandled(record: logging.LogRecord) -> bool:
@@ -50,6 +98,7 @@ def _prefix_unhandled(record: logging.LogRecord) -> bool:
     return True
 
 
+LOG.addFilter(_collect_warning)
 LOG.addFilter(_prefix_unhandled)
 
 
@@ -71,11 +120,12 @@ def configure_logging(level: str, file: Path | None, rank: int) -> None:
     formatter = _LineFormatter(rank)
     for handler in handlers:
         handler.setFormatter(formatter)
+        handler.setLevel(level_number)
     for handler in LOG.handlers:
         handler.close()
     LOG.handlers = handlers
     LOG.propagate = False
-    LOG.setLevel(level_number)
+    LOG.setLevel(min(level_number, logging.WARNING))  # a run keeps its warnings at any level
 
 
 def _check_log_file(path: Path) -> None:
@@ -90,14 +140,16 @@ def _check_log_file(path: Path) -> None:
 
 @cache
 def warn_once(text: str) -> None:
-    """Log a warning once in this process, however many trainings it runs."""
-    LOG.warning("%s", text)
+    """Log a warning once in this process, however many trainings it runs; each of them keeps it in its history."""
+    LOG.warning("%s", text, extra=_UNLOGGED if text in WARNED_ONCE else None)
+    WARNED_ONCE.add(text)
 
 
 def warn_once_in_search(text: str) -> None:
     """From a trial, log a warning once for all blocks of the search."""
     if _relays:
         _relays[-1].append(text)
+        LOG.warning("%s", text, extra=_UNLOGGED)
     else:
         warn_once(text)
 
@@ -110,6 +162,21 @@ def relay_search_warnings() -> Iterator[list[str]]:
         yield _relays[-1]
     finally:
         _relays.pop()
+
+
+@contextmanager
+def log_as_master() -> Iterator[None]:
+    """Within the body, the log calls rank 0 the master."""
+
+    def name_role(record: logging.LogRecord) -> bool:
+        record.coordinator_role = "master"
+        return True
+
+    LOG.addFilter(name_role)
+    try:
+        yield
+    finally:
+        LOG.removeFilter(name_role)
 
 
 def log_fatal_error(text: str) -> None:
@@ -158,15 +225,15 @@ def announce_if_slow(activity: str, rank: int, verbose: bool = False) -> Iterato
         timer.cancel()
 
 
-def _is_from_master(record: logging.LogRecord, rank: int) -> bool:
-    """Whether a record of the process of rank `rank` is the master's. Rank 0 may run workers too."""
+def _is_from_coordinator(record: logging.LogRecord, rank: int) -> bool:
+    """Whether a record of the process of rank `rank` is the coordinator's. Rank 0 may run workers too."""
     return rank == 0 and not hasattr(record, "worker")
 
 
 def _is_on_screen(record: logging.LogRecord, level: int, rank: int) -> bool:
     """Whether the process of rank `rank` shows this record on its screen."""
     screen_level: int = getattr(record, "screen", record.levelno)
-    return screen_level >= (level if _is_from_master(record, rank) else max(level, logging.WARNING))
+    return screen_level >= (level if _is_from_coordinator(record, rank) else max(level, logging.WARNING))
 
 
 class _LineFormatter(logging.Formatter):
@@ -178,7 +245,7 @@ class _LineFormatter(logging.Formatter):
         self._start = time.time()
 
     def format(self, record: logging.LogRecord) -> str:
-        role = "master" if _is_from_master(record, self._rank) else "worker"
+        role = getattr(record, "coordinator_role", "rank") if _is_from_coordinator(record, self._rank) else "worker"
         rank = getattr(record, "worker", self._rank)
         level = f"{record.levelname.lower()}: " if record.levelno >= logging.WARNING else ""
         seconds = max(0.0, record.created - self._start)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
-from typing import Any, Self, cast
+from typing import Any, ParamSpec, Self, cast
 
 from torch import nn
 from torch.optim import Optimizer
@@ -22,7 +22,7 @@ from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, materialize
 from nnlo.errors import Finished, OptionsError
-from nnlo.logs import LOG, announce_if_slow
+from nnlo.logs import LOG, RunWarnings, announce_if_slow, log_as_master
 from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices, wrap_data
 from nnlo.manager.dry_run import DryRun, format_report
 from nnlo.manager.facts import describe_data, describe_world
@@ -61,6 +61,7 @@ from nnlo.training.signals import SignalCatcher
 from nnlo.training.stopping import EarlyStopping, TargetMetric
 
 _DEFAULT_OUTPUT = str(OutputArguments.output)
+_P = ParamSpec("_P")
 _RankMain = Callable[[Session, Transport], Coroutine[Any, Any, TrainingResult | None]]
 
 
@@ -176,6 +177,7 @@ class MPIManager:
     recorder: EpochRecorder | None = None  # on rank 0, while it trains
     controller: TrainingController | None = None  # on rank 0, while it trains
     history: History | None = None
+    warnings: RunWarnings  # of the current or last training
     _running_call: str | None = None
 
     process = _missing("process", "call manager.train() on every rank, then manager.record_details(path)")
@@ -273,7 +275,8 @@ class MPIManager:
             algo = algo.with_default_mode(SPLIT_MODE)
         if synchronous and isinstance(algo, Algo):
             algo = algo.as_synchronous()
-        self._set_up(RunConfig.of(**keywords), comm, data, algo, model_builder, train_list, val_list, val_data)
+        with RunWarnings() as self.build_warnings:
+            self._set_up(RunConfig.of(**keywords), comm, data, algo, model_builder, train_list, val_list, val_data)
 
     @classmethod
     def from_config(
@@ -289,7 +292,8 @@ class MPIManager:
     ) -> Self:
         """Create a manager whose settings are in `config`; the other arguments are as for the constructor."""
         manager = cls.__new__(cls)
-        manager._set_up(config, comm, data, algo, model_builder, train_list, val_list, val_data)
+        with RunWarnings() as manager.build_warnings:
+            manager._set_up(config, comm, data, algo, model_builder, train_list, val_list, val_data)
         return manager
 
     def _set_up(
@@ -308,6 +312,7 @@ class MPIManager:
             size = None if isinstance(val_data, DataLoader) else getattr(data, "batch_size", None)
             val_data, val_list = wrap_data("val_data", val_data, val_list, size)
         check_types(data, val_data, algo, model_builder)
+        self.build_warnings.prepend(algo.warnings.texts)
         data = with_label_weights(data, algo.weighting)
         if val_data is not None:
             val_data = with_label_weights(val_data, algo.weighting)
@@ -419,7 +424,14 @@ class MPIManager:
     @contextmanager
     def open_session(self) -> Iterator[Session]:
         """A context for one training, in which the ranks of `world` are to run the session's `train`."""
-        with self._exclusive_call("train()"), self._observation, self._make_guard(), self.job.release_on_exit():
+        with (
+            self._exclusive_call("train()"),
+            RunWarnings(self.build_warnings.texts) as self.warnings,
+            log_as_master() if self.job.has_server else nullcontext(),
+            self._observation,
+            self._make_guard(),
+            self.job.release_on_exit(),
+        ):
             self.stop_training = False
             self.stop_at_once = False
             self.stop_reason = None
@@ -567,6 +579,19 @@ class MPIManager:
     def _abort_unused(self) -> None:
         """At exit, abort the job: the other ranks would wait for ever for one that leaves without `train()`."""
         self.world.abandon("it made an MPIManager and ended without train(): call train() (or close()) on every rank")
+
+
+def keep_warnings(build: Callable[_P, MPIManager]) -> Callable[_P, MPIManager]:
+    """Decorate a function that builds a manager, so that its warnings go into the manager's histories."""
+
+    @wraps(build)
+    def build_with_warnings(*arguments: _P.args, **keywords: _P.kwargs) -> MPIManager:
+        with RunWarnings() as warnings:
+            manager = build(*arguments, **keywords)
+        manager.build_warnings.prepend(warnings.texts)
+        return manager
+
+    return build_with_warnings
 
 
 def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, Any]:

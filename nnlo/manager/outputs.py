@@ -10,7 +10,7 @@ from pathlib import Path
 from torch import nn
 
 from nnlo.errors import DataError, describe_error
-from nnlo.logs import LOG
+from nnlo.logs import LOG, RunWarnings
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
 from nnlo.manager.guard import JobGuard
@@ -19,6 +19,7 @@ from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.plots.curves import add_heading
 from nnlo.reporting.plots.style import open_figure, try_drawing
 from nnlo.reporting.profiling.timeline import RankSpans, write_timeline
+from nnlo.reporting.traits import has_server
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.runtime.rng import isolated_rng
@@ -62,12 +63,27 @@ class ResultWriter:
             if files.selection.samples:
                 writers.append(self._write_samples)
         if spans:
-            writers.append(lambda: files.mark_written(write_timeline(files.timeline, spans)))
+            writers.append(lambda: files.mark_written(write_timeline(files.timeline, spans, has_server(history))))
         return [try_overwrite(write) for write in writers]
 
     def _write_samples(self) -> None:
         if try_drawing(self._files.samples, self._draw):
             self._files.mark_written(self._files.samples)
+
+
+def record_late_warnings(files: OutputFiles | None, history: History, warnings: RunWarnings) -> None:
+    """Add the warnings that came after the history was written to it, and to its files; a failure is only logged."""
+    if warnings.redacted() == history.get("warnings", []):
+        return
+    history.update(warnings.recorded())
+    if files is None:
+        return
+    try:
+        files.write_history(history)
+        if files.selection.report:
+            files.write_report(history)
+    except DataError as error:
+        LOG.error("%s", error)
 
 
 def draw_samples(job: Job, context: RankContext, model: nn.Module, path: Path) -> bool:
@@ -104,7 +120,7 @@ def prepare_exports(files: OutputFiles | None, job: Job, context: RankContext) -
 
 @contextmanager
 def record_failure(
-    files: OutputFiles | None, history: History, coordinator: Coordinator, guard: JobGuard
+    files: OutputFiles | None, history: History, coordinator: Coordinator, guard: JobGuard, warnings: RunWarnings
 ) -> Iterator[None]:
     """If anything is raised inside, Ctrl-C included, write the status "failed" and the history so far."""
     try:
@@ -117,6 +133,7 @@ def record_failure(
         finally:
             history.setdefault("seconds", coordinator.seconds())
             history.setdefault("stop_reason", None)
+            history.update(warnings.recorded())
             history["outcome"] = redact_message(f"failed: {describe_error(cause)}")
             if files is not None and guard.is_writer():
                 _write_partial_history(files, history)

@@ -16,8 +16,9 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import DataError, TrainingError
+from nnlo.logs import RunWarnings
 from nnlo.manager.guard import JobGuard
-from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure
+from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure, record_late_warnings
 from nnlo.manager.result import save_result, watch_all_tensors
 from nnlo.manager.setup.instances import keep_trained_state, warn_of_separate_states
 from nnlo.manager.setup.lightning import list_stand_ins
@@ -62,6 +63,7 @@ class RunState(Protocol):
     guard: JobGuard
     keeps_result: bool
     history: History | None
+    warnings: RunWarnings
 
     def stop(self, reason: str, at_once: bool = False) -> None: ...
 
@@ -102,6 +104,7 @@ async def run_rank_zero(
             stack.enter_context(closing(tracking))
             reporting = replace(reporting, callbacks=[*reporting.callbacks, tracking])
         await _train(transport, job, context, state, reporting, exports, history)
+    record_late_warnings(reporting.files, history, state.warnings)
 
 
 async def _train(
@@ -116,11 +119,8 @@ async def _train(
     files = reporting.files
     log = RunLogger(job, history, transport.job_ranks)
     aliases = history.get("metric_aliases", ())
-    progress = (
-        [context.choose(ProgressLogger)(job.epochs, context.train_data.samples, aliases=aliases)]
-        if job.config.verbose
-        else []
-    )
+    make_progress = partial(context.choose(ProgressLogger), aliases=aliases, has_staleness=job.has_staleness)
+    progress = [make_progress(job.epochs, context.train_data.samples)] if job.config.verbose else []
     _warn_of_hazards(job, context, history)
     warn_of_separate_states(job)
     check = LearningCheck(job, is_resumed=context.restored is not None)
@@ -146,7 +146,7 @@ async def _train(
     if files is not None:
         files.written = ()
     guard = state.guard
-    with record_failure(files, history, coordinator, guard), guard.follow(coordinator):
+    with record_failure(files, history, coordinator, guard, state.warnings), guard.follow(coordinator):
         await coordinator.run()
         guard.verify()
         coordinator.failure = coordinator.failure or (None if job.loop else _untrained_error(history))
@@ -159,7 +159,7 @@ async def _train(
         draw = partial(draw_samples, job, context, model)
         writer = ResultWriter(files, model, exports, draw) if files is not None else None
         write_error = await _write_results(
-            transport, coordinator, context.local_state, writer, reporting, callbacks, history
+            transport, coordinator, context.local_state, writer, reporting, callbacks, history, state.warnings
         )
         if changes and folder and last:
             save_result(folder / last, changes, history)
@@ -243,6 +243,7 @@ async def _write_results(
     reporting: Reporting,
     callbacks: CallbackList,
     history: History,
+    warnings: RunWarnings,
 ) -> DataError | None:
     """Write the results, including what the workers report; returns the error if files could not be written.
 
@@ -260,13 +261,16 @@ async def _write_results(
         history["workers"] = dict(filter(None, await all_gather_object(transport, None)))
     measurements, spans = await reporting.observation.end(transport)
     history.update(measurements)
-    waits = [seconds for seconds in await all_gather_object(transport, None) if seconds is not None]
+    reports = await all_gather_object(transport, [None, []])
+    waits = [seconds for seconds, _ in reports if seconds is not None]
+    warnings.extend(text for _, texts in reports for text in texts)
     if coordinator.plan.backend is Backend.MESSAGES and not (failed or transport.is_one_process):
         earlier = history["restored"][-1]["seconds"] if history.get("restored") else 0.0
         announce_server_wait(coordinator.job, waits, history["seconds"] - earlier)
     try:
         callbacks.on_train_end(history["epochs"][-1] if history["epochs"] else {})
     finally:
+        history.update(warnings.recorded())
         other_errors = []
         if writer:
             other_errors = writer.write_other_files(history, spans, failed)

@@ -106,6 +106,7 @@ def load_checkpoint(
     if restored is None:
         LOG.info("--restore auto: no checkpoint in %s yet, training begins", source)
         return None
+    state.warnings.prepend(restored.read_warnings())
     if reason := restored.finished_reason(job, rules):
         is_own = job.config.checkpoints.checkpoint == source
         lacks_files = files is not None and is_own and _has_missing_results(restored)

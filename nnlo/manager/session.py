@@ -23,7 +23,7 @@ from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_algorithm, take_devices
 from nnlo.manager.evaluate import measure_worker, run_evaluation
-from nnlo.manager.outputs import prepare_exports
+from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
@@ -163,12 +163,14 @@ class Session:
                 context = replace(context, shares_cores=not has_own_core(transport.rank, machines, threads))
                 if not context.shares_cores:
                     transport.enable_busy_poll()
+                context = replace(context, warnings=self.state.warnings)
             context = await self._open_message_order(transport, job, context, threads)
             context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
             if context.plan.route and not job.loop:
                 plan = await follow_torch_group(transport, job, context.train_data, context.torch_group is not None)
                 context = replace(context, train_data=plan)
             await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
+            await self._gather_warnings(transport)
             if job.loop:
                 context = await job.loop.connect(transport, job, context)
             transport.is_starting = False
@@ -206,6 +208,20 @@ class Session:
                 CallbackList(self.reporting.callbacks).close()
             await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
             return TrainingResult(history, context.plan, context.train_data.epoch_batches, context.layout)
+
+    async def add_late_warnings(self, transport: Transport, result: TrainingResult | None) -> None:
+        """Add the warnings of all ranks since `train` has returned `result` to its history and files."""
+        await self._gather_warnings(transport)
+        if result:
+            record_late_warnings(self.reporting.files, result.history, self.state.warnings)
+
+    async def _gather_warnings(self, transport: Transport) -> None:
+        """Give rank 0 the warnings of the other processes."""
+        if isinstance(self.world, VirtualWorld):
+            return
+        gathered = await all_gather_object(transport, self.state.warnings.redacted() if transport.rank else [])
+        if transport.rank == 0:
+            self.state.warnings.extend(text for texts in gathered for text in texts)
 
     def _job_with_files(self, needs_val_files: bool = True) -> Job:
         """The job with the files that this rank finds in the file lists."""
@@ -301,15 +317,17 @@ class Session:
                 await raise_on_all(transport, None)
                 await all_gather_object(transport, None)
         await self.reporting.observation.end(transport)
-        await all_gather_object(transport, waited)
+        await all_gather_object(transport, [waited, context.warnings.redacted()])
         await raise_on_all(transport, None)
 
     def _log_start(self, job: Job, context: RankContext, assignment: DeviceAssignment) -> None:
         """Log a summary of the model, the data and the ranks."""
-        is_alone = isinstance(self.world, LocalWorld)
-        ranks = "one process (for more: mpirun -np 3 ...)" if is_alone else str(self.job.topology)
-        if self.world.hosts_coordinator and not is_alone:
-            ranks = f"{self.job.topology.size - 1} ranks, which all train"
+        if isinstance(self.world, LocalWorld):
+            ranks = "one process (for more: mpirun -np 3 ...)"
+        elif self.world.hosts_coordinator:
+            ranks = f"{job.topology.size - 1} ranks, which all train"
+        else:
+            ranks = job.topology.describe(job.has_server, all_train=False)
         sizes = f"{context.optimized.layout.numel + context.layout.sharded:,} parameters"
         if job.loop is None or job.loop.has_dataset:
             sizes += f", {context.train_data.samples:,} training samples"

@@ -16,6 +16,7 @@ from nnlo.compatibility import SHARDED_FIT, refuse
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
 from nnlo.manager import MPIManager
+from nnlo.manager.manager import keep_warnings
 from nnlo.model.label_weights import spell_class_weights
 from nnlo.model.spec import ModelSpec
 from nnlo.optim.instances import OptimizerInstances
@@ -117,6 +118,7 @@ def resolve_fit(option_set: OptionSet, options: Values, source: ModelSpec, is_co
     )
 
 
+@keep_warnings
 def build_fit_manager(
     option_set: OptionSet, options: Values, model: nn.Module, data: tuple[Any, Any], comm: Any, **changes: Any
 ) -> MPIManager:

@@ -63,7 +63,7 @@ def name_keywords(list_options: Callable[[], OptionSet]) -> Iterator[None]:
             record.args = ()
         return True
 
-    LOG.addFilter(rewrite)
+    LOG.filters.insert(0, rewrite)  # before the warning is collected for the history
     try:
         with name_keywords_in_errors(list_options):
             yield

@@ -25,6 +25,7 @@ from nnlo.data.sources import add_sample_weights, check_batching, has_own_batche
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow
 from nnlo.manager import MPIManager
+from nnlo.manager.manager import keep_warnings
 from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
@@ -328,6 +329,7 @@ class ResolvedConfig:
         return data, val_data
 
 
+@keep_warnings
 def build_manager(
     option_set: OptionSet,
     user_options: Values,

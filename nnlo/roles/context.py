@@ -12,6 +12,7 @@ from torch import nn
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
+from nnlo.logs import RunWarnings
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import OptimizedModel
 from nnlo.roles.common_weights import CommonWeights
@@ -66,6 +67,7 @@ class RankContext:
         provenance: On rank 0, a description of the model and the data, which is stored with the results.
         shares_cores: Whether the job has more threads than cores where this rank runs.
         read_ahead: With automatic batch shares, the most batches that any worker requests before it needs them.
+        warnings: Those that a worker adds to its state in a checkpoint; none if all ranks share one process.
         idle_wait: How a worker waits for what rank 0 has to decide; it may validate meanwhile.
     """
 
@@ -95,6 +97,7 @@ class RankContext:
     provenance: Provenance = field(default_factory=dict)
     shares_cores: bool = False
     read_ahead: int = 0
+    warnings: RunWarnings = field(default_factory=RunWarnings)
     idle_wait: IdleWait = field(default=lambda transport, sources: transport.wait(sources))
 
     def choose(self, part: type[T]) -> type[T]:

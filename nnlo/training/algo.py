@@ -15,6 +15,7 @@ from nnlo.algos import MODES, Algorithm, Mode, Pattern, ServerAlgorithm
 from nnlo.algos.worker_optimizer import WorkerOptimizerOptions
 from nnlo.compatibility import Facts, check_rules, describe_option
 from nnlo.errors import OptionsError
+from nnlo.logs import RunWarnings
 from nnlo.model import ModelBuilder, get_amp, get_loss, get_metrics
 from nnlo.model.batch_step import StepFunction
 from nnlo.model.label_weights import Weighting
@@ -102,7 +103,8 @@ class Algo:
         validate_every = TrainingArguments.from_keywords(validate_every=validate_every).validate_every
         self.mode = str(MODES.canonical(mode))
         self._has_default_mode = mode is _DEFAULT_MODE
-        optimizer, options = read_legacy_arguments(optimizer, self.mode, options)
+        with RunWarnings() as self.warnings:
+            optimizer, options = read_legacy_arguments(optimizer, self.mode, options)
         mode_spec = MODES[self.mode]
         names = [field.name for field in fields_of(mode_spec.options)]
         self._scale = ScheduleArguments(scale=scale).scale

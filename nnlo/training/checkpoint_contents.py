@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -14,7 +15,7 @@ from nnlo.compress import CodecSpec
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.optim.spec import optimizer_name
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.checkpoint.serialize import Tree, read_outline
 from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
 from nnlo.storage.provenance import check_provenance
 from nnlo.tensors.flat import Layout
@@ -55,7 +56,7 @@ _FINGERPRINT_LABELS = {
 }
 
 
-def worker_file(number: int) -> str:
+def worker_file(number: int | str) -> str:
     return f"worker-{number}.safetensors"
 
 
@@ -204,6 +205,12 @@ class RestoredCheckpoint:
         if stopped and reason.startswith(tuple(f"{rule}: " for rule in rules)):
             return f"it was stopped ({reason}): drop that rule to go on"
         return None
+
+    def read_warnings(self) -> list[str]:
+        """The warnings of rank 0 and of the workers until the checkpoint. Raises DataError."""
+        names = fnmatch.filter(self.checkpoint.manifest["files"], worker_file("*"))
+        states = [self.history, *(read_outline(self.checkpoint.folder / name) for name in names)]
+        return [text for state in states for text in state.get("warnings", ())]
 
     def has_worker(self, number: int) -> bool:
         """Whether the checkpoint has the state of worker `number`."""

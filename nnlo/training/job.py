@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 import torch
 from torch import nn
 
-from nnlo.algos import Algorithm, CollectiveAlgorithm, GossipAlgorithm, InitContext, ServerAlgorithm
+from nnlo.algos import Algorithm, CollectiveAlgorithm, GossipAlgorithm, InitContext, Pattern, ServerAlgorithm
 from nnlo.algos.scaling import Situation
 from nnlo.data.base import Data
 from nnlo.data.datasets.samplers import SampledEpochs
@@ -156,6 +156,18 @@ class Job:
     def split_seed(self) -> int:
         """The seed that divides the samples."""
         return self.seeds.split
+
+    @property
+    def has_server(self) -> bool:
+        """Whether rank 0 is a parameter server."""
+        return self.algorithm.pattern is Pattern.SERVER
+
+    @property
+    def has_staleness(self) -> bool:
+        """Whether an update may be applied to newer weights than it was computed from."""
+        if not self.has_server:
+            return False
+        return self.server.pipelined or (self.topology.workers > 1 and not self.server.synchronous)
 
     @property
     def splits_batches(self) -> bool:

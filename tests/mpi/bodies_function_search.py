@@ -12,7 +12,7 @@ import pytest
 
 import nnlo
 from nnlo.errors import Preempted
-from nnlo.logs import warn_once
+from nnlo.logs import WARNED_ONCE, warn_once
 from nnlo.optimize.function import interrupter
 from tests.support.loops import Alone, batches, classify, dataset, network, train, warnings_of_nnlo
 from tests.support.manual_clock import replace_clock
@@ -192,6 +192,7 @@ def body_results_that_do_not_count_are_named(comm):
         return trial.comm.rank
 
     warn_once.cache_clear()
+    WARNED_ONCE.clear()
     with warnings_of_nnlo() as warnings:
         assert column(search(comm, objective, 2), "value") == [0, 0]
     for text in ("different results", "block_size=1", "another rank has made more"):

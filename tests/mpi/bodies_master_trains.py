@@ -12,6 +12,7 @@ from torch import nn
 
 import nnlo
 from nnlo.errors import DataError, OptionsError, TrainingError
+from nnlo.logs import LOG
 from nnlo.roles.peers import reducers, worker
 from nnlo.runtime.watchdog import Watchdog
 from tests.support.jobs import labelled, same_bits
@@ -154,3 +155,45 @@ def body_errors_of_the_set_up_name_the_launchers_ranks(comm: MPI.Intracomm, mast
     with pytest.raises(DataError, match="rank 0 has other samples than rank 2"):
         nnlo.fit(nn.Linear(8, 4), DATA if comm.rank else VAL, **options)
     backwards.Free()
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "downpour"])
+def body_warnings_of_all_ranks_outlast_a_resume(comm: MPI.Intracomm, mode: str) -> None:
+    steps = []
+
+    def step(model, batch):
+        steps.append(None)
+        if len(steps) == 9:  # after the set-up has tried the step
+            LOG.warning("of rank %d", comm.rank)
+            LOG.warning("of all")
+        return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    with shared_folder(comm) as folder:
+        options = {"split_batches": True} if mode == "allreduce" else {"synchronous": True}
+        options |= {"step": step, "batch": 5, "checkpoint": folder, "restore": "auto", "verbose": False}
+        expected = ["of all", *(f"of rank {rank}" for rank in range(mode == "downpour", comm.size))]
+        assert sorted(nnlo.fit(nn.Linear(8, 4), DATA, epochs=1, comm=comm, **options)["warnings"]) == expected
+        fewer = comm.Split(comm.rank // 2)
+        if comm.rank < 2:
+            assert sorted(nnlo.fit(nn.Linear(8, 4), DATA, epochs=2, comm=fewer, **options)["warnings"]) == expected
+        fewer.Free()
+        comm.Barrier()
+
+
+def body_a_loop_keeps_its_first_and_last_warnings(comm: MPI.Intracomm) -> None:
+    model = nn.Linear(8, 4)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 2)
+    loader = torch.utils.data.DataLoader(torch.randn(60, 8, generator=torch.Generator().manual_seed(0)), 6)
+    with nnlo.init(comm=comm, split_batches=True, verbose=False) as run:
+        LOG.warning("of rank %d", comm.rank)
+        model, optimizer, scheduler, loader = run.prepare(model, optimizer, scheduler, loader)
+        for _ in run.epochs(1):
+            for x in loader:
+                optimizer.zero_grad()
+                run.backward(model(x).square().mean())
+                optimizer.step()
+                scheduler.step()
+    *first, last = run.finish()["warnings"]
+    assert first == [f"of rank {rank}" for rank in range(comm.size)]
+    assert "the loop has taken 10" in last

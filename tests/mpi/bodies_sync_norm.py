@@ -10,7 +10,7 @@ from torch import nn
 
 import nnlo
 from nnlo.errors import OptionsError
-from nnlo.logs import warn_once
+from nnlo.logs import WARNED_ONCE, warn_once
 from tests.support import loops, sharded
 from tests.support.loops import Alone, running, train, warnings_of_nnlo
 from tests.support.norms import assert_exact, assert_plain, batches, network, penalize_gradient
@@ -152,6 +152,7 @@ def body_a_search_warns_once_on_its_first_rank(comm, option, text):
     space = {"has_norm": [True, False], "width": [2, 3]}
     options = {"hyper_opt": "grid", "block_size": 2, "epochs": 1, "verbose": False, **EXACT, "sync_batchnorm": option}
     warn_once.cache_clear()
+    WARNED_ONCE.clear()
     with warnings_of_nnlo() as texts:
         result = nnlo.search(build, space, batches(), batches(), comm=comm, **options)
     assert [trial["status"] for trial in result.trials] == ["done"] * 4

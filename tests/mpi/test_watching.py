@@ -13,7 +13,7 @@ from nnlo.data.prepare import prepare
 from tests.mpi.launch import launch
 from tests.support.timelines import assert_nested, by_row, spans_in
 
-LINE = re.compile(r" *\d+\.\d{3} s  (master 0|worker 1|worker 2)  \S")
+LINE = re.compile(r" *\d+\.\d{3} s  (rank 0|master 0|worker 1|worker 2)  \S")
 
 
 @pytest.fixture(scope="module")
@@ -73,7 +73,7 @@ def test_the_log_file_holds_whole_lines_of_all_ranks(folder: Path) -> None:
     lines = (folder / "log").read_text().splitlines()
     heads = [LINE.match(line) for line in lines]
     assert all(heads), lines
-    assert {head[1] for head in heads if head} == {"master 0", "worker 1", "worker 2"}
+    assert {head[1] for head in heads if head} == {"rank 0", "master 0", "worker 1", "worker 2"}
     assert "TrainingDriver --epochs 3" in lines[0] and "torch" in lines[0]
     for text in ("a master and 2 workers", "ranks 0 to 2 on ", "epoch 3/3 done", "wrote mnist_t_timeline.json"):
         assert len([line for line in lines if text in line]) == 1, text

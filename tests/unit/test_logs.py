@@ -23,7 +23,7 @@ from nnlo.reporting.loggers.progress import ProgressBar
 from nnlo.training.config.core import OutputArguments
 from tests.support.jobs import Rows, labelled, train_here
 
-LINE = re.compile(r" *\d+\.\d{3} s  (master 0|worker [1-9]\d*)  \S")
+LINE = re.compile(r" *\d+\.\d{3} s  (rank 0|master 0|worker [1-9]\d*)  \S")
 X, Y = labelled(96)
 
 
@@ -127,7 +127,7 @@ def test_an_error_is_in_the_file_and_printed_once(tmp_path: Path, capsys: pytest
     log_fatal_error("nobody hears it")
     configure_logging("error", tmp_path / "log", 0)
     log_fatal_error("rank 1 failed:\nTraceback")
-    assert (tmp_path / "log").read_text().endswith("master 0  error: rank 1 failed:\nTraceback\n")
+    assert (tmp_path / "log").read_text().endswith("rank 0  error: rank 1 failed:\nTraceback\n")
     assert capsys.readouterr().err == ""
 
 

@@ -44,7 +44,7 @@ class StepWarnings:
         elif rank == 0:
             sharers = 1 if self._options.get("split_batches") else workers
             check = check_schedulers(self._state, length, roles.epoch_steps, sharers, roles.claims is None)
-            driver.at_end.enter_context(check)
+            driver.last_checks.enter_context(check)
         for tracker in self._options.get("track", ()):
             if driver.has_remote_server and has_open_run(tracker):
                 self._warn(

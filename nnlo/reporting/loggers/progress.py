@@ -41,6 +41,7 @@ class ProgressLogger(Callback):
         stream: Where to write; by default stderr.
         clock: Returns the time in seconds.
         aliases: Second names of metrics, which are not shown.
+        has_staleness: Whether updates can be stale; otherwise the staleness is not shown.
     """
 
     may_stop = False
@@ -52,12 +53,14 @@ class ProgressLogger(Callback):
         stream: TextIO | None = None,
         clock: Callable[[], float] = time.perf_counter,
         aliases: Sequence[str] = (),
+        has_staleness: bool = True,
     ) -> None:
         self.epochs = epochs
         self.samples_per_epoch = max(1, samples_per_epoch)
         self.stream = sys.stderr if stream is None else stream
         self._clock = clock
         self._aliases = aliases
+        self._has_staleness = has_staleness
         self._bar: ProgressBar | None = None
         self._first_unreported = 0  # the first epoch whose end has not been shown; 0 before the first line
         self._interval = LINE_SECONDS
@@ -89,6 +92,7 @@ class ProgressLogger(Callback):
         epoch, fraction = self._locate(samples)
         means, staleness = self._recent.pop_means()
         metrics, _ = split_metrics(means, self._aliases)
+        parts = progress_parts(metrics, staleness if self._has_staleness else None)
         rate = self._speed.rate
         self._first_unreported = self._first_unreported or epoch
         if self._bar is None and epoch > self._first_unreported:
@@ -96,9 +100,9 @@ class ProgressLogger(Callback):
         eta = self._eta(samples, rate)
         if self._bar is None:
             percent = "" if math.isnan(fraction) else f"{fraction:>4.0%}"
-            self._print([self._epoch_label(epoch), percent, *progress_parts(metrics, staleness, rate), eta])
+            self._print([self._epoch_label(epoch), percent, *parts, format_rate_short(rate), eta])
         else:
-            text = [eta, format_rate_short(rate), *metric_parts(metrics), f"staleness {staleness:.1f}"]
+            text = [eta, format_rate_short(rate), *parts]
             self._bar.show(self._epoch_label(epoch), "  ".join(text), self._fill_bar(samples))
 
     def _locate(self, samples: int) -> tuple[int, float]:
@@ -119,7 +123,8 @@ class ProgressLogger(Callback):
         self._next_display = now + self._interval
         train_metrics, val_metrics = split_metrics(logs, self._aliases)
         rate = logs["samples_per_second"]
-        parts = progress_parts(train_metrics, logs["staleness"]["mean"], rate)
+        parts = progress_parts(train_metrics, logs["staleness"]["mean"] if self._has_staleness else None)
+        parts.append(format_rate_short(rate))
         if epoch + 1 < self.epochs:
             parts.append(self._eta(self._count_samples(epoch + 1), rate))
         else:
@@ -260,9 +265,10 @@ class ProgressBar:
         self._tqdm.close()
 
 
-def progress_parts(metrics: Mapping[str, float], staleness: float, rate: float) -> list[str]:
-    """The parts of a line of progress: loss and metrics, staleness, and samples per second."""
-    return [*metric_parts(metrics), f"staleness {staleness:.1f}", format_rate_short(rate)]
+def progress_parts(metrics: Mapping[str, float], staleness: float | None) -> list[str]:
+    """The parts of a line of progress: loss and metrics, and the staleness unless it is None."""
+    parts = metric_parts(metrics)
+    return parts if staleness is None else [*parts, f"staleness {staleness:.1f}"]
 
 
 def metric_parts(metrics: Mapping[str, float]) -> list[str]:

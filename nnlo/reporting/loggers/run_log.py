@@ -10,6 +10,7 @@ from pathlib import Path
 from nnlo.logs import DETAIL, LOG, OFF_SCREEN, log_off_screen
 from nnlo.reporting.loggers.progress import metric_parts, progress_parts
 from nnlo.runtime.launcher import launched_rank
+from nnlo.text.formatting import format_rate_short
 from nnlo.text.redaction import redact_command
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History, package_versions
@@ -48,7 +49,8 @@ class RunLogger(Callback):
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         train_metrics, val_metrics = split_metrics(logs, self._history.get("metric_aliases", ()))
         parts = [
-            *progress_parts(train_metrics, logs["staleness"]["mean"], logs["samples_per_second"]),
+            *progress_parts(train_metrics, logs["staleness"]["mean"] if self._job.has_staleness else None),
+            format_rate_short(logs["samples_per_second"]),
             *metric_parts(val_metrics),
         ]
         line = "  ".join([f"epoch {epoch + 1}/{self._job.epochs} done", *parts])

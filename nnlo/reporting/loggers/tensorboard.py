@@ -22,10 +22,10 @@ class TensorBoard(OutputCallback):
     """Writes scalars for TensorBoard to a folder for the run, `<log_dir>/<model>_<trial>`.
 
     `tensorboard --logdir LOG_DIR` then compares runs. The scalars are loss/train, loss/val, acc/train and so on, lr,
-    samples_per_second, staleness/mean and /max, bytes/up and /down; the validation scalars are also written within
-    epochs. `--log-every` adds loss/steps, lr/steps and so on, and `--model-accuracy` loss/training_set. Steps are
-    counted in samples, so that runs with different batch sizes and numbers of workers can be compared. Needs the
-    package tensorboard.
+    samples_per_second, bytes/up and /down and, if updates can be stale, staleness/mean and /max; the validation
+    scalars are also written within epochs. `--log-every` adds loss/steps, lr/steps and so on, and `--model-accuracy`
+    loss/training_set. Steps are counted in samples, so that runs with different batch sizes and numbers of workers can
+    be compared. Needs the package tensorboard.
     """
 
     retells = True
@@ -63,7 +63,8 @@ class TensorBoard(OutputCallback):
         train_metrics, _ = split_metrics(logs)
         scalars = {f"{name}/train": value for name, value in train_metrics.items()}
         scalars |= {"samples_per_second": logs["samples_per_second"]}
-        scalars |= {f"staleness/{name}": logs["staleness"][name] for name in ("mean", "max")}
+        if self.manager.job.has_staleness:
+            scalars |= {f"staleness/{name}": logs["staleness"][name] for name in ("mean", "max")}
         scalars |= {f"bytes/{direction}": logs[f"bytes_{direction}"] for direction in ("up", "down")}
         scalars |= {} if logs["lr"] is None else {"lr": logs["lr"]}
         self._add(scalars, logs["samples"])

@@ -17,7 +17,15 @@ from nnlo.reporting.plots.panels import (
     draw_staleness,
     draw_votes,
 )
-from nnlo.reporting.plots.series import History, choose_x_axis, metric_names, step_curve, train_val_curves, vote_shares
+from nnlo.reporting.plots.series import (
+    History,
+    choose_x_axis,
+    has_stale_updates,
+    metric_names,
+    step_curve,
+    train_val_curves,
+    vote_shares,
+)
 from nnlo.reporting.plots.style import has_matplotlib, measure_width, open_figure
 from nnlo.storage.io.atomic import atomic_write
 
@@ -48,23 +56,27 @@ def draw_curves(
         return False
     axis = choose_x_axis([history], quantity)
     has_votes = bool(vote_shares(history, axis).levels)
-    rows = ["LM", "DS"]
-    has_rate_row = bool(metric_names(history) and step_curve(history, "lr", axis).finite_values)
-    if has_rate_row:  # without metrics, the rate has their place
-        rows.append("RR")
+    # Without metrics, the rate has their place.
+    has_rate = bool(metric_names(history) and step_curve(history, "lr", axis).finite_values)
+    if has_stale_updates(history):
+        rows = ["LM", "DS", "RR"] if has_rate else ["LM", "DS"]
+    else:
+        rows = ["LM", "RS" if has_rate else "SS"]
     if has_votes:
         rows.append("VV")
     with open_figure(path, (_INCHES[0], _INCHES[1] + (len(rows) - 2) * _ROW_INCHES)) as figure:
         panels = figure.subplot_mosaic(";".join(rows), sharex=True)
         draw_single_metric(panels["L"], history, "loss", axis)
         draw_metrics(panels["M"], history, axis, metric)
-        draw_staleness(panels["D"], history, axis)
+        if "D" in panels:
+            draw_staleness(panels["D"], history, axis)
         draw_speed(panels["S"], history, axis)
-        if has_rate_row:
+        if has_rate:
             draw_learning_rate(panels["R"], history, axis)
         if has_votes:
             draw_votes(panels["V"], history, axis)
-        lowest = [panels[name] for name in "".join(rows[1:])]  # a wide panel has other ticks than those above it
+        labelled = rows if rows[1] == "SS" else rows[1:]  # a wide panel has other ticks than those above it
+        lowest = [panels[name] for name in "".join(labelled)]
         losses = [*train_val_curves(history, "loss", axis), step_curve(history, "loss", axis)]
         set_up_x_axis(list(panels.values()), lowest, losses, axis)
         for panel in panels.values():

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from nnlo.reporting.plots.series import Curve, XAxis, has_whole_ticks
 from nnlo.reporting.plots.style import COLORS
+from nnlo.reporting.plots.ticks import format_tick
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -136,7 +137,7 @@ def choose_scale(panel: Axes, curves: Sequence[Curve]) -> None:
 
 def set_up_x_axis(panels: Sequence[Axes], lowest: Sequence[Axes], curves: Sequence[Curve], axis: XAxis) -> None:
     """Set up the horizontal axis: the same range for all `panels`, with the title below the `lowest` ones."""
-    from matplotlib.ticker import EngFormatter, MaxNLocator
+    from matplotlib.ticker import MaxNLocator
 
     positions = [position for curve in curves for position in curve.positions if math.isfinite(position)] or [1.0]
     last = max(positions)
@@ -147,6 +148,6 @@ def set_up_x_axis(panels: Sequence[Axes], lowest: Sequence[Axes], curves: Sequen
         panel.set_xlim(first - margin, last + margin)
         panel.xaxis.set_major_locator(MaxNLocator(integer=is_epochs, min_n_ticks=1, steps=(1, 2, 5, 10)))
         if axis.key == "samples":
-            panel.xaxis.set_major_formatter(EngFormatter(sep=""))
+            panel.xaxis.set_major_formatter(lambda value, _: format_tick(value))
     for panel in lowest:
         panel.set_xlabel(axis.title)

@@ -38,6 +38,7 @@ from nnlo.reporting.plots.series import (
     worker_rates,
 )
 from nnlo.reporting.plots.style import COLORS, wrap_label
+from nnlo.reporting.plots.ticks import format_tick
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -135,14 +136,10 @@ def draw_staleness(panel: Axes, history: History, axis: XAxis) -> None:
     mean = epoch_curve(history, "mean", ["staleness", "mean"], axis)
     positions, shares = staleness_heat_map(history, axis)
     add_explanation(panel, "steps missed by an update")
-    if not mean.finite_values:
-        add_note(panel, "no update was applied")
-    elif max(mean.finite_values) == 0:
-        add_note(panel, "none: each update was computed\nfrom the newest weights")
     if len(shares) > 1:
         draw_heat_map(panel, positions, shares)
     label = f"mean {mean_staleness(total_staleness_histogram(history['epochs'])):.3g}, largest {len(shares) - 1}"
-    draw_curve(panel, mean, COLORS[1], label=label if len(shares) > 1 else "_mean")
+    draw_curve(panel, mean, COLORS[1], label=label)
     panel.locator_params("y", nbins=10, integer=True, min_n_ticks=1, steps=(1, 2, 5, 10))
     panel.set_ylim(-0.5, max(1.5, 1.35 * len(shares) - 0.5))
     add_title_and_legend(panel, "Staleness")
@@ -150,8 +147,6 @@ def draw_staleness(panel: Axes, history: History, axis: XAxis) -> None:
 
 def draw_speed(panel: Axes, history: History, axis: XAxis) -> None:
     """Draw the speed of all workers together, and of each one if there are not too many."""
-    from matplotlib.ticker import EngFormatter
-
     workers = worker_rates(history, axis)
     if 1 < len(workers) <= _MAX_WORKER_CURVES:
         for line in workers:
@@ -159,7 +154,7 @@ def draw_speed(panel: Axes, history: History, axis: XAxis) -> None:
     total = epoch_curve(history, "all", ["samples_per_second"], axis)
     prefix = f"all {len(workers)} workers: " if len(workers) > 1 else ""
     draw_curve(panel, total, COLORS[2], label=f"{prefix}mean {overall_rate(history):,.0f}")
-    panel.yaxis.set_major_formatter(EngFormatter(sep=""))
+    panel.yaxis.set_major_formatter(lambda value, _: format_tick(value))
     start_at_zero(panel)
     add_title_and_legend(panel, "Samples per second")
 

@@ -217,6 +217,11 @@ def _staleness_histogram(entry: Entry) -> Sequence[int]:
     return [count or 0 for count in (entry.get("staleness") or {}).get("histogram") or ()]
 
 
+def has_stale_updates(history: History) -> bool:
+    """Whether any update was applied to newer weights than it was computed from."""
+    return any(total_staleness_histogram(history["epochs"])[1:])
+
+
 def staleness_heat_map(history: History, axis: XAxis = EPOCHS) -> tuple[list[float], list[list[float]]]:
     """The positions, and the shares of updates by delay: a row for every delay from 0, with a column for each position.
 

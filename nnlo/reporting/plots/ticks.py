@@ -1,4 +1,4 @@
-"""Round values for the ticks of an axis."""
+"""Round values and labels for the ticks of an axis."""
 
 from __future__ import annotations
 
@@ -29,6 +29,16 @@ def log_ticks(low: float, high: float) -> list[float]:
     fine = [float(f"{digit}e{decade}") for decade in decades for digit in (1, 2, 5)]
     inside = [value for value in powers if low <= value <= high]
     return inside if len(inside) > 2 else [value for value in fine if low <= value <= high]
+
+
+def format_tick(value: float) -> str:
+    """The label of a tick: 0.25, 2.5k, 12M."""
+    if abs(value) >= 1e12:
+        return f"{value:.0e}"
+    for size, unit in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        if abs(value) >= size:
+            return f"{value / size:g}{unit}"
+    return f"{value:.10g}"
 
 
 def thin_out(values: Sequence[T], most: int) -> Sequence[T]:

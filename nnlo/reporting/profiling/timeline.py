@@ -59,7 +59,7 @@ def _to_nanoseconds(seconds: float) -> int:
     return round(1e9 * seconds)
 
 
-def write_timeline(path: Path, ranks: Sequence[RankSpans]) -> Path:
+def write_timeline(path: Path, ranks: Sequence[RankSpans], has_server: bool = True) -> Path:
     """Write one event per line, with times from 0; returns the path. Raises DataError if the file cannot be written."""
     zero = min((start for rank_spans in ranks for _, start, *_ in rank_spans.spans), default=0)
     notes = {
@@ -70,16 +70,19 @@ def write_timeline(path: Path, ranks: Sequence[RankSpans]) -> Path:
         file.write(f'{{"displayTimeUnit": "ms", "otherData": {json.dumps(notes)}, "traceEvents": [')
         separator = "\n"
         for rank_spans in ranks:
-            for event in _rank_events(rank_spans, min(0, zero)):
+            for event in _rank_events(rank_spans, min(0, zero), has_server):
                 file.write(separator + json.dumps(event, separators=(",", ":")))
                 separator = ",\n"
         file.write("\n]}\n")
     return path
 
 
-def _rank_events(rank_spans: RankSpans, zero: int) -> Iterator[Event]:
+def _rank_events(rank_spans: RankSpans, zero: int, has_server: bool) -> Iterator[Event]:
     """A rank's events: the rank is a process, and each of its threads a row. `zero` is the nanosecond of time 0."""
-    role = "worker" if any(span[0] == "compute" for span in rank_spans.spans) else "master"
+    if has_server:
+        role = "worker" if any(span[0] == "compute" for span in rank_spans.spans) else "master"
+    else:
+        role = "worker" if rank_spans.rank else "coordinator"
     name = f"rank {rank_spans.rank} {role} {rank_spans.host}"
     yield _metadata_event("process_name", rank_spans.rank, 0, name=name)
     yield _metadata_event("process_sort_index", rank_spans.rank, 0, sort_index=rank_spans.rank)

@@ -13,6 +13,7 @@ from nnlo.reporting.plots.series import (
     distinct_metric_names,
     epoch_curve,
     finest_curve,
+    has_stale_updates,
     metric_title,
     step_curve,
     total_staleness_histogram,
@@ -78,9 +79,9 @@ def speed_chart(history: History) -> Chart:
 
 def staleness_charts(history: History) -> list[Chart]:
     """The distribution of staleness, and its mean and maximum by epoch; no charts if it was always 0."""
-    counts = total_staleness_histogram(history["epochs"])
-    if len(counts) < 2:
+    if not has_stale_updates(history):
         return []
+    counts = total_staleness_histogram(history["epochs"])
     mean = epoch_curve(history, "mean", ["staleness", "mean"])
     largest = epoch_curve(history, "largest", ["staleness", "max"])
     markup = svg.line_chart([(largest, "thin"), (mean, "training")], "Staleness over epochs", True)

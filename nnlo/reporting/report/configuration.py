@@ -10,6 +10,7 @@ from nnlo.optim import Schedule
 from nnlo.options import fields_of, flag_of
 from nnlo.reporting.plots.series import History
 from nnlo.reporting.report.tables import recorded_peak_memory
+from nnlo.reporting.traits import shown_arguments
 from nnlo.text.formatting import DASH, format_duration, format_occurrences, format_size
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
@@ -62,6 +63,7 @@ _SHOWN_ELSEWHERE = (
     "validations",
     "steps",
     "workers",
+    "warnings",
     "lost",
     "restored",
     "monitor",
@@ -86,7 +88,7 @@ Pairs = list[tuple[str, str]]
 
 def option_lists(history: History) -> tuple[Pairs, Pairs]:
     """The options that have a value, by flag: first those that differ from their defaults, then the others."""
-    recorded = history.get("arguments") or {}
+    recorded = shown_arguments(history)
     default_values = default_options(recorded.get("mode"))
     pairs = [
         (default_values.get(name, False) == value, (flag_of(str(name)), _format_value(value, name)))

@@ -11,6 +11,7 @@ from nnlo.reporting.plots.series import (
     History,
     distinct_metric_names,
     find_best_point,
+    has_stale_updates,
     mean_staleness,
     metric_title,
     overall_rate,
@@ -22,8 +23,8 @@ from nnlo.reporting.plots.series import (
     training_set_curve,
     worker_rates,
 )
+from nnlo.reporting.traits import has_server
 from nnlo.text.formatting import (
-    DASH,
     format_count,
     format_duration,
     format_metric,
@@ -68,10 +69,12 @@ def _describe_workers(history: History) -> str:
     hosts = len(set(map(str, history.get("hosts") or ())))
     arguments = history.get("arguments") or {}
     topology = Topology.of_arguments(ranks, arguments)
+    where = f" on {pluralize(hosts, 'host')}" if hosts else ""
+    if not has_server(history):
+        return topology.describe(has_server=False, all_train="processes" in history) + where
     masters = pluralize(topology.masters, "master") if topology.masters > 1 else "master"
     masters = pluralize(topology.servers, "server") if topology.servers > 1 else masters
     team = f" of {topology.processes} ranks" if topology.processes > 1 else ""
-    where = f" on {pluralize(hosts, 'host')}" if hosts else ""
     return f"{masters} and {pluralize(topology.workers, 'worker')}{team}{where}"
 
 
@@ -90,8 +93,9 @@ def summary_tiles(history: History) -> list[Tile]:
         *(tile for tile in by_metric if not tile.name.startswith("Validation")),
         _speed_tile(history),
         _time_tile(history),
-        _staleness_tile(history),
     ]
+    if has_stale_updates(history):
+        all_tiles.append(_staleness_tile(history))
     if refused := sum(read_numbers(history["epochs"], "refused")):
         all_tiles.append(Tile("Refused updates", format_count(refused), "they held values that were not finite"))
     if late := sum(read_numbers(history["epochs"], "late")):
@@ -158,6 +162,4 @@ def _time_tile(history: History) -> Tile:
 
 def _staleness_tile(history: History) -> Tile:
     counts = total_staleness_histogram(history["epochs"])
-    mean = mean_staleness(counts)
-    largest = f"largest {len(counts) - 1}" if counts else ""
-    return Tile("Mean staleness", f"{mean:.3g}" if is_finite_number(mean) else DASH, largest)
+    return Tile("Mean staleness", f"{mean_staleness(counts):.3g}", f"largest {len(counts) - 1}")

@@ -12,6 +12,7 @@ from nnlo.reporting.plots.series import Curve, History, XAxis, rank_sort_key, ti
 from nnlo.reporting.report import svg
 from nnlo.reporting.report.charts import Chart
 from nnlo.reporting.report.tables import host_of
+from nnlo.reporting.traits import has_server
 from nnlo.text.formatting import is_finite_number, size_unit
 
 #: With more lines than this, a chart shows only their mean and range.
@@ -27,7 +28,8 @@ SampledColumns = Mapping[str, Any]
 def load_charts(history: History) -> list[Chart]:
     """Charts of CPU load and memory by rank, and of the same by GPU; none if nothing was sampled."""
     by_rank: Mapping[str, SampledColumns] = history.get("monitor") or {}
-    ranks = {f"rank {rank}{' (master)' * (rank == '0')}": by_rank[rank] for rank in sorted(by_rank, key=rank_sort_key)}
+    role = " (master)" if has_server(history) else " (coordinator)"
+    ranks = {f"rank {rank}{role * (rank == '0')}": by_rank[rank] for rank in sorted(by_rank, key=rank_sort_key)}
     panels = [
         ("CPU", _quantity_curves(ranks, "cpu_percent"), "ranks"),
         ("Memory", _quantity_curves(ranks, "memory_bytes"), "ranks"),

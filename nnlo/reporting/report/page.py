@@ -33,6 +33,7 @@ def _template_variables(history: History) -> dict[str, Any]:
     return {
         "head": content.headline(history),
         "tiles": content.summary_tiles(history),
+        "warnings": history.get("warnings") or (),
         "learning": charts.learning_charts(history),
         "staleness": charts.staleness_charts(history),
         "speed": charts.speed_chart(history),

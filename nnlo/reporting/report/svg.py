@@ -11,7 +11,7 @@ from markupsafe import Markup, escape
 
 from nnlo.reporting.plots.marks import FEW_POINTS, WIDE_RANGE
 from nnlo.reporting.plots.series import EPOCHS, Curve, XAxis, has_whole_ticks
-from nnlo.reporting.plots.ticks import choose_ticks
+from nnlo.reporting.plots.ticks import choose_ticks, format_tick
 
 _MOST_LOG_TICKS = 8
 
@@ -164,12 +164,12 @@ def _axis_elements(x_scale: PixelScale, y_scale: PixelScale, unit: str = "", who
     """The grid, and the numbers along both axes."""
     rows = [
         Markup('<path class="grid" d="M{} {:.1f}H{}"/><text x="{}" y="{:.1f}" class="end">{}</text>').format(
-            _LEFT, y_scale(tick), _RIGHT, _LEFT - 7, y_scale(tick) + 4, _format_tick(tick) + unit
+            _LEFT, y_scale(tick), _RIGHT, _LEFT - 7, y_scale(tick) + 4, format_tick(tick) + unit
         )
         for tick in y_scale.ticks()
     ]
     columns = [
-        Markup('<text x="{:.1f}" y="{}" class="mid">{}</text>').format(x_scale(tick), _BOTTOM + 16, _format_tick(tick))
+        Markup('<text x="{:.1f}" y="{}" class="mid">{}</text>').format(x_scale(tick), _BOTTOM + 16, format_tick(tick))
         for tick in x_scale.ticks(8, whole=whole)
     ]
     return [*rows, *columns, Markup('<path class="axis" d="M{} {}H{}"/>').format(_LEFT, _BOTTOM, _RIGHT)]
@@ -177,16 +177,6 @@ def _axis_elements(x_scale: PixelScale, y_scale: PixelScale, unit: str = "", who
 
 def _axis_title(text: str) -> Markup:
     return Markup('<text x="{}" y="{}" class="mid title">{}</text>').format((_LEFT + _RIGHT) / 2, _HEIGHT - 3, text)
-
-
-def _format_tick(value: float) -> str:
-    """The label of a tick: 0.25, 2.5k, 12M."""
-    if abs(value) >= 1e12:
-        return f"{value:.0e}"
-    for size, unit in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
-        if abs(value) >= size:
-            return f"{value / size:g}{unit}"
-    return f"{value:.10g}"
 
 
 def _svg_element(title: str, parts: Sequence[Markup]) -> Markup:

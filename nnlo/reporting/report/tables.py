@@ -10,6 +10,7 @@ from nnlo.reporting.plots.series import (
     Entry,
     History,
     distinct_metric_names,
+    has_stale_updates,
     metric_curve,
     rank_sort_key,
     read_number,
@@ -17,6 +18,7 @@ from nnlo.reporting.plots.series import (
     training_seconds,
     training_set_curve,
 )
+from nnlo.reporting.traits import has_server
 from nnlo.text.formatting import (
     DASH,
     format_count,
@@ -138,11 +140,14 @@ def worker_metrics_table(history: History) -> ReportTable:
 
 
 def traffic_table(history: History) -> ReportTable:
-    """Bytes between the workers and the master: in total, per update and per second."""
+    """The bytes that workers sent and received: in total, per update and per second."""
     elapsed = training_seconds(history)
     updates = sum(totals.sums["updates"] for totals in _summarize_workers(history))
     rows = []
-    for name, key in (("Up, to the master", "bytes_up"), ("Down, to the workers", "bytes_down")):
+    names = ("Up, to the master", "Down, to the workers")
+    if not has_server(history):
+        names = ("Up, sent by workers", "Down, received by workers")
+    for name, key in zip(names, ("bytes_up", "bytes_down"), strict=True):
         amount = _sum_over(history["epochs"], key)
         per_update, speed = (amount / divisor if divisor > 0 else math.nan for divisor in (updates, elapsed))
         rows.append(
@@ -158,7 +163,7 @@ def traffic_table(history: History) -> ReportTable:
 
 def epoch_table(history: History) -> ReportTable:
     """One row per epoch, with a column for every value that any of them has."""
-    columns = [*_count_columns(history), *_metric_columns(history), *_speed_columns()]
+    columns = [*_count_columns(history), *_metric_columns(history), *_speed_columns(history)]
     return ReportTable(
         [title for title, _ in columns], [[cell(entry) for _, cell in columns] for entry in history["epochs"]]
     )
@@ -189,9 +194,9 @@ def _metric_columns(history: History) -> list[Column]:
     ]
 
 
-def _speed_columns() -> list[Column]:
+def _speed_columns(history: History) -> list[Column]:
     return [
-        ("staleness, mean (largest)", _format_staleness),
+        *([("staleness, mean (largest)", _format_staleness)] if has_stale_updates(history) else []),
         ("samples/s", _cell_formatter(format_rate, "samples_per_second")),
         ("up", _cell_formatter(format_size, "bytes_up")),
         ("down", _cell_formatter(format_size, "bytes_down")),

@@ -10,6 +10,7 @@ from typing import Any
 from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.tracking.client import TrackerClient
 from nnlo.reporting.tracking.sender import MAIN
+from nnlo.reporting.traits import shown_arguments
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
 from nnlo.training.job import Job
@@ -31,6 +32,7 @@ class TrackingCallback(Callback):
     ) -> None:
         self._history = history
         self._files = files
+        self._has_staleness = job.has_staleness
         source = job.config.checkpoints.source
         folder = job.config.checkpoints.checkpoint
         resumes = bool(folder and source and source.resolve().is_relative_to(folder.resolve()))
@@ -40,7 +42,7 @@ class TrackingCallback(Callback):
         facts |= {key: provenance[key] for key in ("model", "loss")}  # for a user's objects, the options have defaults
         if not math.isnan(rate):  # the options lack the rate of a user's optimizer
             facts["optimizer"] = {"lr": rate, **(history["arguments"].get("optimizer") or {})}
-        self._client.open(MAIN, name, "training", "samples", {**history["arguments"], **facts})
+        self._client.open(MAIN, name, "training", "samples", {**shown_arguments(history), **facts})
 
     def on_steps_logged(self, logs: Logs) -> None:
         values = {**split_metrics(logs)[0], **_pick(logs, "lr", "epoch", "updates")}
@@ -52,7 +54,9 @@ class TrackingCallback(Callback):
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         values = split_metrics(logs)[0] | _prefix("training_set/", logs.get("training_set", {}))
-        values |= _pick(logs, "epoch", "lr", "samples_per_second") | {"staleness": logs["staleness"]["mean"]}
+        values |= _pick(logs, "epoch", "lr", "samples_per_second")
+        if self._has_staleness:
+            values["staleness"] = logs["staleness"]["mean"]
         self._client.log(MAIN, logs["samples"], values)
 
     def close(self) -> None:

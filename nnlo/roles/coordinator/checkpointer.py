@@ -226,7 +226,7 @@ class Checkpointer:
         """
         stopping = self.owner.stop_training and not self.owner.stop_at_once
         return {
-            "history": history,
+            "history": history | self.owner.warnings.recorded(),
             "callbacks": _callback_states(self.owner.callbacks),
             "stop": self.owner.stop_reason if stopping else None,
             "stopping": stopping,

@@ -202,7 +202,7 @@ class PeerCoordinator(Coordinator):
             self._step_recorder.record(updates, self._steps, self.samples_done)
             self._steps += 1
             trace = self.transport.trace
-            trace.add("step", trace.now(), self._steps, len(updates), sum(samples.values()), 0)
+            trace.add("step", trace.now(), self._steps, len(updates), sum(samples.values()))
         if self.controller.is_stepwise:
             self._end_step(1 if samples and not dropped else 0)
 

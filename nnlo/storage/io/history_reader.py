@@ -24,6 +24,7 @@ _HISTORY_SCHEMA: dict[str, Any] = {
     "arguments": {"mode": str, "batch": (*NUMBER, str), "optimizer": {"name": str, "lr": NUMBER}},
     "versions": {},
     "hosts": [str],
+    "warnings": [str],
     "peak_memory_bytes": {"*": NUMBER},
     "seeds": {"ranks": {}},
     "workers": {"*": {"*": NUMBER}},

@@ -12,7 +12,7 @@ from torch.optim import SGD, Adam, NAdam
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.logs import warn_once
+from nnlo.logs import WARNED_ONCE, warn_once
 
 X = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
 Y = X[:, :2].square()
@@ -58,6 +58,7 @@ def test_the_optimizers_state_dict_is_that_of_a_plain_loop(given, workers):
 @pytest.mark.parametrize("options", [{"mode": "allreduce"}, {"n_servers": 2}])
 def test_without_the_state_the_dict_fits_and_a_warning_names_the_fix(options, caplog):
     warn_once.cache_clear()
+    WARNED_ONCE.clear()
     model = make_model()
     options = {"optimizer": Adam, "batch": 4, "comm": VirtualWorld(4), **options}
     saved = read_each_epoch(model, lambda manager: manager.optimizer.state_dict(), **options)

@@ -10,7 +10,7 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.logs import warn_once
+from nnlo.logs import WARNED_ONCE, warn_once
 from tests.support.norms import LAYERS, assert_exact, assert_plain, batches, network, penalize_gradient
 from tests.support.plain_steps import SGD, plain_entropy, train_plain
 
@@ -108,5 +108,6 @@ def test_a_layer_with_statistics_of_its_own_is_warned_of(caplog):
             return (x - x.mean(0)) * self.weight + self.bias
 
     warn_once.cache_clear()
+    WARNED_ONCE.clear()
     fit(nn.Sequential(nn.Linear(6, 3), Centred(3)).double())
     assert caplog.text.count("Centred does not call F.batch_norm") == 1

@@ -11,7 +11,7 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.logs import warn_once
+from nnlo.logs import WARNED_ONCE, warn_once
 from nnlo.model import WholeSetMetric
 
 GENERATOR = torch.Generator().manual_seed(0)
@@ -194,6 +194,7 @@ def test_the_default_loss_takes_inexact_probabilities(kind):
 )
 def test_a_doubtful_default_is_warned_of_once(labels, options, said, caplog):
     warn_once.cache_clear()
+    WARNED_ONCE.clear()
     measure(make_model(3), labels, **options)
     assert caplog.text.count(said) == 1
 

@@ -16,7 +16,7 @@ import torch
 
 import nnlo
 from nnlo.errors import OptionsError, Preempted, TrainingError
-from nnlo.logs import warn_once
+from nnlo.logs import WARNED_ONCE, warn_once
 from nnlo.optimize.function import interrupter
 from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from tests.support.loops import Alone, batches, classify, dataset, network, train
@@ -146,6 +146,7 @@ def test_a_model_that_trials_train_in_turn_is_named(is_copied, caplog):
         return 0
 
     warn_once.cache_clear()
+    WARNED_ONCE.clear()
     search(partial(objective, data=[network()]))
     assert ("Sequential from outside the function" in caplog.text) != is_copied
 

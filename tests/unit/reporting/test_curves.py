@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import sys
 from collections.abc import Callable
 from itertools import pairwise
@@ -232,3 +233,13 @@ def test_an_axis_over_many_decades_has_labels_that_are_clear_of_one_another(deca
     pyplot.close(drawn)
     assert len(seen) >= 3
     assert all(below[1] <= above[0] for below, above in pairwise(seen))
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_staleness_is_drawn_if_there_was_any_and_fractions_are_plain(is_stale: bool, tmp_path: Path) -> None:
+    run = history(2) if is_stale else IN_STEP
+    slow = [entry | {"samples_per_second": 0.9, "ranks": {}} for entry in run["epochs"]]
+    draw_curves(run | {"epochs": slow}, tmp_path / "plot.svg")
+    texts = re.findall(r">([^<>]+)</text>", (tmp_path / "plot.svg").read_text())
+    assert ("Staleness" in texts) == is_stale
+    assert "0.2" in texts and not any(re.fullmatch(r"[\d.]+m", text) for text in texts)

@@ -94,13 +94,12 @@ def test_many_epochs_are_folded() -> None:
     assert "All 21 epochs" in read(full(21)).texts
 
 
-def test_staleness_that_was_none_is_one_sentence() -> None:
+def test_staleness_that_was_none_is_left_out() -> None:
     run = full()
     assert "Staleness by epoch" in read(run).texts
     for entry in run["epochs"]:
         entry["staleness"] = {"mean": 0.0, "max": 0, "histogram": [4]}
-    texts = read(run).texts
-    assert "Staleness by epoch" not in texts and any(said.startswith("It was 0 throughout") for said in texts)
+    assert "stale" not in render_page(run).lower()
 
 
 def test_the_learning_rate_is_drawn_where_it_changed() -> None:
