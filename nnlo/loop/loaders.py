@@ -361,7 +361,8 @@ class Fetcher:
         worker = self._driver.allreduce
         if worker and not (self._staging.has_streams or iterator.is_threaded):
             worker.rendezvous.read_postponed()  # later, the host would wait for this batch's kernels too
-        return self._staging.finish_batch(self._staging.start_batch(batch, remembers=False))
+        staged = self._staging.start_batch(batch, remembers=False, may_change=not iterator.source.loader.pin_memory)
+        return self._staging.finish_batch(staged)
 
     def _leave_batch(self, iterator: LoaderIterator) -> None:
         """Before a fetch, end the micro-step of the batch that the script has trained on or skipped."""

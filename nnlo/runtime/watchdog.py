@@ -161,7 +161,7 @@ class Watchdog:
             if not self.is_device_waiting():
                 self.end_hang(f"it has read or computed one batch for {self.seconds:g} s")
             elif now - since > WAITING_FACTOR * self.seconds:
-                self.end_hang(f"its GPU has waited for the other workers for {self.seconds:g} s")
+                self.end_hang(f"its GPU has waited for the other workers for more than {self.seconds:g} s")
             return
         for work in list(self.work):
             if work.activity == SET_UP:

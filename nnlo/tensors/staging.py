@@ -72,11 +72,11 @@ class Staging:
             _copy_on_host(target, host)
             return
         for piece, values in _pair_pieces(target, host):
-            self._start_upload(piece, values.clone() if self.has_streams and values.is_pinned() else values)
+            self._start_upload(piece, values)
 
-    def _start_upload(self, target: Tensor, host: Tensor) -> None:
+    def _start_upload(self, target: Tensor, host: Tensor, may_change: bool = True) -> None:
         if self.has_streams:
-            target.copy_(host.to(target.dtype).pin_memory(), non_blocking=True)
+            target.copy_(host.to(target.dtype, copy=may_change and host.is_pinned()).pin_memory(), non_blocking=True)
         elif self._source_bytes < _MOST_IN_FLIGHT:
             self._sources.append(host.to(target.dtype, copy=True))
             self._source_bytes += max(target.nbytes, _LEAST_UPLOAD_BYTES)
@@ -147,10 +147,11 @@ class Staging:
             self.start_download(host, source)
         self.finish_downloads()
 
-    def start_batch(self, batch: Any, remembers: bool = True) -> StagedBatch:
-        """Begin to copy the tensors of a batch, beside the kernels that are queued. Pinned ones must not change.
+    def start_batch(self, batch: Any, remembers: bool = True, may_change: bool = True) -> StagedBatch:
+        """Begin to copy the tensors of a batch, beside the kernels that are queued.
 
-        With `remembers`, `host_values` finds the original of each copy.
+        With `remembers`, `host_values` finds the original of each copy. If the batch `may_change` after the call, as
+        in a buffer that a dataset reuses, even its pinned tensors are first copied on the host.
         """
         tensors: list[Tensor] = []
 
@@ -158,7 +159,7 @@ class Staging:
             if type(part) is not Tensor or not part.is_cpu or part.layout is not torch.strided or part.requires_grad:
                 return part
             moved = torch.empty_like(part, dtype=supported_dtype(part.dtype, self.device), device=self.device)
-            self._start_upload(moved, part if part.stride() == moved.stride() else part.contiguous())
+            self._start_upload(moved, part if part.stride() == moved.stride() else part.contiguous(), may_change)
             tensors.append(remember_host_values(moved, part) if remembers else moved)
             return moved
 

@@ -99,9 +99,9 @@ def to_device(batch: Any, device: torch.device | str, non_blocking: bool = False
 
 @cache
 def _takes_non_blocking(method: Callable[..., Any]) -> bool:
-    return method is Tensor.to or (
-        inspect.isfunction(method) and "non_blocking" in inspect.signature(method).parameters
-    )
+    if method in (Tensor.to, PackedSequence.to):
+        return True
+    return inspect.isfunction(method) and "non_blocking" in inspect.signature(method).parameters
 
 
 def map_movable(batch: Any, function: Callable[[Any], Any]) -> Any:

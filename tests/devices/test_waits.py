@@ -71,6 +71,13 @@ def test_an_object_that_moves_itself_is_asked_not_to_block(device, count):
     assert moved.tolist() == [1, 1]
 
 
+def test_a_loader_may_reuse_a_pinned_buffer(device):
+    buffer = torch.zeros(1).pin_memory()
+    loader = torch.utils.data.DataLoader(range(3), collate_fn=lambda samples: buffer.fill_(samples[0]))
+    with loops.running(device=str(device)) as run:
+        assert torch.cat(list(run.prepare(loader))).tolist() == [0, 1, 2]
+
+
 @pytest.mark.slow
 def test_three_workers_count_their_waits_and_find_a_slow_and_a_hanging_device():
     command = [sys.executable, "-m", "tests.support.device_waits"]

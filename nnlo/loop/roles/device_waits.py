@@ -21,16 +21,16 @@ class DeviceWaits:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._module: Any = torch.get_device_module(device)
-        self._events: deque[tuple[Any, Any]] = deque()
+        self._events: deque[list[Any]] = deque()
         self._seconds = 0.0
 
     def add(self, requests: Iterable[TorchRequest]) -> None:
         """Have the kernels that are queued from now on wait for these collectives."""
         self._count_ended()
-        begin = self._record_event()
+        self._events.append([self._record_event(), None])  # with TORCH_NCCL_BLOCKING_WAIT, the host stops in between
         for request in requests:
             request.wait()
-        self._events.append((begin, self._record_event()))
+        self._events[-1][1] = self._record_event()
 
     def _record_event(self) -> Any:
         return self._module.current_stream(self._device).record_event(self._module.Event(enable_timing=True))
@@ -49,4 +49,4 @@ class DeviceWaits:
 
     def is_waiting(self) -> bool:
         """Whether the device waits for other workers at this moment. Any thread may ask."""
-        return any(begin.query() and not end.query() for begin, end in list(self._events))
+        return any(begin.query() and (end is None or not end.query()) for begin, end in list(self._events))

@@ -91,7 +91,7 @@ def pool_moments(sums: LayerSums, count: int | Tensor, mean: Tensor, variance: T
 
     `count` is the number of this worker's values in a channel, or a tensor with that number for each channel.
     """
-    counts = _download(torch.as_tensor(count)).ravel()
+    counts = _download(torch.as_tensor(count, device="cpu")).ravel()
     pooled: tuple[Tensor, Tensor] = _PoolMoments.apply(counts, mean, variance, sums)  # type: ignore[no-untyped-call]
     return pooled
 

@@ -52,6 +52,10 @@ class _Group(dist.ProcessGroup):
     def __init__(self, store, rank, size, timeout):
         super().__init__(rank, size)
         self._gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
+        self._store = store
+
+    def get_group_store(self):
+        return self._store
 
     def getBackendName(self):
         return BACKEND

@@ -40,8 +40,11 @@ def _alias(tensor, device, onto=None):
     if onto is None:
         is_host = device == "cpu"
         if is_host and not tensor.numel():  # may be resized as an `out`
-            return torch.empty(tensor.shape, dtype=tensor.dtype)
-        onto = torch.empty(0, dtype=tensor.dtype) if is_host else torch._C._acc.create_empty_tensor((0,), tensor.dtype)
+            return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+        if is_host:
+            onto = torch.empty(0, dtype=tensor.dtype, device="cpu")
+        else:
+            onto = torch._C._acc.create_empty_tensor((0,), tensor.dtype)
     with torch.no_grad():
         aten.set_.source_Storage_storage_offset.redispatch(
             _CPU_KEYS, onto, storage, tensor.storage_offset(), tensor.shape, tensor.stride()
