@@ -102,14 +102,12 @@ class BayesianSearcher(Searcher):
 
     def _fit_kernels(self, ended: Sequence[Observation]) -> list[Any]:
         """The kernel of each objective, which is kept for as long as the sample that it is fitted to stays the same."""
-        rng = trial_rng(self.seed, RandomStream.KERNEL, 0)
-        seed = int(rng.integers(2**32))
-        sample = _stable_sample(ended, rng)
+        sample = _stable_sample(ended, trial_rng(self.seed, RandomStream.KERNEL, 0))
         units = self._to_units(sample)
         costs = _scale(clipped_costs(sample))
         data = units.tobytes() + costs.tobytes()
         if data != self._fitted_to:
-            self._kernels = [fit_kernel(self.space, units, row, seed) for row in costs]
+            self._kernels = [fit_kernel(self.space, units, row) for row in costs]
             self._fitted_to = data
         return self._kernels
 

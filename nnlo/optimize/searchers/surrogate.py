@@ -6,7 +6,7 @@ Both packages are imported late, since that takes seconds.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -16,6 +16,13 @@ from nnlo.optimize.pareto import pareto_front
 from nnlo.optimize.space import Categorical, Space
 
 Array: TypeAlias = NDArray[np.float64]
+
+#: The median of the log-normal prior of each length scale. By their likelihood alone, few results often suggest that a
+#: parameter has no effect, and the search then stops exploring it.
+LENGTH_SCALE = 0.5
+
+#: The noise variance from which the fit starts, where the costs have variance 1.
+INITIAL_NOISE = 0.01
 
 #: The weight of the sum beside the maximum in `scalarize`: the rho of Knowles 2006.
 AUGMENTATION = 0.05
@@ -31,8 +38,8 @@ MIN_EXTENT = 0.05
 DRAWS = 32
 
 
-def fit_kernel(space: Space, units: Array, costs: Array, seed: int) -> Any:
-    """The kernel of greatest marginal likelihood: the sum of the signal's `k1` and the noise's `k2`."""
+def fit_kernel(space: Space, units: Array, costs: Array) -> Any:
+    """The most probable kernel: the sum of the signal's `k1` and the noise's `k2`."""
     from sklearn.gaussian_process import GaussianProcessRegressor
     from skopt import space as skopt
     from skopt.learning.gaussian_process.kernels import WhiteKernel
@@ -40,14 +47,26 @@ def fit_kernel(space: Space, units: Array, costs: Array, seed: int) -> Any:
 
     features = _encode(space, units)
     axis = skopt.Categorical([0, 1]) if _has_only_choices(space) else skopt.Real(0, 1)
-    default = cook_estimator("GP", space=[axis] * features.shape[1])
-    process = GaussianProcessRegressor(
-        default.kernel + WhiteKernel(),
-        n_restarts_optimizer=default.n_restarts_optimizer,
-        normalize_y=True,
-        random_state=seed,
-    )
+    kernel = cook_estimator("GP", space=[axis] * features.shape[1]).kernel + WhiteKernel(INITIAL_NOISE)
+    process = GaussianProcessRegressor(kernel, optimizer=_maximize_posterior, normalize_y=True)
     return process.fit(features, costs).kernel_
+
+
+def _maximize_posterior(
+    negative_log_likelihood: Callable[[Array], tuple[float, Array]], initial: Array, bounds: Array
+) -> tuple[Array, float]:
+    """An optimizer for scikit-learn, over the logarithms of the amplitude, the length scales and the noise."""
+    from scipy.optimize import minimize
+
+    def deviation(theta: Array) -> Array:
+        return np.pad(theta[1:-1] - np.log(LENGTH_SCALE), 1)
+
+    def loss(theta: Array) -> tuple[float, Array]:
+        value, gradient = negative_log_likelihood(theta)
+        return value + np.square(deviation(theta)).sum() / 2, gradient + deviation(theta)
+
+    result = minimize(loss, initial - deviation(initial), method="L-BFGS-B", jac=True, bounds=bounds)
+    return result.x, result.fun
 
 
 def _has_only_choices(space: Space) -> bool:

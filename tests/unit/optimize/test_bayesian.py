@@ -106,14 +106,28 @@ def test_the_inputs_of_the_process(fits: list[Any]) -> None:
         assert features == pytest.approx([*numbers, *(float(optimizer == kind) for kind in ("sgd", None, True, 0.5))])
 
 
-@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
+def test_the_kernel_balances_the_likelihood_and_the_prior_of_its_length_scales() -> None:
+    rng = np.random.default_rng(0)
+    units = rng.random((20, 2))
+    costs = np.sin(5 * units[:, 0]) + rng.normal(0, 0.1, 20)
+    kernel = fit_kernel(SQUARE, units, costs)
+    process = GaussianProcessRegressor(kernel, optimizer=None, normalize_y=True).fit(units, costs)
+    _, gradient = process.log_marginal_likelihood(kernel.theta, eval_gradient=True)
+    assert gradient == pytest.approx([0, *np.log(kernel.k1.k2.length_scale / 0.5), 0], abs=1e-2)
+
+
 def test_the_expected_improvement_is_that_of_scikit_optimize() -> None:
     rng = np.random.default_rng(0)
     units, candidates = rng.random((2, 20, 2))
     costs = np.sin(5 * units[:, 0]) + units[:, 1] + rng.normal(0, 0.1, 20)
-    process = skopt.utils.cook_estimator("GP", [skopt.space.Real(0, 1)] * 2, random_state=1).fit(units, costs)
+    kernel = fit_kernel(SQUARE, units, costs)
+    process = skopt.utils.cook_estimator(
+        "GP", [skopt.space.Real(0, 1)] * 2, noise=kernel.k2.noise_level, optimizer=None
+    )
+    process.kernel.theta = kernel.k1.theta
+    process.fit(units, costs)
     expected = skopt.acquisition.gaussian_ei(candidates, process, costs.min(), xi=0)
-    surrogate = Surrogate(SQUARE, [fit_kernel(SQUARE, units, costs, 1)], units, costs[None], units[:0], np.ones(1))
+    surrogate = Surrogate(SQUARE, [kernel], units, costs[None], units[:0], np.ones(1))
     assert expected.max() > 1e-3
     assert surrogate.expected_improvement(candidates) == pytest.approx(1.05 * expected, abs=1e-6)
 
