@@ -79,12 +79,18 @@ def format_report(
         *_exchange_lines(job, layout, worker_stats),
         *_server_lines(job, layout),
         *_advice_lines(job, layout, worker_stats),
-        *_memory_lines(history, layout, one_process),
+        *_memory_lines(job, history, layout, one_process),
     ]
     width = max(len(name) for name, _ in lines)
     ranks = job.topology.describe(job.has_server, all_train="processes" in history)
     head = f"{history['model']}: {layout.numel:,} parameters, {ranks}; a dry run, nothing was written"
     return "\n".join([head, *(f"  {name:{width}}  {text}" for name, text in lines)])
+
+
+def _list_peers(job: Job, history: History) -> range:
+    """The peers to report on: a mere coordinator in the first worker's process counts as a part of that worker."""
+    is_hosted = "processes" in history and not job.has_server
+    return range(1 if is_hosted else 0, job.topology.size)
 
 
 def _rank_lines(job: Job, history: History, rank_in_job: Callable[[int], int]) -> Iterator[_Line]:
@@ -100,7 +106,7 @@ def _rank_lines(job: Job, history: History, rank_in_job: Callable[[int], int]) -
         )
         for node in job.topology.nodes
     ]
-    for (names, host, device, threads), group in groupby(range(len(descriptions)), key=descriptions.__getitem__):
+    for (names, host, device, threads), group in groupby(_list_peers(job, history), key=descriptions.__getitem__):
         members = list(group)
         several = len(members) > 1
         most = format_size(max(peak[str(rank)] for rank in members))
@@ -186,10 +192,11 @@ def _advice_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Itera
     yield "advice", advice
 
 
-def _memory_lines(history: History, layout: Layout, one_process: bool) -> Iterator[_Line]:
+def _memory_lines(job: Job, history: History, layout: Layout, one_process: bool) -> Iterator[_Line]:
     """The memory that the ranks on each host use together; what they share counts for each of them."""
     host_bytes: dict[str, int] = {}
-    for rank, host in enumerate(history["hosts"]):
+    for rank in _list_peers(job, history):
+        host = history["hosts"][rank]
         peak = history["peak_memory_bytes"][str(rank)]
         if one_process:
             host_bytes[host] = peak

@@ -352,6 +352,8 @@ class Session:
     ) -> History:
         files = self.reporting.files
         arguments = {**self.job.config.arguments, **self.settings}
+        if self.job.loop:
+            arguments["batch"] = self.job.loop.batch_size or None
         if seeds.is_from_script:
             arguments["seed"] = seeds.base
         return begin_history(

@@ -10,9 +10,9 @@ import pytest
 import torch
 from mpi4py import MPI
 
+from nnlo import logs
 from nnlo.comm import liveness
 from nnlo.comm.mpi import large_messages
-from nnlo.comm.mpi import world as mpi_node
 from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.comm.mpi.world import MpiWorld
 from nnlo.comm.torch_group import create_torch_group
@@ -128,7 +128,8 @@ def body_memory_is_shared_without_pythons_memfd_create(comm):
 
 def body_the_fall_back_to_messages_is_logged_once(comm):
     missing = "epoll" if comm.rank == comm.size - 1 else "nothing"
-    with without(select, missing), patch.object(mpi_node, "LOG") as log, patch.object(mpi_node, "_reported", set()):
+    logs.warn_once.cache_clear()
+    with without(select, missing), patch.object(logs, "LOG") as log:
         for _ in range(2):
             MpiWorld(comm).run(bodies.large_messages_cross)
         with pytest.raises(OptionsError, match=r"--transport shm: .*has no epoll.*: give --transport auto"):

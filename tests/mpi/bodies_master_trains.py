@@ -15,7 +15,7 @@ from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.logs import LOG
 from nnlo.roles.peers import reducers, worker
 from nnlo.runtime.watchdog import Watchdog
-from tests.support.jobs import labelled, same_bits
+from tests.support.jobs import Built, labelled, same_bits
 from tests.support.rank_files import shared_folder
 
 if TYPE_CHECKING:
@@ -180,6 +180,15 @@ def body_warnings_of_all_ranks_outlast_a_resume(comm: MPI.Intracomm, mode: str) 
         comm.Barrier()
 
 
+def body_a_dry_run_lists_each_process_once(comm: MPI.Intracomm) -> None:
+    builder = Built(lambda: nn.Linear(8, 4))
+    manager = nnlo.MPIManager(comm, DATA, nnlo.Algo("sgd"), builder, 1, None, None, split_batches=True, output=None)
+    report = manager.rehearse()
+    if comm.rank == 0:
+        assert "parameters, 3 workers;" in report
+        assert "master" not in report and "coordinator" not in report
+
+
 def body_a_loop_keeps_its_first_and_last_warnings(comm: MPI.Intracomm) -> None:
     model = nn.Linear(8, 4)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -194,6 +203,8 @@ def body_a_loop_keeps_its_first_and_last_warnings(comm: MPI.Intracomm) -> None:
                 run.backward(model(x).square().mean())
                 optimizer.step()
                 scheduler.step()
-    *first, last = run.finish()["warnings"]
+    history = run.finish()
+    assert history["arguments"]["batch"] == 6
+    *first, last = history["warnings"]
     assert first == [f"of rank {rank}" for rank in range(comm.size)]
     assert "the loop has taken 10" in last

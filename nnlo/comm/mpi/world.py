@@ -30,7 +30,7 @@ from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.shm.host import HostEndpoint
 from nnlo.comm.virtual.rng import RandomStates
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost
-from nnlo.logs import LOG, log_fatal_error
+from nnlo.logs import LOG, log_fatal_error, warn_once
 from nnlo.runtime.status import report_error
 
 T = TypeVar("T")
@@ -41,8 +41,6 @@ REPORT_DELAY = 0.4
 MAX_REPORT_DELAY = 2.0
 #: Seconds after which a rank that waits for others to begin says so.
 REMINDER_DELAY = 30.0
-
-_reported: set[str] = set()
 
 
 def _connect_host(comm: MPI.Intracomm, transport: str, peer: int) -> tuple[HostEndpoint | None, dict[int, int]]:
@@ -89,9 +87,8 @@ def _report_no_shared_memory(obstacle: str, rank: int, transport: str) -> None:
         fault = OptionsError(f"--transport shm: {problem}: give --transport auto")
         fault.agreed = True
         raise fault
-    if rank == 0 and obstacle not in _reported:
-        LOG.warning("%s: they exchange MPI messages instead, as with --transport mpi", problem)
-    _reported.add(obstacle)
+    if rank == 0:
+        warn_once(f"{problem}: they exchange MPI messages instead, as with --transport mpi")
 
 
 def follow_pauses(coroutine: Coroutine[Any, Any, T]) -> Generator[None, Any, T]:
