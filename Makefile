@@ -1,23 +1,27 @@
-# make demo    trains a small network on handwritten digits with 3 ranks
-# make test    runs the quick tests; make test ARGS='tests/unit -k flat' runs a selection of all
-# make test-slow  runs the other tests
-# make test-gpu   runs the tests of devices on a real one; DEVICE=xpu selects another type than cuda
-#                 DEVICE=standin runs every row of the conformance table on the stand-in, which takes an hour
-# make lint    runs ruff and mypy
-# make check   does lint, test and test-slow, which every change must pass
-# make docs    builds the documentation into site/; open site/index.html
-# make options updates the tables in docs/reference after a change of an option, or of nnlo/compatibility.py
+# make demo         trains a small network on handwritten digits with 3 ranks
+# make test         runs the quick tests; ARGS='tests/unit -k flat' runs a selection of all tests
+# make test-slow    installs all extras and runs the other tests, or the selection in ARGS
+# make test-oldest  runs the quick tests with the lowest versions that pyproject.toml allows, in .venv-oldest
+# make test-gpu     runs the tests of devices on a real one; DEVICE=xpu selects another type than cuda
+#                   DEVICE=standin runs every row of the conformance table on the stand-in, which takes an hour
+# make lint         runs ruff and mypy
+# make check        does test, lint and test-slow, which every change must pass
+# make docs         builds the documentation into site/; open site/index.html
+# make options      updates the tables in docs/reference after a change of an option, or of nnlo/compatibility.py
 #
-# Each target creates .venv and installs what it needs, again only after a change of the metadata.
-# PYTHON=python3.12 selects the interpreter for a new .venv. Wheels in WHEELS take precedence over the package index.
+# Each target creates .venv and installs what it needs, again only after a change of the metadata. For a new .venv:
+#   PYTHON=python3.12           selects the interpreter
+#   TORCH_FROM=/path/to/python  uses that interpreter with the torch that it has, and ignores constraints.txt
+#   WHEELS=FOLDER               has wheels that take precedence over the package index, such as torch's CPU build
 
 VENV := .venv
 BIN := $(VENV)/bin
+OLDEST := .venv-oldest
 WHEELS ?= /opt/wheels
 METADATA := pyproject.toml setup.py constraints.txt nnlo/tensors/fused.c
 # What is never imported need not be compiled, and most of it never is; what is, is compiled once, before ranks need it.
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-input --no-compile \
-	$(addprefix --find-links ,$(wildcard $(WHEELS))) --constraint constraints.txt
+	$(addprefix --find-links ,$(wildcard $(WHEELS))) $$(test -e $(VENV)/.own-torch || echo --constraint constraints.txt)
 # Compiled modules are kept also where the environment says otherwise: every rank of every job imports them.
 KEEP := PYTHONDONTWRITEBYTECODE=
 RUN := PATH="$(CURDIR)/$(BIN):$$PATH" $(KEEP)
@@ -29,10 +33,25 @@ ON_DEVICE := tests/devices tests/conformance tests/integration/models/test_model
 # On the stand-in, training to convergence takes long; tests/devices compares the start of every row with the CPU's.
 BRIEF := --first-rows -k 'not converges_on_a_quadratic and not learns_the_digits'
 PARALLEL := --numprocesses auto --maxprocesses 5
-TIER = $(PYTEST) -m '$(1)' $(PARALLEL) \
-	&& $(PYTEST) -m '$(1)' $(PARALLEL) --dist worksteal --device standin $(BRIEF) $(ON_DEVICE)
 
-.PHONY: demo test test-slow test-gpu check lint docs options
+# The first line of the output. The figures are those of CONTRIBUTING.md.
+COST.demo := 2 minutes on two cores, and 1.3 GB
+COST.test := 4 minutes on two cores after 2 for the installation, and 1.3 GB
+COST.test-slow := 35 minutes on two cores, and 2.4 GB
+COST.check := 40 minutes on two cores, and 2.4 GB
+COST.lint := 4 minutes on two cores the first time, and 2.4 GB
+COST.docs := 3 minutes on two cores the first time, and 1.4 GB
+COST.test-gpu := 3 minutes for the installation, and 2.4 GB
+COST.options := $(COST.test-gpu)
+GOAL := $(firstword $(MAKECMDGOALS) demo)
+ifdef COST.$(GOAL)
+$(info make $(GOAL) takes about $(COST.$(GOAL)) in $(VENV), or 4 GB more with torch's CUDA build, which pip takes by \
+default. To use a torch that you have: make $(GOAL) TORCH_FROM=/path/to/python)
+else ifeq ($(GOAL),test-oldest)
+$(info make test-oldest takes about 7 minutes on two cores, and 5.5 GB in $(OLDEST), with torch's CUDA build.)
+endif
+
+.PHONY: demo test test-slow test-oldest test-gpu check lint docs options
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
 
@@ -41,19 +60,20 @@ demo: $(VENV)/.demo
 	@echo "Learning curves: demo/mnist_demo_curves.png"
 	@echo "To train by hand: . $(BIN)/activate && mpirun -np 3 TrainingDriver --model mnist"
 
-test: $(VENV)/.test $(VENV)/.openmpi
-	@$(if $(ARGS),$(PYTEST) $(ARGS),$(call TIER,not slow))
+test: $(VENV)/.quick
+	@$(PYTEST) $(or $(ARGS),--tier quick $(PARALLEL))
 
 test-slow: $(VENV)/.test $(VENV)/.openmpi
-	@$(call TIER,slow)
+	@$(PYTEST) $(or $(ARGS),--tier slow $(PARALLEL))
+	@$(if $(ARGS),,$(PYTEST) $(PARALLEL) --dist worksteal --device standin $(BRIEF) $(ON_DEVICE))
+
+test-oldest: $(OLDEST)/.quick
+	@PATH="$(CURDIR)/$(OLDEST)/bin:$$PATH" $(KEEP) python -m pytest $(or $(ARGS),--tier quick $(PARALLEL))
 
 test-gpu: $(VENV)/.test
 	@$(PYTEST) --device $(DEVICE) $(ON_DEVICE) $(ARGS)
 
-# Collecting the tests compiles their imports, on a core that mypy leaves idle. Both tiers then share their processes.
-check: $(VENV)/.dev $(VENV)/.openmpi
-	@$(PYTEST) --collect-only >/dev/null & $(MAKE) --no-print-directory lint; code=$$?; wait; exit $$code
-	@$(call TIER,slow or not slow)
+check: test lint test-slow
 
 lint: $(VENV)/.dev
 	@$(RUN) ruff check
@@ -67,26 +87,46 @@ docs: $(VENV)/.docs
 options: $(VENV)/.dev
 	@$(RUN) python -m nnlo.cli.manual docs/reference/options.md docs/reference/combinations.md
 
-$(VENV)/.python:
-	@for python in $(PYTHON) python3 python3.14 python3.13 python3.12 python3.11; do \
+$(VENV)/.python $(OLDEST)/.python:
+	@for python in $(TORCH_FROM) $(PYTHON) python3 python3.14 python3.13 python3.12 python3.11; do \
 	    "$$python" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || continue; \
-	    echo "Making $(VENV) with $$("$$python" --version)"; \
-	    "$$python" -m venv $(VENV) && touch $@; exit; \
+	    echo "Making $(@D) with $$("$$python" --version)"; \
+	    "$$python" -m venv $(@D) && touch $@; exit; \
 	done; \
 	echo "No Python >= 3.11 with venv and ensurepip: install one (Debian: apt install python3-venv)" \
 	    "or name it: make PYTHON=/path/to/python3" >&2; exit 1
 
-$(VENV)/.demo $(VENV)/.test $(VENV)/.dev $(VENV)/.docs: $(VENV)/.python $(METADATA)
-	@echo "Installing nnlo[$(EXTRAS)] into $(VENV); the first time takes minutes"
+# MPICH comes first: pip would be content with one beside that torch, whose mpirun is not in .venv.
+$(VENV)/.own-torch: $(VENV)/.python
+	@$(TORCH_FROM) -c 'import os, torch; print(os.path.dirname(torch.__path__[0]))' >$@ 2>/dev/null || \
+	    { echo "TORCH_FROM=$(TORCH_FROM) cannot import torch: name the python of an environment that has it" >&2; exit 1; }
+	@$(PIP) mpich
+	@cp $@ "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/own-torch.pth"
+	@$(BIN)/python -c 'import sys, torch; sys.exit(torch.__file__.startswith(sys.prefix))' 2>/dev/null || \
+	    { echo "$(VENV) has another torch or Python than TORCH_FROM=$(TORCH_FROM): remove $(VENV) first" >&2; exit 1; }
+
+$(addprefix $(VENV)/.,demo quick test dev docs): $(VENV)/.python $(if $(TORCH_FROM),$(VENV)/.own-torch) $(METADATA)
+	@echo "Installing nnlo[$(EXTRAS)] into $(VENV)"
 	@$(PIP) --editable '.[$(EXTRAS)]'
 	@$(KEEP) $(BIN)/python -c 'import nnlo.drivers.TrainingDriver'
 	@touch $@ $(INCLUDED)
 
 $(VENV)/.demo: EXTRAS := mpi,plot
+$(VENV)/.quick $(OLDEST)/.quick: EXTRAS := mpi,plot,pytest
+$(VENV)/.quick: INCLUDED := $(VENV)/.demo
 $(VENV)/.test: EXTRAS := mpi,plot,fetch,tensorboard,mlflow,wandb,hdf5plugin,monitor,optuna,export,torchmetrics,keras,test
 $(VENV)/.dev: EXTRAS := dev
-$(VENV)/.dev: INCLUDED := $(VENV)/.demo $(VENV)/.test $(VENV)/.docs
+$(VENV)/.dev: INCLUDED := $(VENV)/.demo $(VENV)/.quick $(VENV)/.test $(VENV)/.docs
 $(VENV)/.docs: EXTRAS := docs
+
+# The second installation lowers mpi4py to the version for a cluster's MPI, which is compiled against MPICH here.
+$(OLDEST)/.quick: LOWEST = $(OLDEST)/bin/uv pip install --quiet --system-certs --python $(OLDEST) --resolution lowest-direct
+$(OLDEST)/.quick: $(OLDEST)/.python $(METADATA)
+	@echo "Installing the lowest versions for nnlo[$(EXTRAS)] into $(OLDEST)"
+	@$(OLDEST)/bin/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt uv
+	@$(LOWEST) --upgrade --editable '.[$(EXTRAS)]'
+	@PATH="$(CURDIR)/$(OLDEST)/bin:$$PATH" CFLAGS=-O0 $(LOWEST) --upgrade-package mpi4py --requirement pyproject.toml
+	@touch $@
 
 # Open MPI stands apart, in a prefix of its own: two MPIs in one environment take each other's mpirun.
 $(VENV)/.openmpi: $(VENV)/.python constraints.txt

@@ -4,10 +4,11 @@ import gc
 import importlib
 import logging
 import os
+import re
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -22,6 +23,7 @@ from tests.mpi.forked import draw_blank
 from tests.mpi.launch import IMPLEMENTATIONS, available
 from tests.support.sampling import find_left_out
 from tests.support.scheduling import Scheduling, set_priority
+from tests.support.tiers import find_quick, imports_extra, list_params
 from tests.support.trackers import keep_trackers_offline
 
 # Failed assertions of shared helpers show their values too.
@@ -36,6 +38,7 @@ settings.load_profile("patient")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--device", help="the accelerator that trainings use: standin, or a real one such as cuda")
+    parser.addoption("--tier", choices=("quick", "slow"), help="only the tests of `make test`, or only the others")
     parser.addoption("--first-rows", action="store_true", help="of the conformance table, only each mode's first row")
     parser.addoption("--all-cases", action="store_true", help="all combinations of the tests that are marked `sampled`")
 
@@ -70,41 +73,44 @@ def pytest_runtestloop() -> None:
     gc.enable()
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m selects by marks
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if config.getoption("--tier") == "quick" and collection_path.match("test_*.py") and imports_extra(collection_path):
+        return True
+    return None
+
+
+@pytest.hookimpl(tryfirst=True)  # before -k and -m, which must not change the first test of a group
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Thins out the tests that are marked `sampled`, and leaves to `make test-slow` what only varies a quick case."""
+    """Thins out the tests that are marked `sampled`, and keeps those of the tier."""
+    rows = {item: list_params(item).get("row") for item in items if "conformance" in item.path.parts}
+    rows = {item: row for item, row in rows.items() if row is not None}
     if config.getoption("--first-rows"):
         first = {}
-        rows = [_params(item).get("row") if "conformance" in item.path.parts else None for item in items]
-        pairs = zip(items, rows, strict=True)
-        items[:] = [item for item, row in pairs if row is None or first.setdefault(row.mode, row) is row]
+        _deselect(config, items, {item for item, row in rows.items() if first.setdefault(row.mode, row) is not row})
     if not config.getoption("--all-cases"):
-        left_out = find_left_out(items)
-        config.hook.pytest_deselected(items=list(left_out))
-        items[:] = [item for item in items if item not in left_out]
-    seen = set()
-    for item in items:
-        params = _params(item)
-        folder = item.path.relative_to(Path(__file__).parent).parts[0]
-        if folder == "mpi":
-            is_quick = item.get_closest_marker("quick") or ("body" in params and params["np"] == 2)
-            is_quick = is_quick and params.get("mpi", "mpich") == "mpich"
-        elif folder in ("conformance", "integration") and config.getoption("--device"):
-            is_quick = params.get("workers") == 2 or params.get("way") == "one process"
-            if "row" in params and params["row"].options.get("hogwild"):
-                item.add_marker(pytest.mark.skip(reason="--hogwild is refused on a device"))
-        elif folder in ("conformance", "integration"):  # a test's first case; in the table, each mode's first
-            case = (item.path, item.originalname, params["row"].mode if folder == "conformance" and params else None)
-            is_quick = case not in seen
-            seen.add(case)
-        else:
-            continue
-        if not is_quick:
-            item.add_marker(pytest.mark.slow)
+        _deselect(config, items, find_left_out(items))
+    if tier := config.getoption("--tier"):
+        quick = find_quick(items)
+        _deselect(config, items, set(items) - quick if tier == "quick" else quick)
+    for item, row in rows.items():
+        if config.getoption("--device") and row.options.get("hogwild"):
+            item.add_marker(pytest.mark.skip(reason="--hogwild is refused on a device"))
 
 
-def _params(item: pytest.Item) -> dict[str, Any]:
-    return item.callspec.params if hasattr(item, "callspec") else {}
+def _deselect(config: pytest.Config, items: list[pytest.Item], left_out: set[pytest.Item]) -> None:
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """A quick test that skips for lack of a package would never run, since the slow tier leaves it out."""
+    report = yield
+    is_quick = item.config.getoption("--tier") == "quick"
+    if is_quick and report.skipped and re.search("could not import|not installed", str(report.longrepr)):
+        report.outcome = "failed"
+        report.longrepr = f"{report.longrepr[2]}: mark the test `slow`"
+    return report
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -167,7 +173,7 @@ def blank_curves(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 def mpi(request: pytest.FixtureRequest) -> str:
     """The name of an MPI: a test that takes it runs once for each, and skips where one is not installed."""
     if request.param not in available():
-        pytest.skip(f"{request.param} is not installed in {IMPLEMENTATIONS[request.param].prefix}: `make test` does it")
+        pytest.skip(f"{request.param} is not installed in {IMPLEMENTATIONS[request.param].prefix}: run make test-slow")
     return str(request.param)
 
 

@@ -61,7 +61,7 @@ from nnlo.training.signals import SignalCatcher
 from nnlo.training.stopping import EarlyStopping, TargetMetric
 
 _DEFAULT_OUTPUT = str(OutputArguments.output)
-_P = ParamSpec("_P")
+P = ParamSpec("P")
 _RankMain = Callable[[Session, Transport], Coroutine[Any, Any, TrainingResult | None]]
 
 
@@ -581,11 +581,11 @@ class MPIManager:
         self.world.abandon("it made an MPIManager and ended without train(): call train() (or close()) on every rank")
 
 
-def keep_warnings(build: Callable[_P, MPIManager]) -> Callable[_P, MPIManager]:
+def keep_warnings(build: Callable[P, MPIManager]) -> Callable[P, MPIManager]:
     """Decorate a function that builds a manager, so that its warnings go into the manager's histories."""
 
     @wraps(build)
-    def build_with_warnings(*arguments: _P.args, **keywords: _P.kwargs) -> MPIManager:
+    def build_with_warnings(*arguments: P.args, **keywords: P.kwargs) -> MPIManager:
         with RunWarnings() as warnings:
             manager = build(*arguments, **keywords)
         manager.build_warnings.prepend(warnings.texts)

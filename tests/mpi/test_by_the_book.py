@@ -23,7 +23,7 @@ def scenarios() -> list[str]:
 def followed(np: int, mpi: str, folder: Path, *flags: str) -> Result:
     """The run, in which each scenario said that it went well."""
     if mpi not in available():
-        pytest.skip(f"{mpi} is not installed: `make test` does it")
+        pytest.skip(f"{mpi} is not installed: run make test-slow")
     result = launch(np, [str(PROGRAM), str(folder), *flags], mpi=mpi, timeout=90)
     told = [line.partition(":")[0] for line in result.stdout.splitlines()]
     assert told == [f"ok {name}" for name in scenarios()], result

@@ -82,7 +82,6 @@ def test_mnist_in_one_epoch(tmp_path: Path) -> None:
     assert history["epochs"][-1]["val_acc"] >= 0.95
 
 
-@pytest.mark.quick
 def test_the_example_of_a_library_user(tmp_path: Path) -> None:
     result = launch(3, str(ROOT / "examples" / "own_model.py"), mpi="mpich", timeout=60, cwd=tmp_path)
     assert result.code == 0, result

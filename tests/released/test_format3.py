@@ -5,8 +5,10 @@ from pathlib import Path
 from nnlo.storage.checkpoint.store import SavedCheckpoint
 from tests.released.trainings import unpack
 from tests.support import sharded
+from tests.support.versions import needs_fsdp_on_cpus
 
 
+@needs_fsdp_on_cpus
 def test_shards_resume_in_one_process(tmp_path):
     unpack("checkpoint", "000001", tmp_path, Path(__file__).parent / "format3")
     assert SavedCheckpoint(tmp_path).manifest["format"] == 3

@@ -161,4 +161,6 @@ def learning_curves(history):
 def assert_close(result, expected):
     assert result.keys() == expected.keys()
     for key, values in expected.items():
-        np.testing.assert_allclose(result[key], values, err_msg=key, strict=True, **TOLERANCE)
+        found, wanted = np.asarray(result[key]), np.asarray(values)
+        assert (found.shape, found.dtype) == (wanted.shape, wanted.dtype), key
+        np.testing.assert_allclose(found, wanted, err_msg=key, **TOLERANCE)

@@ -86,7 +86,7 @@ def running(comm=None, **options):
     finally:
         end_process_group()
         if comm is None:  # the cache holds the ended group, whose destructor hangs in the fork of a later test
-            torch._C._clear_DTensor_sharding_propagator_cache()
+            getattr(torch._C, "_clear_DTensor_sharding_propagator_cache", lambda: None)()  # torch 2.6 has no such cache
 
 
 def prepare(run, kind, samples=37):

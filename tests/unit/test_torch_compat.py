@@ -117,6 +117,9 @@ def test_a_node_shows_its_arguments():
     assert torch_compat.saved_argument(node, "missing") is None
 
 
+@pytest.mark.skipif(
+    not hasattr(torch._C._autograd.SavedTensor, "unpack_hook"), reason="in this torch, all arguments count as packed"
+)
 def test_a_packed_argument_is_recognised():
     x = torch.eye(2, requires_grad=True)
     with torch.autograd.graph.save_on_cpu():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import math
 import os
 import threading
 from collections.abc import Iterator
@@ -29,6 +30,12 @@ def check_filters(file: str, dataset: h5py.Dataset) -> None:
     """Raises DataError if a filter that the dataset needs, such as a compression, is not installed."""
     if missing := find_missing_filter(dataset):
         raise DataError(f"{file}: {': '.join(missing)}")
+
+
+def check_shape(file: str, dataset: h5py.Dataset) -> None:
+    """Raises DataError if a contiguous dataset has more elements than bytes. HDF5 1.14.2 would try to read them all."""
+    if dataset.chunks is None and 0 < dataset.id.get_storage_size() < math.prod(dataset.shape or ()):
+        raise DataError(f"{file}: cannot be read: damaged (a dataset is smaller than its shape {dataset.shape})")
 
 
 def find_missing_filter(dataset: h5py.Dataset) -> tuple[str, str] | None:

@@ -15,7 +15,15 @@ from numpy.lib.recfunctions import repack_fields
 from nnlo.data.base import Array, Arrays, Span
 from nnlo.data.hdf5.arrays import StoredArray
 from nnlo.data.hdf5.categories import read_categories
-from nnlo.data.hdf5.files import check_filters, check_sources, describe_names, find_member, find_sources, open_member
+from nnlo.data.hdf5.files import (
+    check_filters,
+    check_shape,
+    check_sources,
+    describe_names,
+    find_member,
+    find_sources,
+    open_member,
+)
 from nnlo.data.hdf5.missing import MissingDatasetError
 from nnlo.data.hdf5.netcdf import read_packing, read_text
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, open_table
@@ -212,6 +220,7 @@ class _ArrayFinder:
         virtual = {}
         for key, dataset in {id(array.dataset): array.dataset for array in selection.arrays}.items():
             check_filters(self.file, dataset)
+            check_shape(self.file, dataset)
             check_sources(self.file, dataset, is_unpacked=spec.adaptor is None)
             virtual[key] = VirtualDataset(dataset) if dataset.is_virtual else None
         arrays = [replace(array, virtual=virtual[id(array.dataset)]) for array in selection.arrays]

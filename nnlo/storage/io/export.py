@@ -50,7 +50,7 @@ def _write_onnx(module: nn.Module, inputs: Inputs, path: Path) -> None:
 
 
 def _write_torch_export(module: nn.Module, inputs: Inputs, path: Path) -> None:
-    program = torch.export.export(module, inputs, dynamic_shapes=_dynamic_batch_shapes(inputs))
+    program = torch.export.export(module, inputs, dynamic_shapes=_dynamic_batch_shapes(inputs), strict=False)
     _write_buffered(path, lambda buffer: torch.export.save(program, buffer))
 
 

@@ -13,7 +13,9 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.optim.muon import create_muon
 from tests.support.jobs import Batches, cut, labelled, on_one_host, same_bits, train_here
+from tests.support.versions import TORCH_MUON, needs_muon
 
+pytestmark = needs_muon
 BATCHES = cut(*labelled(24), [4] * 6)
 MATRICES = ("line.weight", "plane.weight", "space.weight", "first.weight", "output.weight")
 
@@ -97,7 +99,7 @@ def test_a_convolution_with_its_channels_last_takes_the_same_step():
 
 @pytest.mark.parametrize(
     ("algo", "message"),
-    [(partial(Algo, "muon", momentum=-1), "momentum should be"), (partial(Algo, torch.optim.Muon), "only supports 2D")],
+    [(partial(Algo, "muon", momentum=-1), "momentum should be"), (partial(Algo, TORCH_MUON), "only supports 2D")],
 )
 def test_torch_refuses_bad_settings_and_its_own_class_stays_itself(algo, message):
     with pytest.raises(OptionsError, match=message):

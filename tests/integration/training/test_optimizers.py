@@ -14,6 +14,7 @@ from nnlo.errors import OptionsError
 from nnlo.optim.shared_state import share_state
 from tests.support.driving import prepare_folder, run_driver
 from tests.support.jobs import Batches, Built, cut, labelled, on_one_host, same_bits, train_here
+from tests.support.versions import TORCH_MUON, needs_muon
 
 X, Y = labelled(24)
 SINGLE = cut(X, Y, [4] * 6)
@@ -84,7 +85,7 @@ CASES = {
     "nadam": ("NAdam", DECAY, of(torch.optim.NAdam, **DECAY)),
     "radam": (partial(torch.optim.RAdam, weight_decay=0.1), {"lr": 0.02}, of(torch.optim.RAdam, **DECAY)),
     "adafactor": (torch.optim.Adafactor, {}, of(torch.optim.Adafactor)),
-    "muon": ("muon", {}, of(torch.optim.Muon)),
+    "muon": ("muon", {}, of(TORCH_MUON)),
     "sgd class": (torch.optim.SGD, {}, of(torch.optim.SGD)),
     "class": (Own, {"lr": 0.1}, of(Own, lr=0.1)),
     "function": (with_hook, {}, with_hook),
@@ -101,7 +102,7 @@ def assert_plain(state, create, make=Experts):
     torch.testing.assert_close(state, dict(model.state_dict()), rtol=0, atol=1e-5)
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", [pytest.param(case, marks=needs_muon if case == "muon" else ()) for case in CASES])
 def test_one_process_agrees_with_torch(case):
     optimizer, settings, create = CASES[case]
     assert_plain(train_here(None, Batches(SINGLE), Algo(optimizer, **settings), Experts, epochs=2).state, create)
@@ -128,7 +129,7 @@ def test_modes_agree_with_torch(case, world, mode, batches, options):
     assert_plain(train_here(world(), Batches(batches), algo, Experts, epochs=2, **options).state, create)
 
 
-@pytest.mark.parametrize("case", ["nadam", "radam", "adafactor", "muon"])
+@pytest.mark.parametrize("case", ["nadam", "radam", "adafactor", pytest.param("muon", marks=needs_muon)])
 def test_workers_share_the_state_of_torchs_optimizers(case, monkeypatch):
     shared = []
     monkeypatch.setattr("nnlo.roles.shared_store.share_state", lambda *given: shared.append(share_state(*given)))
@@ -140,7 +141,7 @@ def test_workers_share_the_state_of_torchs_optimizers(case, monkeypatch):
     assert len(shared) == workers + 1
 
 
-@pytest.mark.parametrize("optimizer", [torch.optim.AdamW, torch.optim.Muon])
+@pytest.mark.parametrize("optimizer", [torch.optim.AdamW, pytest.param(TORCH_MUON, marks=needs_muon)])
 @pytest.mark.parametrize(
     "mode",
     [{"mode": name} for name in ("easgd", "dsgd", "dsgt", "dinno", "choco")]

@@ -89,6 +89,7 @@ def test_a_master_is_busy_at_its_price(parts: dict[str, Any], workers: int, rate
     assert forecast.forecast(workers, ranks.Setting(), prices, machine) == pytest.approx(rate, rel=0.02)
 
 
+@pytest.mark.slow
 def test_ranks_share_what_cores_there_are(parts: dict[str, Any]) -> None:
     """Each batch takes four milliseconds in all, and there is a core and a half."""
     forecast, ranks = parts["scaling_forecast"], parts["scaling_ranks"]

@@ -28,6 +28,7 @@ def test_the_median_is_that_of_five_runs(parts: dict[str, Any]) -> None:
     assert parts["turns"].median_ratio([2, 4, 60], [2] * 3)[0] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["short_turns", "long_turns"])
 def test_each_computes_in_its_turns_alone(kind: str, parts: dict[str, Any], tmp_path: Path) -> None:
     """One counts twice as fast as the other, and neither does when it is not its turn."""

@@ -15,7 +15,8 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="this system has
 
 
 def open_descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
+    """Those of segments. Threads of other tests may open and close other files."""
+    return sum("memfd:nnlo-" in os.path.realpath(link) for link in os.scandir("/proc/self/fd"))
 
 
 @pytest.mark.parametrize("nbytes", [1, 64, PAGE, PAGE + 1, 10**6])
@@ -61,6 +62,7 @@ def test_a_segment_is_used_again_once_no_view_of_it_is_left() -> None:
 
 
 def test_no_descriptor_is_left() -> None:
+    gc.collect()
     before = open_descriptors()
     for _ in range(3):
         segments = Segments()

@@ -358,6 +358,7 @@ def test_windows_are_read_once_by_the_reading_thread_and_batches_are_assembled_h
     assert data.on == ["reading"] * (80 // size)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(
     counts=st.lists(st.integers(0, 30), min_size=1, max_size=6).filter(any),

@@ -208,11 +208,13 @@ def server(contents: Contents, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         web.shutdown()
 
 
+@pytest.mark.slow
 def test_it_is_fetched(server: Path, contents: Contents, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cifar10, "MD5", hashlib.md5(server.read_bytes()).hexdigest())
     check(contents, prepare("cifar10", train_pieces=1, test_pieces=1))
 
 
+@pytest.mark.slow
 def test_what_is_not_the_archive_is_not_taken(server: Path) -> None:
     with pytest.raises(DataError, match=r"cannot fetch http://.*ValueError.*--source"):
         prepare("cifar10")

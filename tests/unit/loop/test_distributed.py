@@ -15,6 +15,7 @@ from nnlo.errors import OptionsError
 from tests.support import loops, sharded
 from tests.support.loops import network, plain_sgd
 from tests.support.sharded import running
+from tests.support.versions import needs_fsdp_on_cpus
 
 
 @pytest.mark.parametrize(
@@ -106,6 +107,7 @@ def test_mistakes_are_named_before_any_step(text):
         list(run.steps(1))
 
 
+@needs_fsdp_on_cpus
 def test_a_sharded_checkpoint_needs_a_sharded_model(tmp_path):
     with running(checkpoint=tmp_path) as run:
         sharded.train(run, "fsdp")

@@ -14,7 +14,9 @@ DEFAULTS = {parameter.name: parameter.default for parameter in PARAMETERS if par
 
 
 def test_the_signature_has_the_defaults_of_the_options():
-    assert RunConfig.of(**DEFAULTS) == RunConfig.of()
+    """A `stall_timeout` that is given also limits the start of NCCL, even if it is the default."""
+    default = RunConfig.of().fault_tolerance.stall_timeout
+    assert RunConfig.of(**DEFAULTS) == RunConfig.of(stall_timeout=default)
 
 
 def test_every_keyword_is_an_option_or_is_known_by_name():

@@ -545,6 +545,7 @@ def test_the_head_says_what_it_is_and_how_the_search_went() -> None:
     assert "val_loss: no trial has a finite value" in CASES["all failed"]().summary()
 
 
+@pytest.mark.slow
 def test_what_cannot_be_drawn_is_not_there(tmp_path: Path) -> None:
     for name in PLOTS:
         (tmp_path / name).write_bytes(b"an earlier search's")
@@ -562,6 +563,7 @@ def test_without_matplotlib_there_is_none(tmp_path: Path, monkeypatch: pytest.Mo
     assert draw(tmp_path, MIXED) == [] and list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_the_other_way_of_drawing_is_left_alone(tmp_path: Path) -> None:
     matplotlib = pytest.importorskip("matplotlib")
     before = dict(matplotlib.rcParams)

@@ -276,6 +276,7 @@ def test_a_full_disk_costs_lines_and_no_training(logged: Any) -> None:
     assert "/dev/full: cannot write (No space left on device): make room there or name another --output" in logged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 250])
 def test_lines_are_written_once_there_is_room(size: int) -> None:
     """The first epoch ends on a full disk, which takes a part of its lines or none."""

@@ -179,6 +179,7 @@ def test_bars_of_many_values_are_shared() -> None:
     assert shared.count("<rect") == 51 and "staleness 2 to 3: 2 (2.0 %)" in shared
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason="no chromium on the PATH")
 @pytest.mark.parametrize("width", [420, 1200])
 def test_a_browser_shows_it_without_a_complaint(width: int, tmp_path: Path) -> None:
