@@ -93,8 +93,11 @@ def fork_when_asked(address: str) -> None:
     listener.listen(64)
     atexit.register(end_quickly)  # the first, so that it runs last
     gc.disable()
+    from nnlo.comm import backoff
     from nnlo.errors import MpiFault
 
+    # MPICH yields by sleeping for a nanosecond. Without the timer's slack, ranks in a test's blocking calls would spin.
+    backoff.reduce_timer_slack = lambda: None
     sys.modules["mpi4py"] = None  # cannot be imported
     for name in IMPORTED:
         with suppress(MpiFault):
