@@ -34,14 +34,14 @@ ON_DEVICE := tests/devices tests/conformance tests/integration/models/test_model
 BRIEF := --first-rows -k 'not converges_on_a_quadratic and not learns_the_digits'
 PARALLEL := --numprocesses auto --maxprocesses 5
 
-# The first line of the output. The figures are those of CONTRIBUTING.md.
-COST.demo := 2 minutes on two cores, and 1.3 GB
-COST.test := 4 minutes on two cores after 2 for the installation, and 1.3 GB
+# The first line of the output. CONTRIBUTING.md says how the figures are measured.
+COST.demo := 1 minute on two cores, and 1.2 GB
+COST.test := 3 minutes on two cores after 1 for the installation, and 1.2 GB
 COST.test-slow := 35 minutes on two cores, and 2.4 GB
 COST.check := 40 minutes on two cores, and 2.4 GB
-COST.lint := 4 minutes on two cores the first time, and 2.4 GB
-COST.docs := 3 minutes on two cores the first time, and 1.4 GB
-COST.test-gpu := 3 minutes for the installation, and 2.4 GB
+COST.lint := 3 minutes on two cores the first time, and 2.4 GB
+COST.docs := 2 minutes on two cores the first time, and 1.4 GB
+COST.test-gpu := 2 minutes for the installation, and 2.4 GB
 COST.options := $(COST.test-gpu)
 GOAL := $(firstword $(MAKECMDGOALS) demo)
 ifdef COST.$(GOAL)
