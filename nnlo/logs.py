@@ -43,8 +43,6 @@ PATIENCE_SECONDS = 3.0
 _relays: list[list[str]] = []
 #: The most warnings that a run keeps: some name a step or a file, and may come without end.
 MAX_WARNINGS = 100
-#: For the warnings of the run only, and not for the log.
-_UNLOGGED: dict[str, Any] = {"is_unlogged": True}
 #: The texts that `warn_once` has logged.
 WARNED_ONCE: set[str] = set()
 _collectors: list[RunWarnings] = []
@@ -141,15 +139,23 @@ def _check_log_file(path: Path) -> None:
 @cache
 def warn_once(text: str) -> None:
     """Log a warning once in this process, however many trainings it runs; each of them keeps it in its history."""
-    LOG.warning("%s", text, extra=_UNLOGGED if text in WARNED_ONCE else None)
-    WARNED_ONCE.add(text)
+    if text in WARNED_ONCE:
+        _record_warning(text)
+    else:
+        WARNED_ONCE.add(text)
+        LOG.warning("%s", text)
+
+
+def _record_warning(text: str) -> None:
+    """Add a warning to those of the run, spelled as the log's filters would, without logging it."""
+    LOG.log(logging.WARNING, "%s", text, extra={"is_unlogged": True})
 
 
 def warn_once_in_search(text: str) -> None:
     """From a trial, log a warning once for all blocks of the search."""
     if _relays:
         _relays[-1].append(text)
-        LOG.warning("%s", text, extra=_UNLOGGED)
+        _record_warning(text)
     else:
         warn_once(text)
 

@@ -129,6 +129,7 @@ def body_memory_is_shared_without_pythons_memfd_create(comm):
 def body_the_fall_back_to_messages_is_logged_once(comm):
     missing = "epoll" if comm.rank == comm.size - 1 else "nothing"
     logs.warn_once.cache_clear()
+    logs.WARNED_ONCE.clear()
     with without(select, missing), patch.object(logs, "LOG") as log:
         for _ in range(2):
             MpiWorld(comm).run(bodies.large_messages_cross)

@@ -89,7 +89,8 @@ def counting_costs(costs):
         if event == "call" and frame.f_code.co_name in collectives and is_of_loop(frame.f_back):
             count[frame.f_code.co_name] += 1
         count["lines"] += event == "line"
-        return trace if is_of_loop(frame) and not name.startswith("StepRendezvous.wait") else None
+        is_waiting = name.startswith(("StepRendezvous.wait", "DeadlockWatch.wait"))
+        return trace if is_of_loop(frame) and not is_waiting else None
 
     sys.settrace(trace)
     try:

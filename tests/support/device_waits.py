@@ -209,9 +209,9 @@ def train_with_work(comm, seconds, steps, reads_loss, **options):
 
 def check_slow_device(comm):
     for reads_loss in (False, True):
-        per_sample = 0.02 if comm.rank == 1 else 0.001
+        per_sample = 0.03 if comm.rank == 1 else 0.004
         sizes = train_with_work(
-            comm, lambda _, count, each=per_sample: each * count, 24, reads_loss, batch_shares="auto"
+            comm, lambda _, count, each=per_sample: each * count, 20, reads_loss, batch_shares="auto"
         )
         assert set(map(sum, zip(*comm.allgather(sizes), strict=True))) == {30}
         assert (statistics.mean(sizes[-3:]) < 7) == (comm.rank == 1), sizes

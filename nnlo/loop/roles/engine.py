@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Any
 
@@ -14,7 +14,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.scheduler import BatchSpan
 from nnlo.loop.handover import CheckpointStatus, Handover, MicroStep, Stage
 from nnlo.loop.optimizers import OptimizerLink
-from nnlo.loop.roles.device_waits import DeviceWaits
+from nnlo.loop.roles.device_timer import DeviceTimer
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState
 from nnlo.model.metric_sums import update_weight
@@ -43,7 +43,7 @@ class LoopEngine(GradientEngine):
 
     Attributes:
         update: The micro-steps that wait for further ones to complete their update.
-        device_waits: The waits in the device's queue; None if the device has no streams.
+        device_timer: In `allreduce` on a device with streams, times the current round; else None.
         measures_speed: Whether the workers' shares follow their times.
     """
 
@@ -70,9 +70,8 @@ class LoopEngine(GradientEngine):
         self._offsets = [slots[parameter].offset for parameter in self._gradients.parameters]
         self.measures_speed = job.config.ranks.has_automatic_shares
         self._work_clock = WorkClock(transport.clock, context.shares_cores and self.measures_speed)
-        self.device_waits = DeviceWaits(self._device) if has_streams(self._device) else None
-        if self.device_waits:
-            self._watchdog.is_device_waiting = self.device_waits.is_waiting
+        self._has_streams = has_streams(self._device)
+        self.device_timer: DeviceTimer | None = None
         self._has_codec = job.algorithm.codec is not None
         self._used_micro_steps = 0
         self._totals = self._metric_sums.numpy() if self._metric_sums.is_cpu else None
@@ -204,10 +203,19 @@ class LoopEngine(GradientEngine):
         was_timed = self._watchdog.is_timing
         self._watchdog.end()
         began = self._work_clock.now()
-        yield
+        with self.device_timer.waiting() if self.device_timer else nullcontext():
+            yield
         self._waited_seconds += self._work_clock.now() - began
         if was_timed or self.activity is Activity.TRAINING:
             self._watchdog.begin()
+
+    def start_device_timer(self) -> None:
+        """A round begins, while the device may still be in the last one."""
+        if not self._has_streams:
+            return
+        timers = [timer for timer in (self.device_timer, DeviceTimer(self._device)) if timer]
+        self.device_timer = timers[-1]
+        self._watchdog.is_device_waiting = lambda: any(timer.is_waiting() for timer in timers)
 
     def finish_kernels(self) -> None:
         """Wait for all that the device has in its queue, by reading a number from it."""

@@ -21,6 +21,7 @@ from nnlo.loop.distributed.checkpoints import save_shards
 from nnlo.loop.handover import Handover
 from nnlo.loop.objects import LARGE_ENTRIES
 from nnlo.loop.roles.averaging import GradientMean
+from nnlo.loop.roles.device_timer import DeviceTimer
 from nnlo.loop.roles.engine import LoopEngine
 from nnlo.loop.roles.step_rendezvous import CALL, RECORD, Call, PostponedEnd, Rows, StepRendezvous
 from nnlo.loop.roles.sync_points import IdleSyncPoints
@@ -222,6 +223,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         self.mean.bytes_up = self.mean.bytes_down = 0
         self._mean_buffers = None
         self.has_backward = False
+        self._engine.start_device_timer()
         result = await self._compute_batches()
         if self.rendezvous.lost:
             raise self.rendezvous.lost
@@ -256,6 +258,8 @@ class AllreduceWorker(LoopCollectiveWorker):
         model = self.model
         stats.sums[-1] = float(self._handover.has_stepped)
         self._handover.has_stepped = False
+        if timer := self._engine.device_timer:
+            timer.stop()
         sums = None
         if self._is_on_device:
             sums = torch.empty_like(model.host_sums[:-1])
@@ -263,14 +267,15 @@ class AllreduceWorker(LoopCollectiveWorker):
         are_averaged = None
         if self._mean_buffers is not None:
             are_averaged = HostFlag(model.staging, (self._mean_buffers == model.arena.buffers).all())
-        return partial(self._read_record, stats, sums, are_averaged)
+        return partial(self._read_record, stats, sums, are_averaged, timer)
 
-    def _read_record(self, stats: RoundStats, sums: Tensor | None, are_averaged: HostFlag | None) -> list[float]:
+    def _read_record(
+        self, stats: RoundStats, sums: Tensor | None, are_averaged: HostFlag | None, timer: DeviceTimer | None
+    ) -> list[float]:
         """This worker's statistics of a round, as a row of numbers. On a device, this is the one wait of a step."""
         if sums is not None:
             _, seconds = self._engine.wait_for_device(self.model.staging.finish_downloads)
-            waited = self._engine.device_waits.take_seconds() if self._engine.device_waits else 0.0
-            stats.busy = max(0.0, stats.busy + seconds - waited)
+            stats.busy = timer.read_seconds() if timer and stats.batches else stats.busy + seconds
             stats.sums[:-1] = sums.tolist()
         if not math.isfinite(stats.sums[0]):
             stats = replace(stats, samples=0, non_finite=stats.samples)
@@ -280,6 +285,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         own_stats.report_reason = max(own_stats.report_reason, self._owed_report)
         self._owed_report = NO_FULL_REPORT
         rendezvous = self.rendezvous
+        rendezvous.read_postponed()
         read_record = self._start_record(own_stats)
         if self._may_postpone:
             at_hand = None if self._is_on_device else read_record()
@@ -287,7 +293,6 @@ class AllreduceWorker(LoopCollectiveWorker):
             self._owed_report = own_stats.report_reason
             self.schedule.advance()
             return
-        rendezvous.read_postponed()
         record = read_record()
         call = Call.END if own_stats.batches else Call.IDLE
         rows = await rendezvous.meet(call, record=record)

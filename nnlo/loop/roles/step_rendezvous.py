@@ -144,9 +144,11 @@ class StepRendezvous:
     async def wait_on_device(self, sources: Sequence[Waitable]) -> None:
         """As `wait`, for results that only kernels use. A device with streams waits for torch's collectives itself."""
         requests = [source for source in sources if isinstance(source, TorchRequest)]
-        if requests and self._engine.device_waits:
+        if requests and (timer := self._engine.device_timer):
             await self.wait([source for source in sources if not isinstance(source, TorchRequest)])
-            self._engine.device_waits.add(requests)
+            with timer.waiting():
+                for request in requests:
+                    request.wait()
             return
         if requests and (self._engine.measures_speed or await self._are_late(requests)):
             self._engine.finish_kernels()  # which are this worker's own work
