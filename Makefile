@@ -37,8 +37,8 @@ PARALLEL := --numprocesses auto --maxprocesses 5
 # The first line of the output. CONTRIBUTING.md says how the figures are measured.
 COST.demo := 1 minute on two cores, and 1.2 GB
 COST.test := 3 minutes on two cores after 1 for the installation, and 1.2 GB
-COST.test-slow := 35 minutes on two cores, and 2.4 GB
-COST.check := 40 minutes on two cores, and 2.4 GB
+COST.test-slow := 32 minutes on two cores, and 2.4 GB
+COST.check := 35 minutes on two cores, and 2.4 GB
 COST.lint := 3 minutes on two cores the first time, and 2.4 GB
 COST.docs := 2 minutes on two cores the first time, and 1.4 GB
 COST.test-gpu := 2 minutes for the installation, and 2.4 GB
@@ -48,7 +48,7 @@ ifdef COST.$(GOAL)
 $(info make $(GOAL) takes about $(COST.$(GOAL)) in $(VENV), or 4 GB more with torch's CUDA build, which pip takes by \
 default. To use a torch that you have: make $(GOAL) TORCH_FROM=/path/to/python)
 else ifeq ($(GOAL),test-oldest)
-$(info make test-oldest takes about 7 minutes on two cores, and 5.5 GB in $(OLDEST), with torch's CUDA build.)
+$(info make test-oldest takes about 4 minutes on two cores, and 5.6 GB in $(OLDEST), with torch's CUDA build.)
 endif
 
 .PHONY: demo test test-slow test-oldest test-gpu check lint docs options
