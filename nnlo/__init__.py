@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from nnlo.loop import Run, init
     from nnlo.manager import MPIManager
     from nnlo.model import ModelBuilder, ModelFromJson, ModelPytorch
+    from nnlo.model.global_batch.same_random import same_random
     from nnlo.model.global_batch.step_group import gather
     from nnlo.optimize.function.trial import Trial
     from nnlo.runtime.worker_info import get_worker_info
@@ -44,6 +45,7 @@ __all__ = [
     "get_worker_info",
     "init",
     "predict",
+    "same_random",
     "search",
 ]
 
@@ -65,6 +67,7 @@ _MODULES = {
     "init": "nnlo.loop",
     "get_worker_info": "nnlo.runtime.worker_info",
     "predict": "nnlo.api",
+    "same_random": "nnlo.model.global_batch.same_random",
     "search": "nnlo.api",
 }
 

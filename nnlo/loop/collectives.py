@@ -20,6 +20,7 @@ from nnlo.loop.data.queue import BatchQueue
 from nnlo.loop.data.split import count_rows
 from nnlo.loop.diagnostics.steps import StepWarnings
 from nnlo.loop.distributed.models import load_on_device
+from nnlo.loop.generators import LOOSE_PART
 from nnlo.loop.group import Answer
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import Fetcher
@@ -168,6 +169,9 @@ class Collectives:
             queue = BatchQueue() if iterators.drawn_size else iterators.drawn  # a script may draw all batches this way
             queue.take(iterators.append(queue, part, splitter.describe_part(samples, full, worker)))
             self._split_evaluation = self._moment
+        self.state.generators.hold(LOOSE_PART)
+        if self._handover.stage is Stage.SETUP and iterators.drawn.waiting and self.state.objects.optimizers:
+            self.progress.seeding.begin_stream()  # a loop over a plain range starts only with its first loss
         return part
 
     def run_together(self, call: str, work: Callable[[], None]) -> None:

@@ -12,6 +12,7 @@ import numpy as np
 from nnlo.compatibility import ENDED, RANGE_RESUME, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.data.iterators import LoaderIterator
+from nnlo.loop.generators import STEPS
 from nnlo.loop.handover import OPEN_END, CheckpointStatus, Stage
 from nnlo.loop.logs import Means
 from nnlo.loop.objects import OUTSIDE_LOOP
@@ -19,7 +20,6 @@ from nnlo.loop.progress import EpochPolicy, Progress
 from nnlo.loop.rendezvous import END_EPOCH, END_PHASE, FINISH, FOLLOW
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.roles.step_rendezvous import RECORD, Call
-from nnlo.loop.seeding import load_generators, save_generators
 from nnlo.training.seeds import keep_random_state
 
 
@@ -65,7 +65,7 @@ class PlainLoop(EpochPolicy):
         gradients = {parameter: parameter.grad for parameter in self._state.objects.list_optimized()}
         for parameter in gradients:
             parameter.grad = None
-        self._progress.seeding.use_workers()
+        self._progress.seeding.begin_stream()
         with keep_random_state():
             self._progress.start(Length(self._epochs or OPEN_END), iterator)
             if self._progress.restoring:
@@ -139,6 +139,7 @@ class CountedLoop(EpochPolicy):
         finally:
             progress.policy = outer
             progress.rendezvous.step = None
+            self._state.generators.release(STEPS)
             progress.phases += 1
 
     def _begin_phase(self) -> None:
@@ -148,7 +149,7 @@ class CountedLoop(EpochPolicy):
         if self._handover.stage is Stage.SETUP:
             state.start = self._start
         if self._handover.stage is Stage.SETUP and self._count:
-            progress.seeding.use_scripts()
+            progress.seeding.end_stream()
             length = self._count if self._finishes else OPEN_END
             progress.start(Length(steps=length) if self.counts_steps else Length(length))
         if progress.phases > state.phase:
@@ -195,11 +196,14 @@ class EpochLoop(CountedLoop):
         if not state.is_within_epoch:
             progress.reload()
         elif state.epoch_random and not all(saved[0]["spans_epochs"] for saved in iterators.resumed.values()):
-            load_generators(state.epoch_random)
+            state.generators.load_state_dict(state.epoch_random)
         while self._handover.stage is not Stage.DONE and state.epoch < stop:
-            state.epoch_random = save_generators()
+            state.generators.release_others(iterators.trained)
+            state.epoch_random = state.generators.state_dict()
             iterators.forget_reading(keeps_training_loaders=False)
             iterators.reads.clear()
+            if iterators.latest and not iterators.latest.is_trained:  # a preview, whose iterator the script has kept
+                iterators.latest = None
             for source in list(iterators.sources.values()):
                 if source.trains:
                     source.set_epoch(self.epoch)
@@ -208,6 +212,7 @@ class EpochLoop(CountedLoop):
                 progress.warnings.warn("an epoch has trained nothing: call run.backward(loss) in it")
             state.is_within_epoch = True
             progress.end_epoch(END_PHASE if state.epoch + 1 == stop else END_EPOCH, self._finishes)
+        state.generators.release_others(iterators.trained)
 
 
 class StepLoop(CountedLoop):
@@ -236,6 +241,7 @@ class StepLoop(CountedLoop):
         while not progress.is_halted and state.step < stop:
             progress.rendezvous.step = state.step
             state.iterators.forget_reading()
+            state.generators.hold(STEPS)
             yield state.step - state.first_step
             has_validated = self._has_any_validated()
             state.step += 1
@@ -306,4 +312,5 @@ class LoopNumbers:
         except GeneratorExit:
             self._left.add(self._numbers)
             self._progress.note_trained_weights()
+            self._progress.state.generators.release(STEPS)
             raise

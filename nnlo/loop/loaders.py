@@ -26,6 +26,7 @@ from nnlo.loop.data.reading import BatchMetadata, is_plain
 from nnlo.loop.data.shards import RoundRobinShard
 from nnlo.loop.data.source import FIRST, LoaderSource, ShardingOptions
 from nnlo.loop.diagnostics.comparison import OWN_SHUFFLE
+from nnlo.loop.generators import LOOSE_PART
 from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import name_loader
@@ -210,7 +211,7 @@ class Fetcher:
         # A loop over a plain range draws the random numbers of its first step before it calls nnlo.
         may_start = self._handover.stage is Stage.SETUP and iterator.source is self.first and not iterator.is_threaded
         if may_start and self._state.objects.modules:
-            self._progress.seeding.use_workers()
+            self._progress.seeding.begin_stream()
         self._open[iterator] = None
         try:
             with name_keywords_in_errors(training_options):
@@ -222,7 +223,18 @@ class Fetcher:
                 iterator.state = IteratorState.CLOSED
             iterator.shard.close()
             if may_start and self._handover.stage is Stage.SETUP:
-                self._progress.seeding.use_scripts()
+                self._progress.seeding.end_stream()
+            if not iterator.is_threaded:
+                self._release_generators(iterator)
+
+    def _release_generators(self, iterator: LoaderIterator) -> None:
+        """A pass has ended, but a prefetcher may still hold some of its batches."""
+        generators = self._state.generators
+        if iterator.is_active and not iterator.evaluates:
+            generators.hold(LOOSE_PART)
+        elif iterator.is_trained:
+            generators.release_others(self._iterators.trained)
+        generators.release(iterator)
 
     def _begin(self, iterator: LoaderIterator, partners: int) -> None:
         source = iterator.source
@@ -337,6 +349,7 @@ class Fetcher:
         step_batches = workers if self._rendezvous.is_lockstep or workers == 1 else None
         while True:
             if not iterator.is_threaded:
+                self._state.generators.hold(iterator)
                 self._leave_batch(iterator)
             iterator.source.count_fetch(iterator.seeds, iterator.queue.fetched, step_batches, iterator.is_trained)
             is_halted = iterator.is_trained and self._progress.is_halted and not self._progress.is_finished

@@ -19,11 +19,11 @@ from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.distributed.adoption import Adoption
 from nnlo.loop.distributed.models import unwrap
-from nnlo.loop.gathering import NormForward
+from nnlo.loop.gather.norms import NormForward
+from nnlo.loop.gather.step_group import LoopStepGroup
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import PreparedLoader
 from nnlo.loop.rendezvous import PREPARE, START
-from nnlo.loop.step_group import LoopStepGroup
 from nnlo.loop.stepping.base import Stepping
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model

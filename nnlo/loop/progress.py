@@ -126,7 +126,6 @@ class Progress:
     def start(self, length: Length | None, iterator: LoaderIterator | None = None) -> None:
         """Set the training up, and load any checkpoint. Without a length, end the run without a training."""
         driver = self.driver
-        objects = self.state.objects
         if driver.group is None:
             driver.ask(partial(driver.servers.foresee, START))
             driver.serve()
@@ -134,14 +133,20 @@ class Progress:
         driver.servers.close()
         answers = self.rendezvous.meet(START, self._offer_draws(), iterator=iterator)
         self.state.iterators.follow_draws(answers[0].value)
-        driver.at_end.callback(self.seeding.use_scripts)
+        driver.at_end.callback(self.seeding.end_stream)
         if length is None:
             driver.resume()
             return
+        with self.state.generators.use_workers():
+            self._set_up(length)
+
+    def _set_up(self, length: Length) -> None:
+        driver = self.driver
+        objects = self.state.objects
         objects.distributed.reshard()
         for before_start in self.before_start:
             before_start()
-        self.seeding.use_workers()
+        self.seeding.begin_stream()
         driver.start(length, self.seeding.seeds)
         self.seeding.fix(driver.roles.seeds)
         for on_start in self.on_start:
@@ -168,7 +173,8 @@ class Progress:
     def reload(self) -> None:
         """The script is back where its checkpoint was saved: undo what its code has done again on the way there."""
         if self.restoring is not None:
-            self.restoring.close()
+            with self.state.generators.use_workers():
+                self.restoring.close()
             self.restoring = None
 
     # Micro-steps.

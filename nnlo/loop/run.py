@@ -28,6 +28,7 @@ from nnlo.loop.distributed.process_group import GroupOptions
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
 from nnlo.loop.gather.whole_batch import BatchGatherer
+from nnlo.loop.generators import Generators
 from nnlo.loop.handover import OPEN_END
 from nnlo.loop.job import build_loop_manager
 from nnlo.loop.loaders import Fetcher
@@ -131,7 +132,7 @@ def init(
         configure_logging(output.level, output.log_file, launched_rank())
     for earlier in list(_open_runs):
         if read_script_seed() is None:
-            if earlier._driver.handover.is_training:
+            if earlier._driver.handover.is_training and earlier._state.generators.are_workers:
                 earlier._progress.warnings.warn(
                     "the last run was not finished, so random numbers since then differ between workers, and may "
                     "repeat from run to run: call run.finish() after a break, or write `with nnlo.init() as run`"
@@ -190,15 +191,16 @@ class Run:
         devices = options_for_algorithm(build_options(DeviceArguments, options), algo.algorithm, warns=False)
         self._options = options
         self._keywords = keywords
-        state = self._state = LoopState()
+        splits_batches = options.get("split_batches", False)
+        state = self._state = LoopState(generators=Generators(follows_parts=splits_batches))
         backend = process_group if isinstance(process_group, str) else None
         timeout = build_options(FaultToleranceArguments, options).stall_timeout
         group = GroupOptions(backend, timeout, choose_start_timeout(options)) if process_group else None
         driver = RoleDriver(self._world, topology, devices, state.objects, self._build_manager, group)
-        stepping = _choose_stepping(algo.algorithm, options.get("split_batches", False))
+        stepping = _choose_stepping(algo.algorithm, splits_batches)
         warnings = BatchWarnings(driver, state, "checkpoint" in options)
         rendezvous = Rendezvous(driver, state, warnings, stepping.is_lockstep)
-        seeding = Seeding(options.get("seed"), driver.stream, state.objects)
+        seeding = Seeding(options.get("seed"), driver.stream, state)
         self._driver = driver
         self._progress = Progress(rendezvous, seeding, partial(PlainLoop, epochs=options.get("epochs")))
         self._fetcher = Fetcher(self._progress, choose_sharding(options, algo.algorithm, driver.worker))
@@ -566,7 +568,7 @@ class Run:
         """End the training, unless `epochs` or `steps` has done so. All workers then have the final weights.
 
         If one worker calls this early, the others stop at the end of their epoch. `mean` and `gather` go on working.
-        The global random generators go on from their state before the training.
+        The global random generators are the script's again, without what this worker has drawn for itself.
 
         Returns:
             The history, on every worker; None if nothing was trained.

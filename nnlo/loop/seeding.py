@@ -1,32 +1,28 @@
-"""The random numbers of a user's own loop: the script's before and after the training, and each worker's own within."""
+"""The seeds of a user's own loop, and the start of each worker's random stream."""
 
 from __future__ import annotations
 
-from contextlib import ExitStack
-
-from nnlo.loop.objects import LoopObjects
-from nnlo.runtime.accelerator import global_generators
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.loop.state import LoopState
 from nnlo.training import seeds
 from nnlo.training.seeds import EARLIER_FITS, JobSeeds, SeedPurpose
 
 
 class Seeding:
-    """Knows the seeds of the run, and swaps the global random generators.
+    """Knows the seeds of the run, and begins and ends the worker's stream.
 
     Args:
         option: The option `seed`, if it was given.
         stream: The number of this worker's random stream.
-        objects: Has the models, whose earlier trainings give this run other random numbers.
+        state: Has the generators, and the models, whose earlier trainings give this run other random numbers.
     """
 
-    def __init__(self, option: int | None, stream: int, objects: LoopObjects) -> None:
+    def __init__(self, option: int | None, stream: int, state: LoopState) -> None:
         self._fixed = None if option is None else JobSeeds(option, option)
         self._stream = stream
-        self._objects = objects
+        self._objects = state.objects
+        self._generators = state.generators
         self._of_first_worker: dict[int, int] = {}
-        self._in_use: JobSeeds | None = None  # while the generators are the worker's
-        self._script_state = ExitStack()
+        self._in_use: JobSeeds | None = None  # between `begin_stream` and `end_stream`
 
     @property
     def seeds(self) -> JobSeeds:
@@ -49,25 +45,13 @@ class Seeding:
             earlier, split = EARLIER_FITS.get(model, (0, job_seeds.split))
             EARLIER_FITS[model] = (earlier + 1, split)
 
-    def use_workers(self) -> None:
-        """Put the script's random state aside, and begin the worker's stream."""
+    def begin_stream(self) -> None:
+        """Begin the worker's stream, unless it has begun."""
         if self._in_use is None:
             self._in_use = self.seeds
-            self._script_state.enter_context(seeds.keep_random_state())
-            seeds.seed_everything(seeds.derive_seed(self._in_use.training, SeedPurpose.RANK, self._stream))
+            self._generators.begin(seeds.derive_seed(self._in_use.training, SeedPurpose.RANK, self._stream))
 
-    def use_scripts(self) -> None:
-        """Go on with the script's random state."""
+    def end_stream(self) -> None:
+        """Drop the worker's stream, and go on with the script's random state."""
         self._in_use = None
-        self._script_state.close()
-
-
-def save_generators() -> Tree:
-    """The states of the global generators, also those of devices. The keys are part of the file format."""
-    return seeds.get_random_state() | {"devices": [generator.get_state() for generator in global_generators()[1:]]}
-
-
-def load_generators(state: Tree) -> None:
-    seeds.set_random_state(state)
-    for generator, saved in zip(global_generators()[1:], state["devices"], strict=False):
-        generator.set_state(saved)
+        self._generators.end()

@@ -8,6 +8,7 @@ from enum import Enum, auto
 
 from nnlo.loop.data.contents import Contents
 from nnlo.loop.data.iterators import Iterators
+from nnlo.loop.generators import Generators
 from nnlo.loop.logs import VALIDATION_PREFIX, Means
 from nnlo.loop.objects import LoopObjects
 from nnlo.loop.values import ScriptValues
@@ -32,6 +33,7 @@ class LoopState:
         objects: What the script has prepared.
         iterators: Its loaders.
         values: See `Run.state`.
+        generators: Its random numbers.
         contents: The dataset of the first loader, as it was when the run began.
         logs: What it has logged in this epoch.
         recent_logs: With `log_every`, what it has logged for training batches since the last update.
@@ -52,6 +54,7 @@ class LoopState:
     objects: LoopObjects = field(default_factory=LoopObjects)
     iterators: Iterators = field(default_factory=Iterators)
     values: ScriptValues = field(default_factory=ScriptValues)
+    generators: Generators = field(default_factory=Generators)
     contents: Contents = field(default_factory=dict)
     logs: Means = field(default_factory=Means)
     recent_logs: Means = field(default_factory=Means)
@@ -102,6 +105,7 @@ class LoopState:
             "logs": self.logs.read(),
             "recent_logs": self.recent_logs.read(),
             "epoch_random": self.epoch_random,
+            "script_random": self.generators.save_script(),
             "position": {name: getattr(self, name) for name in _POSITION} | self.iterators.state_dict(),
         }
         if self.has_pending_gradients:
@@ -117,6 +121,7 @@ class LoopState:
         self.logs = Means(copy.deepcopy(state["logs"]))
         self.recent_logs = Means(copy.deepcopy(state.get("recent_logs", {})))
         self.epoch_random = state.get("epoch_random")
+        self.generators.load_script(state.get("script_random"))
         for name in _POSITION:
             setattr(self, name, state["position"].get(name, 0))
         self.gradients = Gradients.REDUCED if "gradients" in state else Gradients.CLEAN

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.model.batch_step import BatchWeight, StepResult, check_same_entries
+from nnlo.model.global_batch.same_random import restart_step
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.labels import ClassLabels, first_tensor, pair_outputs
 from nnlo.model.losses import Loss, get_loss
@@ -127,6 +128,7 @@ class GradientStep:
         return value
 
     def _forward(self, x: Any, y: Any) -> StepResult:
+        restart_step()
         if self._amp is None:
             return self.loss.step(self.module, x, y)
         with torch.autocast(self._device, self._amp):

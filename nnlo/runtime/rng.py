@@ -39,16 +39,21 @@ class RngState:
         random.setstate(self._python)
 
 
+def seed_generators(seed: int) -> None:
+    """Seed the generators that `RngState` saves."""
+    for generator in global_generators():
+        generator.manual_seed(seed)
+    np.random.seed(seed % 2**32)
+    random.seed(seed)
+
+
 @contextmanager
 def isolated_rng(seed: int) -> Iterator[None]:
     """A context in which the global generators start from `seed`; afterwards they go on as if it had not been."""
     with RNG_LOCK:
         before = RngState()
         try:
-            for generator in global_generators():
-                generator.manual_seed(seed)
-            np.random.seed(seed % 2**32)
-            random.seed(seed)
+            seed_generators(seed)
             yield
         finally:
             before.restore()

@@ -243,7 +243,8 @@ class LoopEngine(GradientEngine):
             self._handover.checkpoint = CheckpointStatus.WANTED
             return {}
         self._state.objects.distributed.reshard()
-        return {**await super().state_dict(), "loop": self._state.state_dict()}
+        with self._state.generators.use_workers():
+            return {**await super().state_dict(), "loop": self._state.state_dict()}
 
     async def close(self) -> None:
         self._optimizers.stand_in.take_step = None

@@ -3,27 +3,47 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Hashable
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from nnlo.data.loader import mix_seed
 from nnlo.loop.collectives import Collectives
+from nnlo.loop.generators import LOOSE_PART
 from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.averaged import AveragedStepping
+from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.runtime.accelerator import global_generators
 from nnlo.storage.checkpoint.serialize import Tree
 
 
 class SplitStepping(AveragedStepping):
-    """Repeats a step that the loss of a worker has aborted, and keeps drawn batches independent of the workers."""
+    """Repeats a step that the loss of a worker has aborted, and keeps random numbers independent of the workers."""
 
     def __init__(self, collectives: Collectives) -> None:
         super().__init__(collectives)
         self._before_abort: tuple[Tree, int] | None = None  # the prepared objects, and `LoopState.step`
         self._passes_at_step = 0
         self._progress.on_start.append(self._follow_start)
+        self._same_numbers = SameNumbers(self._locate, lambda: self.state.generators.are_workers)
+        self.state.generators.same_numbers = self._same_numbers
+
+    def _locate(self) -> tuple[Hashable, Hashable]:
+        """Where the script is, for `same_random`.
+
+        A resumed run repeats the first lines of its epoch in a later step. An evaluation may be run by one worker
+        alone, and the last batch of a pass may leave a worker out, so each of these has a place of its own.
+        """
+        state = self.state
+        progress = self._progress
+        iterator = self._collectives.fetcher.find_reading() if state.generators.are_workers else None
+        has_trained = progress.policy.counts_steps or (state.is_within_epoch and not progress.restoring)
+        step = (progress.seeding.seeds.training, state.epoch, state.step if has_trained else None)
+        batch = iterator and (iterator.source.key, iterator.current.index)
+        return step, (batch, state.backward_passes, torch.is_grad_enabled())
 
     def _follow_start(self, _: object) -> None:
         self._passes_at_step = self.state.backward_passes
@@ -36,6 +56,7 @@ class SplitStepping(AveragedStepping):
     def backward(
         self, loss: Tensor, samples: float | None, batch: Any, reduction: str, keywords: dict[str, Any]
     ) -> None:
+        self.state.generators.note_loss()
         super().backward(loss, samples, batch, reduction, keywords)
         if self._is_aborted and self._before_abort is None:
             self._before_abort = copy.deepcopy(self.state.objects.state_dict()), self.state.step
@@ -51,8 +72,9 @@ class SplitStepping(AveragedStepping):
     def _reseed(self) -> None:
         """Dropout draws as many numbers as a part has, which must not decide the first worker's next batch."""
         seed = mix_seed(self._progress.seeding.seeds.training, self._driver.stream, self.state.backward_passes)
-        for generator in global_generators():
-            generator.manual_seed(seed)
+        with self.state.generators.use_workers():
+            for generator in global_generators():
+                generator.manual_seed(seed)
 
     def _end_step(self, optimizer: Optimizer | None) -> None:
         if not self._is_aborted:
@@ -61,11 +83,18 @@ class SplitStepping(AveragedStepping):
         elif self._progress.policy.counts_steps:  # which ends the micro-step later, after the scheduler's step
             return
         super()._end_step(optimizer)
+        iterators = self.state.iterators
+        has_further_part = any(iterator.is_exhausted and iterator.is_active for iterator in iterators.trained)
+        is_in_pass = any(iterator.is_open for iterator in iterators.of_last_loss)
+        is_step_over = is_in_pass or self.handover.micro_step is None  # else another optimizer has yet to step
+        if is_step_over and not has_further_part:
+            self.state.generators.release(LOOSE_PART)
 
     def _rewind(self) -> None:
         """Undo what the script has done for a step that was not taken, such as the step of a scheduler."""
         state = self.state
         state.gradients = Gradients.CLEAN
+        self._same_numbers.restart()
         if self._before_abort is None:
             return
         objects, step = self._before_abort

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
@@ -17,6 +18,7 @@ from nnlo.errors import TrainingError
 from nnlo.model import BatchGradient
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
+from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.model.global_batch.step_group import GatherContext
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
@@ -129,6 +131,9 @@ class GradientEngine:
         loader = context.train_data.make_loader(context.layout.input_dtype)
         loader.cut = context.train_data.cut
         self.prefetcher = Prefetcher(transport, loader, self._skips_bad_batches)
+        prefetcher = self.prefetcher  # a cycle would hold the engine's memory
+        numbers = SameNumbers(lambda: (job.seed, prefetcher.taken), lambda: True)
+        self._same_numbers = numbers if job.splits_batches else nullcontext()
 
     def _make_step(self, job: Job, context: RankContext) -> BatchGradient | ManualStep:
         loss, metrics = job.loss, job.metrics
@@ -318,11 +323,11 @@ class GradientEngine:
             after(weight)
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
-        with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather):
+        with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
             return self.batch_gradient.start(x, y, samples)
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
-        with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather):
+        with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
             return self._step(x, y, sums, samples)
 
     def _gather(self, value: Any) -> Any:

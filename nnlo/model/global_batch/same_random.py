@@ -1,0 +1,131 @@
+"""`same_random`: random numbers that all workers share within a step, although each has a stream of its own there."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Self
+
+import torch
+
+from nnlo.runtime.rng import RNG_LOCK, RngState, seed_generators
+from nnlo.torch_compat import is_in_backward_pass, outside_compiler
+
+
+class SameNumbers:
+    """Seeds the blocks of `same_random` in one training. `fit` enters it as a context for each step.
+
+    Args:
+        locate: Returns the step, and the place within it, in plain values that are the same on all workers.
+        holds_part: Tells whether the global generators are this worker's own.
+    """
+
+    def __init__(self, locate: Callable[[], tuple[Hashable, Hashable]], holds_part: Callable[[], bool]) -> None:
+        self._locate = locate
+        self.holds_part = holds_part
+        self.open_blocks = 0
+        self._step: Hashable = None
+        self._blocks: dict[Hashable, dict[int, int]] = {}  # by the place, the number of each ticket
+
+    def __enter__(self) -> Self:
+        self._token = _OF_STEP.set(self)
+        _ENTERED.append(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _ENTERED.remove(self)
+        _OF_STEP.reset(self._token)
+
+    def restart(self) -> None:
+        """Forget the blocks of the current step, which is about to be computed again."""
+        self._blocks.clear()
+
+    def choose_seed(self) -> int:
+        """The seed of the block that begins now, from its place and the number of blocks before it.
+
+        Activation checkpointing repeats a block with torch's generator as it was. So a block is known by a ticket from
+        that generator, and gets its first seed again. No ticket is taken from the script's own generator.
+        """
+        step, place = self._locate()
+        if step != self._step:
+            self._step = step
+            self.restart()
+        numbers = self._blocks.setdefault(place, {})
+        ticket = int(torch.randint(2**62, (), device="cpu")) if self.holds_part() else len(numbers)
+        text = repr((step, place, numbers.setdefault(ticket, len(numbers))))
+        return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) >> 1
+
+
+#: The numbers of the step of `fit` that runs in this thread.
+_OF_STEP: ContextVar[SameNumbers | None] = ContextVar("nnlo same random", default=None)
+#: Those of all such steps, the newest last. On a GPU, a backward pass runs in a thread of torch's.
+_ENTERED: list[SameNumbers] = []
+#: Those of the own loops that train, the newest last.
+LOOP_NUMBERS: list[SameNumbers] = []
+
+
+def _find_numbers() -> SameNumbers | None:
+    if numbers := _OF_STEP.get():
+        return numbers
+    candidates = _ENTERED if _ENTERED and is_in_backward_pass() else LOOP_NUMBERS
+    return candidates[-1] if candidates else None
+
+
+def restart_step() -> None:
+    """In `fit`, let the forward pass that begins now have the same numbers as any earlier attempt at its batch."""
+    if numbers := _OF_STEP.get():
+        numbers.restart()
+
+
+def has_own_numbers() -> bool:
+    """Whether the global generators differ between the workers by design, since each holds a part of a batch."""
+    numbers = _find_numbers()
+    return numbers is not None and numbers.holds_part() and not numbers.open_blocks
+
+
+@contextmanager
+def same_random() -> Iterator[None]:
+    """A context in which all workers draw the same random numbers, for a decision about the whole batch.
+
+    With `split_batches`, each worker has numbers of its own while it holds a part of a batch. That suits dropout and a
+    sample's noise, but not a lead time, a scale or a skipped layer that is drawn once for the batch. Within this
+    context, the global generators of torch, NumPy and Python are alike on all workers, also those of the devices.
+
+    It works in a loop, a step and a model's `forward`, and sends no message. The numbers follow from the run's seed,
+    the step, and how often the step has entered the context before. So they depend on neither the number of ranks nor
+    a resume, as long as all workers enter it equally often. Outside a training with split batches, it does nothing.
+
+    Example:
+        >>> with nnlo.same_random():
+        ...     lead = random.randrange(4)
+        >>> output, y = nnlo.gather((model(x, lead), y[:, lead]))
+    """
+    opened = _open_block()
+    try:
+        yield
+    finally:
+        if opened:
+            _close_block(*opened)
+
+
+@outside_compiler
+def _open_block() -> tuple[SameNumbers, RngState] | None:
+    """Unlike `isolated_rng`, a block does not keep the lock: it may wait for other ranks of this process."""
+    numbers = _find_numbers()
+    if numbers is None:
+        return None
+    with RNG_LOCK:
+        seed = numbers.choose_seed()
+        before = RngState()
+        seed_generators(seed)
+    numbers.open_blocks += 1
+    return numbers, before
+
+
+@outside_compiler
+def _close_block(numbers: SameNumbers, before: RngState) -> None:
+    numbers.open_blocks -= 1
+    with RNG_LOCK:
+        before.restore()
