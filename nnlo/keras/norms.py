@@ -32,6 +32,6 @@ class PooledMoments:
         count: int | Tensor = inputs.numel() // mean.numel()
         if mask is not None:
             count = mask.bool().unsqueeze(-1).expand_as(inputs).sum(self._layer._reduction_axes)
-        sums = LayerSums(self._group, self._number, self._layer.epsilon)
+        sums = LayerSums(self._group, self._number, self._layer.epsilon, inputs)
         pooled_mean, pooled_variance = pool_moments(sums, count, mean.flatten(), variance.flatten())
         return pooled_mean.view_as(mean), pooled_variance.view_as(variance)

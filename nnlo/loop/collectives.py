@@ -162,6 +162,7 @@ class Collectives:
             part = take_part(batch, metadata.rows, samples)
             iterators.drawn.is_advanced = True
             iterators.append(iterators.drawn, part, metadata)
+            iterators.track_padding()
             self.progress.warnings.check_drawn_size()
         else:
             full = max(samples, worker.world_size)
@@ -169,6 +170,7 @@ class Collectives:
             queue = BatchQueue() if iterators.drawn_size else iterators.drawn  # a script may draw all batches this way
             queue.take(iterators.append(queue, part, splitter.describe_part(samples, full, worker)))
             self._split_evaluation = self._moment
+            self.fetcher.on_part(self.driver.at_close)
         self.state.generators.hold(LOOSE_PART)
         if self._handover.stage is Stage.SETUP and iterators.drawn.waiting and self.state.objects.optimizers:
             self.progress.seeding.begin_stream()  # a loop over a plain range starts only with its first loss

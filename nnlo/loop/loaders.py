@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 import threading
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 from weakref import WeakSet
@@ -109,6 +109,7 @@ class Fetcher:
     Attributes:
         first: The first loader that is prepared to train on.
         splitter: Cuts every batch, with `split_batches`; else None.
+        on_part: Is called before the script gets parts of batches, with what is closed once it is done with them.
     """
 
     def __init__(self, progress: Progress, options: ShardingOptions) -> None:
@@ -125,12 +126,14 @@ class Fetcher:
         self._staging = None if self._driver.device.type == "cpu" else Staging(self._driver.device)
         self._prepared: Counter[str] = Counter()
         self._unbegun: WeakSet[LoaderIterator] = WeakSet()
-        self._open: dict[LoaderIterator, None] = {}
+        self._open = self._iterators.open
         self._resuming: dict[LoaderSource, WeakSet[LoaderIterator]] = {}  # the only ones that may take a saved position
         self._has_trained = False  # since the last fetch
         self.first: LoaderSource | None = None
+        self.on_part: Callable[[ExitStack], None] = lambda until: None
         progress.on_start.append(self._follow_start)
         self._driver.at_end.callback(self._iterators.end_processes)
+        self._driver.at_end.callback(self._iterators.stop_tracking)
 
     def prepare(self, loader: DataLoader[Any] | PreparedLoader, trains: bool | None, ahead: int | None) -> Any:
         """The prepared loader for a DataLoader, or for the prepared loader of an earlier run."""
@@ -214,7 +217,9 @@ class Fetcher:
             self._progress.seeding.begin_stream()
         self._open[iterator] = None
         try:
-            with name_keywords_in_errors(training_options):
+            with name_keywords_in_errors(training_options), ExitStack() as until_end:
+                if iterator.shard.is_split:
+                    self.on_part(until_end)
                 while batches := self._fetch(iterator):
                     yield batches.pop()
         finally:
@@ -226,6 +231,7 @@ class Fetcher:
                 self._progress.seeding.end_stream()
             if not iterator.is_threaded:
                 self._release_generators(iterator)
+                self._iterators.track_padding()
 
     def _release_generators(self, iterator: LoaderIterator) -> None:
         """A pass has ended, but a prefetcher may still hold some of its batches."""
@@ -361,6 +367,8 @@ class Fetcher:
                     self._warnings.check_part(metadata.share, self.splitter.schedule.current)
                 batch = self._upload(batch, iterator)
                 iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
+                if not iterator.is_threaded:
+                    self._iterators.track_padding()
                 iterator.source.groups.fetches += not iterator.evaluates
                 if iterator.use is Use.READING and iterator.shard.ends_within(iterator.queue.fetched):
                     iterator.source.count_whole_pass(iterator.seeds)

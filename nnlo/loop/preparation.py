@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -13,21 +14,18 @@ from torch.utils.data import DataLoader
 
 from nnlo import compatibility as terms
 from nnlo.adapter import is_keras
-from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.distributed.adoption import Adoption
 from nnlo.loop.distributed.models import unwrap
-from nnlo.loop.gather.norms import NormForward
-from nnlo.loop.gather.step_group import LoopStepGroup
+from nnlo.loop.gather.norms import synchronize_norms
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import PreparedLoader
 from nnlo.loop.rendezvous import PREPARE, START
 from nnlo.loop.stepping.base import Stepping
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
-from nnlo.model.sync_norm import list_norms
 from nnlo.optim.wrappers import keep_containers
 from nnlo.training.seeds import GeneratorState
 
@@ -46,6 +44,7 @@ class Preparation:
         self._fetcher = collectives.fetcher
         self._adoption = Adoption(self._driver, self._objects, collectives, collectives.options)
         self._progress.before_start.append(self._adoption.check_at_start)
+        self._fetcher.on_part = self._follow_late_part
         self._moved: dict[Tensor, Tensor] = {}
 
     def prepare(self, given: Sequence[Any], trains: bool | None, ahead: int | None) -> list[Any]:
@@ -105,24 +104,18 @@ class Preparation:
         group = self._driver.group
         if group is None:
             return
-        is_alone = len(group.peers) == 1
-        if not is_alone:
+        if len(group.peers) > 1:
             seeding = self._progress.seeding
             seeding.agree(self._collectives.exchange("prepares a model", seeding.seeds.base)[0].value)
             self._driver.ask(partial(broadcast_model, group.transport, model, model))
-        self._prepare_norms(model, is_alone)
+        if not self._progress.is_finished:
+            self._progress.at_finish.enter_context(synchronize_norms(self._collectives, model))
 
-    def _prepare_norms(self, model: nn.Module, is_alone: bool) -> None:
-        """Give BatchNorm layers the statistics of all workers, as far as `sync_batchnorm` or their class asks."""
-        option = self._collectives.options.get("sync_batchnorm")
-        is_local = is_alone or option is False
-        if is_local and not count_group_ranks():
-            return
-        group = LoopStepGroup(self._collectives)
-        for number, layer in enumerate(list_norms(model, includes_plain=bool(option) and not is_local), 1):
-            if not isinstance(layer.forward, NormForward):  # as it is in a layer that two models share
-                for name, method in NormForward(model, layer, group, number, is_local).methods.items():
-                    self._stepping.replace_method(layer, name, method)
+    def _follow_late_part(self, until: ExitStack) -> None:
+        """After the training, layers are synchronised only for a part, so that the models can be exported."""
+        if self._progress.is_finished and self._driver.is_open:
+            for model in self._objects.modules:
+                until.enter_context(synchronize_norms(self._collectives, model))
 
     def _follow_move(self, optimizer: Optimizer) -> None:
         """On some kinds of device, a model that moves there gets new parameters."""

@@ -62,6 +62,12 @@ class Rendezvous:
     step: int | None = None
     late_logs: dict[str, float] = field(default_factory=dict)
 
+    @property
+    def has_drawn_part(self) -> bool:
+        """Whether the script is within the step on a part from `Run.split`, which may take several optimizers."""
+        drawn = self.state.iterators.drawn
+        return bool(drawn.waiting or (drawn.fetched and self.driver.handover.micro_step is not None))
+
     def reduce_gradients(self) -> None:
         """Average what has accumulated within `no_sync`, for a step that may follow the last batch of a pass."""
         worker = self.driver.allreduce
@@ -205,7 +211,8 @@ class Rendezvous:
 
     def _describe(self, call: str, value: Tree, is_resumable: bool, iterator: LoaderIterator | None) -> Answer:
         group = self.driver.group
-        samples = iterator.current.samples if iterator else int(not self.state.iterators.is_padding(None))
+        is_padding = self.has_drawn_part and not self.state.iterators.drawn.find_current(0).samples
+        samples = iterator.current.samples if iterator else int(not is_padding)
         logs = self.state.logs.read() if self.driver.handover.stage is Stage.DONE else {}
         peer = group.transport.id if group else 0
         return Answer(peer, call, value, name_loader(iterator), samples, is_resumable, self.warnings.has_read, logs)

@@ -27,6 +27,7 @@ from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.distributed.process_group import GroupOptions
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
+from nnlo.loop.gather.all_gather import AllGather
 from nnlo.loop.gather.whole_batch import BatchGatherer
 from nnlo.loop.generators import Generators
 from nnlo.loop.handover import OPEN_END
@@ -115,7 +116,7 @@ def init(
         >>> for epoch in run.epochs(10):
         ...     for x, y in loader:
         ...         optimizer.zero_grad()
-        ...         output, y = run.gather((model(x), y))
+        ...         output, y = nnlo.gather((model(x), y))
         ...         run.backward(F.cross_entropy(output, y))
         ...         optimizer.step()
         >>> run.finish()
@@ -165,7 +166,7 @@ class Run:
         ...     for epoch in run.epochs(2):
         ...         for x, y in loader:
         ...             optimizer.zero_grad()
-        ...             output, y = run.gather((model(x), y))
+        ...             output, y = nnlo.gather((model(x), y))
         ...             run.backward(F.cross_entropy(output, y))
         ...             optimizer.step()
     """
@@ -207,9 +208,10 @@ class Run:
         self._collectives = Collectives(self._progress, self._fetcher, options)
         self._stepping = stepping(self._collectives)
         self._preparation = Preparation(self._collectives, self._stepping)
-        self._gatherer = BatchGatherer(self._collectives)
-        LOOP_GATHERS.append(self._gatherer.gather_part)
-        driver.at_close.callback(LOOP_GATHERS.remove, self._gatherer.gather_part)
+        gatherer = BatchGatherer(self._collectives)
+        self._all_gather = AllGather(self._collectives, gatherer)
+        LOOP_GATHERS.append(gatherer.gather)
+        driver.at_close.callback(LOOP_GATHERS.remove, gatherer.gather)
         self._left_loops: WeakSet[Generator[int, None, None]] = WeakSet()
         if self._world.outlives_errors:  # the function of a trial may join its results by trial.comm
             comm.call.on_join.append(self._collectives.note_join)
@@ -357,7 +359,7 @@ class Run:
     ) -> None:
         """Call this in the place of `loss.backward()`. It adds to `.grad`: in `allreduce`, the mean of all workers.
 
-        A loss of the rows that `gather` has returned is that of the global batch, and needs no further argument.
+        A loss of the rows that `nnlo.gather` has returned is that of the global batch, and needs no further argument.
 
         Args:
             loss: The loss of the gathered rows, or of this worker's batch.
@@ -470,25 +472,23 @@ class Run:
 
     @outside_compiler
     def gather(self, tensor: T) -> T:
-        """The rows of the global batch: the workers' tensors, concatenated along axis 0. All workers have to call this.
+        """The workers' tensors, concatenated along axis 0, as by torch's all-gather. All workers have to call this.
 
-        Code after this call sees the batch of one process, so any loss or metric stays as it is. In `allreduce`,
-        gradients flow back to each worker's own rows. Called for each batch of a prepared loader, this gives every
-        sample once, in the loader's order. Outputs and labels that are the same on all workers, as on an unprepared
-        loader, come back as they are if they are gathered together. Take derivatives by the inputs before this call.
+        It is for results that the script has sharded by itself. For the rows of a batch, call `nnlo.gather`, which
+        knows whether a worker has a part or the whole. In `allreduce`, gradients flow back to each worker's own rows.
 
         Args:
             tensor: A tensor, or tuples, lists, dicts and dataclasses of tensors and None, which cost no more
-                collectives than one tensor. The workers' tensors may differ in length, and a scalar counts as one row.
+                collectives than one tensor. The workers' tensors may differ in length. A scalar counts as one row,
+                unless it lies in a structure and needs a gradient.
 
         Raises:
             DataError: If the workers' tensors differ in another axis than the first.
 
         Example:
-            >>> output, y = run.gather((model(x), y))
-            >>> run.backward(dice_loss(output, y))
+            >>> scores = run.gather(evaluate(model, files[run.worker :: run.num_workers]))
         """
-        return cast(T, self._gatherer.gather(tensor))
+        return cast(T, self._all_gather(tensor))
 
     def broadcast(self, value: T) -> T:
         """The first worker's value, which may be anything that can be pickled; all workers have to call this.
@@ -587,7 +587,8 @@ class Run:
         if self._driver.is_open:
             self._progress.rendezvous.meet(EXIT)
             self._progress.warnings.check_joined()
-            self._driver.resume()
+            with keep_random_state():  # the world would go back to the state of `init`
+                self._driver.resume()
 
     def _disconnect(self) -> None:
         self.finish()

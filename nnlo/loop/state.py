@@ -48,7 +48,9 @@ class LoopState:
         is_within_epoch: Whether the script has trained in this epoch.
         epoch_random: The random state with which this epoch of `Run.epochs` has begun, for its first lines to repeat.
         gradients: What the backward passes since the last step have left.
-        has_gathered: Whether backward passes may lead through `Run.gather` or a `SyncBatchNorm`.
+        has_gathered: Whether backward passes may lead through a gather or a synchronised BatchNorm layer.
+        loss_weight: Within such a backward pass of `Run.backward`, the weight of its loss; else None.
+        trains_in_eval_mode: Whether the last such pass has found no model in training mode.
     """
 
     objects: LoopObjects = field(default_factory=LoopObjects)
@@ -70,6 +72,14 @@ class LoopState:
     epoch_random: Tree = None
     gradients: Gradients = Gradients.CLEAN
     has_gathered: bool = False
+    loss_weight: float | None = None
+    trains_in_eval_mode: bool = False
+
+    @property
+    def is_in_train_mode(self) -> bool:
+        """Whether any of the models that are trained is in training mode."""
+        modules = self.objects.modules
+        return any(module.training for module in (len(modules) > 1 and self.objects.list_trained()) or modules)
 
     @property
     def has_pending_gradients(self) -> bool:

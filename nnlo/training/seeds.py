@@ -32,6 +32,7 @@ class SeedPurpose(IntEnum):
     VALIDATION = 6  # whatever user code draws in a validation: the same in each, so that they can be compared
     LATER_FIT = 7  # the seed of a whole job, if its model was trained before
     LOADERS = 8  # generators that a dataset seeds in its loader processes
+    DRAWN_BATCHES = 9  # torch's generators after each loss of a loop with `Run.split`
 
 
 def derive_seed(seed: int, purpose: SeedPurpose, peer: int = 0) -> int:

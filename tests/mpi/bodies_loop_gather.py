@@ -198,7 +198,7 @@ def body_an_evaluation_that_shards_itself_is_joined(comm):
 
 def body_parts_that_do_not_fit_are_named(comm):
     with running(comm) as run:
-        with pytest.raises(DataError, match=r"\(n, 4\) and \(n, 5\).*collate_whole=True"):
+        with pytest.raises(DataError, match=r"\(n, 4\) and \(n, 5\).*pad them to one shape"):
             run.gather((torch.ones(2), torch.ones(2, 4 + run.worker)))
         with pytest.raises(TrainingError, match="1 tensors and another 3"):
             run.gather([torch.ones(2)] * (1 + run.worker))

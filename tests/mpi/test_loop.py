@@ -16,6 +16,7 @@ test_loop = bodies_test("bodies_loop.py", ranks=(3,), seconds=120.0, sampled=Tru
 test_steps = bodies_test("bodies_loop_steps.py", ranks=(3,), seconds=60.0, sampled=True)
 test_basics = bodies_test("bodies_loop_basics.py", ranks=(2,), seconds=60.0, others=())
 test_gather = bodies_test("bodies_loop_gather.py", ranks=(3,), seconds=60.0, others=())
+test_held_batches = bodies_test("bodies_loop_held.py", ranks=(3,), seconds=60.0, others=())
 test_random = bodies_test("bodies_loop_random.py", ranks=(3,), seconds=60.0, others=())
 # In one job, since each of its ranks imports the libraries of the models.
 test_models = pytest.mark.sampled(mpi="mpich")(bodies_test("bodies_loop_models.py", ranks=(3,), seconds=120.0))

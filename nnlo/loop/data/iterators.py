@@ -18,6 +18,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from nnlo.errors import OptionsError
 from nnlo.loop.data.contents import Contents, describe_contents, find_differences
 from nnlo.loop.data.groups import Grouping
+from nnlo.loop.data.padding import PaddingTracker
 from nnlo.loop.data.queue import ANY_DEPTH, BatchQueue, FetchedBatch
 from nnlo.loop.data.reading import BatchMetadata
 from nnlo.loop.data.shards import Shard
@@ -222,6 +223,7 @@ class Iterators:
 
     Attributes:
         sources: The loaders by their keys, as long as the script has them.
+        open: The iterators that have begun, and have neither ended nor been closed.
         trained: The iterators that the script trains on.
         lead: The trained iterator whose batches weight the losses, and whose end is a sync point.
         latest: The iterator that has yielded the last batch, or has just ended.
@@ -232,10 +234,12 @@ class Iterators:
         drawn_size: The largest batch that `Run.split` has got for training.
         reads: How many passes over each loader have begun in this epoch.
         resumed: For each loader, the saved positions from which passes go on.
+        padding_tracker: Runs while the script holds both a padding batch and a real one; else None.
     """
 
     def __init__(self) -> None:
         self.sources: weakref.WeakValueDictionary[str, LoaderSource] = weakref.WeakValueDictionary()
+        self.open: dict[LoaderIterator, None] = {}
         self.trained: list[LoaderIterator] = []
         self.lead: LoaderIterator | None = None
         self.latest: LoaderIterator | None = None
@@ -246,10 +250,11 @@ class Iterators:
         self.drawn_size = 0
         self.reads: Counter[str] = Counter()
         self.resumed: dict[str, list[Tree]] = {}
+        self.padding_tracker: PaddingTracker | None = None
         self._latest_trained: LoaderIterator | None = None
         self._sizes: list[int] = []  # of the batches of the last backward pass
         self._advanced: dict[LoaderIterator, None] = {}  # since the last backward pass, by their last fetches
-        self._batches = WeakIdKeyDictionary()  # by each of their tensors
+        self._batches: Any = WeakIdKeyDictionary()  # by each of their tensors
         self._saved_sources: dict[str, list[Any]] = {}
         self._saved_groups: dict[str, str] = {}
         self._saved_draws: dict[str, Tree] | None = {}
@@ -289,6 +294,23 @@ class Iterators:
         for array in arrays:
             self._batches[array] = entry
         return entry
+
+    def track_padding(self) -> None:
+        """Start or stop the `padding_tracker`, by the batches that the script may hold."""
+        held = list(self.drawn.waiting)
+        for iterator in {*self.open, *self.trained}:
+            if iterator.is_active and iterator.queue.fetched:
+                held += [iterator.current] if iterator.evaluates and not iterator.is_trained else iterator.queue.waiting
+        if len({batch.samples > 0 for batch in held}) < 2:
+            self.stop_tracking()
+            return
+        self.padding_tracker = self.padding_tracker or PaddingTracker().__enter__()  # type: ignore[no-untyped-call]
+        self.padding_tracker.add((array, not batch.samples) for array, batch in self._batches.items() if batch in held)
+
+    def stop_tracking(self) -> None:
+        if self.padding_tracker:
+            self.padding_tracker.__exit__(None, None, None)  # type: ignore[no-untyped-call]
+            self.padding_tracker = None
 
     def end_group(self, iterator: LoaderIterator) -> list[FetchedBatch]:
         """Before a fetch, remove the batches of the last group that no loss has taken; returns those to count."""
@@ -372,7 +394,7 @@ class Iterators:
         return LossBatches(new, ended, max(1, round(samples)), samples, bool(repeated))
 
     def _identify(self, batch: Any) -> FetchedBatch:
-        """The batch that an object is or belongs to. A tensor that all batches share names the newest, and loses."""
+        """Find the batch that an object is or belongs to. If it also has a tensor of all batches, take the oldest."""
         arrays = list_arrays(batch)
         found: list[FetchedBatch] = [self._batches[array] for array in arrays if array in self._batches]
         if found:
@@ -437,12 +459,6 @@ class Iterators:
         if self.drawn.waiting:
             self.drawn.take(self.drawn.waiting[-1])
 
-    def is_padding(self, iterator: LoaderIterator | None) -> bool:
-        """Whether the current batch of an iterator is a padding batch; without one, the batch of `Run.split`."""
-        if iterator is not None:
-            return not iterator.current.samples
-        return bool(self.drawn.waiting) and not self.drawn.waiting[-1].samples
-
     def begin_training(self, iterator: LoaderIterator, partners: Sequence[LoaderIterator] = ()) -> None:
         """Count an iterator as trained. It replaces earlier iterators over its loader, except its `partners`."""
         source = iterator.source
@@ -464,6 +480,7 @@ class Iterators:
     # Epochs and checkpoints.
 
     def end_epoch(self) -> None:
+        self.stop_tracking()
         self.lead = None
         self._latest_trained = None
         self.resumed = {key: states for key, states in self.resumed.items() if states[0]["spans_epochs"]}

@@ -150,7 +150,7 @@ class BatchWarnings:
             self.warn(
                 "the loop has gone through a prepared loader, of which each worker gets only its shard, and has not "
                 "combined the results: write run.sum(total) / run.sum(count) after the pass, or "
-                "output, y = run.gather((model(x), y)) within it, or use a loader that is not prepared"
+                "output, y = nnlo.gather((model(x), y)) within it, or use a loader that is not prepared"
             )
 
     def compare_reading(self, have_all_read: bool) -> None:

@@ -2,13 +2,31 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from torch import nn
 
-from nnlo.model.global_batch.step_group import StepGroup
-from nnlo.model.sync_norm.layers import SyncForward, without_process_group
+from nnlo.comm.torch_group import count_group_ranks
+from nnlo.loop.collectives import Collectives
+from nnlo.loop.gather.step_group import LoopStepGroup
+from nnlo.model.sync_norm.layers import SyncForward, list_norms, use_methods, without_process_group
 from nnlo.torch_compat import outside_compiler
+
+
+def synchronize_norms(collectives: Collectives, model: nn.Module) -> AbstractContextManager[None]:
+    """A context in which BatchNorm has the statistics of all workers, as far as `sync_batchnorm` or its class asks."""
+    option = collectives.options.get("sync_batchnorm")
+    is_local = collectives.driver.worker.world_size == 1 or option is False
+    if is_local and not count_group_ranks():
+        return nullcontext()
+    group = LoopStepGroup(collectives)
+    methods = {}
+    for number, layer in enumerate(list_norms(model, includes_plain=bool(option) and not is_local), 1):
+        is_idle = collectives.progress.is_finished and not layer.training and layer.running_mean is not None
+        if not (is_idle or isinstance(layer.forward, NormForward)):  # the latter in a layer that two models share
+            methods[layer] = NormForward(model, layer, group, number, is_local).methods
+    return use_methods(methods.items())
 
 
 class NormForward(SyncForward):
@@ -17,13 +35,18 @@ class NormForward(SyncForward):
     With `is_local`, the layer always normalises this worker's samples alone.
     """
 
-    def __init__(self, model: nn.Module, layer: nn.Module, group: StepGroup, number: int, is_local: bool) -> None:
+    def __init__(self, model: nn.Module, layer: nn.Module, group: LoopStepGroup, number: int, is_local: bool) -> None:
         super().__init__(model, layer, group, number)
+        self._loop_group = group
         self._is_local = is_local
+
+    @property
+    def _is_in_step(self) -> bool:
+        return self._loop_group.has_part or super()._is_in_step
 
     @outside_compiler
     def _run_with_statistics(self, *arguments: Any, **keywords: Any) -> Any:
-        if not self._is_local and self._group.is_in_step:
+        if not self._is_local and self._is_in_step:
             return super()._run_with_statistics(*arguments, **keywords)
         # Outside a step, a `SyncBatchNorm` on a GPU is left to the script's process group. On a CPU, torch refuses.
         is_on_cpu = any(getattr(value, "is_cpu", False) for value in (*arguments, *keywords.values()))

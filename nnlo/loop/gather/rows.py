@@ -1,18 +1,13 @@
-"""Joins the workers' parts of tensors by rows, and leads the gradients back to each worker's own rows."""
+"""Joins the workers' parts of a tensor along its first axis."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import reduce
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from nnlo.errors import DataError
-
-#: Given which tensors have a gradient on this worker, tells which have one on any worker.
-FindUsed = Callable[[list[bool]], list[bool]]
 
 
 class TensorParts(NamedTuple):
@@ -29,97 +24,42 @@ class TensorParts(NamedTuple):
     worker: int
 
     @property
-    def counted(self) -> list[Tensor]:
-        return [part for part, is_counted in zip(self.rows, self.counts, strict=True) if is_counted]
-
-    @property
     def lengths(self) -> list[int]:
         """The rows that each worker has in the global batch."""
         return [len(part) * is_counted for part, is_counted in zip(self.rows, self.counts, strict=True)]
 
-    def join(self, keeps_padding: bool) -> Tensor:
-        """The rows of the global batch; with `keeps_padding`, also those of the padding batches, if they fit.
+    @property
+    def are_equal(self) -> bool:
+        """Whether all workers have the same part."""
+        first = self.rows[0]
+        return all(other.device == first.device and torch.equal(other, first) for other in self.rows[1:])
+
+    def join(self, own: Tensor, cure: str) -> Tensor:
+        """The rows of the global batch, whose gradient flows back to `own`, this worker's part.
 
         Raises:
-            DataError: If the parts differ in more than their length.
+            DataError: With the `cure`, if the parts differ in more than their length.
         """
-        shapes = _list_row_shapes(self.counted)
+        filled = {worker: self.rows[worker] for worker, length in enumerate(self.lengths) if length}
+        shapes = list(dict.fromkeys(part.shape[1:] for part in filled.values())) or [own.shape[1:]]
         if len(shapes) > 1:
             first, second = (", ".join(map(str, ["n", *shape])) for shape in shapes[:2])
             raise DataError(
                 f"gather: the workers' parts have the shapes ({first}) and ({second}), which cannot be joined by rows: "
-                "if collate_fn pads each part by itself, give nnlo.init() collate_whole=True"
+                + cure
             )
-        parts = self.rows if keeps_padding and len(_list_row_shapes(self.rows)) == 1 else self.counted
-        own = self.rows[self.worker]
-        filled = [part for part in parts if len(part)] or parts[:1] or [own[:0]]
-        device = filled[0].device if all(part.device == filled[0].device for part in filled) else own.device
-        return torch.cat([part.to(device) for part in filled])
+        if self.worker in filled:
+            filled[self.worker] = own
+        elif own.requires_grad or not filled:  # the backward pass has to reach the layers that wait for all workers
+            filled[self.worker] = own[:0].reshape(0, *shapes[0])
+        return torch.cat([filled[worker].to(own.device) for worker in sorted(filled)])
 
-
-def _list_row_shapes(parts: list[Tensor]) -> list[torch.Size]:
-    return list(dict.fromkeys(part.shape[1:] for part in parts if len(part)))
-
-
-class Backflow(NamedTuple):
-    """What the backward pass of gathered tensors needs.
-
-    Attributes:
-        lengths: For each tensor, the rows that each worker has in the global batch.
-        worker: This worker.
-        is_counted: False if this worker has a padding batch, whose loss counts for nothing.
-        find_used: The first of the two collectives.
-        add_up: The second: replaces a vector by its sum over the workers.
-    """
-
-    lengths: list[list[int]]
-    worker: int
-    is_counted: bool
-    find_used: FindUsed
-    add_up: Callable[[Tensor], None]
-
-
-class GatheredRows(torch.autograd.Function):
-    """Joined tensors as a function of this worker's parts, which get the sum of all workers' gradients for their rows.
-
-    The gradients of all tensors travel in one vector. A tensor that no worker's loss has used gets none.
-    """
-
-    @staticmethod
-    def forward(ctx: Any, flow: Backflow, joined: list[Tensor], *own: Tensor) -> tuple[Tensor, ...]:
-        ctx.set_materialize_grads(False)
-        ctx.flow = flow
-        ctx.own = [(part.shape, part.dtype, part.device) for part in own]
-        ctx.row_shapes = [tensor.shape[1:] for tensor in joined]
-        return tuple(joined)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
-        flow: Backflow = ctx.flow
-        are_used = flow.find_used([gradient is not None for gradient in gradients])
-        used = [number for number, is_used in enumerate(are_used) if is_used]
-        results: list[Tensor | None] = [None] * len(gradients)
-        if not used:
-            return None, None, *results
-        shapes = [torch.Size([sum(flow.lengths[number]), *ctx.row_shapes[number]]) for number in used]
-        dtype = reduce(torch.promote_types, (ctx.own[number][1] for number in used))
-        vector = torch.zeros(sum(shape.numel() for shape in shapes), dtype=dtype, device=ctx.own[used[0]][2])
-        totals = _view_as_tensors(vector, shapes)
-        for number, total in zip(used, totals, strict=True):
-            if flow.is_counted and (gradient := gradients[number]) is not None:
-                total.copy_(gradient)
-        flow.add_up(vector)
-        for number, total in zip(used, totals, strict=True):
-            shape, dtype, device = ctx.own[number]
-            rows = torch.split(total, flow.lengths[number])[flow.worker]
-            rows = rows if dtype.is_complex else rows.real
-            results[number] = rows.to(device) if len(rows) else torch.zeros(shape, dtype=dtype, device=device)
-        return None, None, *results
-
-
-def _view_as_tensors(vector: Tensor, shapes: Sequence[torch.Size]) -> list[Tensor]:
-    pieces = torch.split(vector, [shape.numel() for shape in shapes])
-    return [piece.view(shape) for piece, shape in zip(pieces, shapes, strict=True)]
+    def insert_padding(self, joined: Tensor) -> Tensor:
+        """Put the rows of the padding batches into their places in a result of `join`, if they fit."""
+        if any(len(part) and part.shape[1:] != joined.shape[1:] for part in self.rows):
+            return joined
+        pieces = zip(torch.split(joined, self.lengths), self.rows, self.counts, strict=True)
+        return torch.cat([piece if is_counted else padding.to(joined) for piece, padding, is_counted in pieces])
 
 
 def interleave_samples(rows: Tensor, lengths: list[int], samples: list[int]) -> Tensor:

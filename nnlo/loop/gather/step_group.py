@@ -9,6 +9,8 @@ from torch import Tensor
 
 from nnlo.errors import TrainingError
 from nnlo.loop.collectives import Collectives
+from nnlo.loop.data.iterators import IteratorState
+from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.step_rendezvous import RECORD, Call, Rows
 
@@ -20,18 +22,28 @@ class LoopStepGroup:
         self._collectives = collectives
         self._fetcher = collectives.fetcher
         self._state = collectives.state
+        self._held = HeldPart(collectives)
+
+    @property
+    def has_part(self) -> bool:
+        """Whether the script works on a part of a split batch, also in an evaluation."""
+        evaluation = self._held.evaluation
+        return (evaluation.shard.is_split if evaluation else bool(self._fetcher.splitter)) and self._held.is_held
 
     @property
     def is_in_step(self) -> bool:
-        fetcher = self._fetcher
-        iterator = fetcher.find_reading() or fetcher.find_training()
-        may_have_batch = iterator is not None or fetcher.first is None or bool(self._state.iterators.drawn.waiting)
-        may_train = (iterator is not None and iterator.source.trains) or (may_have_batch and torch.is_grad_enabled())
-        return self._collectives.rendezvous.is_lockstep and may_train
+        if not self._collectives.rendezvous.is_lockstep or self._collectives.progress.is_finished:
+            return False
+        iterator = self._fetcher.find_reading() or self._fetcher.find_training()
+        if iterator is not None and iterator.source.trains:
+            return True
+        repeated = self._state.iterators.repeated
+        counts_steps = self._collectives.progress.policy.counts_steps
+        goes_on = repeated and (counts_steps or repeated.state is IteratorState.REPEATED)
+        return torch.is_grad_enabled() and bool(self._held.has_training_batch or goes_on or not self._fetcher.first)
 
-    @property
-    def is_counted(self) -> bool:
-        return not self._state.iterators.is_padding(self._fetcher.find_reading() or self._fetcher.find_training())
+    def counts(self, x: Tensor) -> bool:
+        return not self._held.is_padding([x])
 
     @property
     def sums_on_device(self) -> bool:

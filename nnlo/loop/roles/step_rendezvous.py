@@ -59,8 +59,8 @@ class Call(IntEnum):
 _DESCRIPTIONS = {
     Call.WEIGH: "calls run.backward() within no_sync(), after gather() or for a model that torch distributes",
     Call.AVERAGE: "calls run.backward()",
-    Call.EXCHANGE: "makes a collective call, such as run.mean(), run.gather(), run.prepare() or run.save(),",
-    Call.SUM: "differentiates the result of run.gather()",
+    Call.EXCHANGE: "makes a collective call, such as run.mean(), nnlo.gather(), run.prepare() or run.save(),",
+    Call.SUM: "differentiates the result of a gather",
     Call.NORM: "runs a synchronised BatchNorm layer",
     Call.FORWARD: "runs a model that torch distributes, outside torch.no_grad(),",
     Call.STATE_DICT: "calls state_dict() of a sharded model, in the place of run.save(),",

@@ -22,7 +22,7 @@ from nnlo.loop.roles.step_rendezvous import Call
 from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.base import Stepping, Within
 from nnlo.manager.sharing import broadcast_optimizer
-from nnlo.model.global_batch.step_group import stop_nan
+from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.observer import Observer
 from nnlo.tensors.sharded import is_sharded
 
@@ -150,14 +150,23 @@ class AveragedStepping(Stepping):
         if needs_all:
             if not weight and not loss.isfinite().all():
                 stop_nan(loss)
-            with torch.autograd.set_multithreading_enabled(not self.state.has_gathered):  # MPI stays on this thread
-                self._call(Within.BACKWARD, loss.backward, **keywords)
+            self._differentiate_together(loss, weight, keywords)
         elif weight:
             self._call(Within.BACKWARD, loss.backward, **keywords)
         for parameter in untouched:
             parameter.grad = None
         if self._syncs and mean.parameters:
             ask(mean.finish if overlaps else partial(mean.average, share, weight))
+
+    def _differentiate_together(self, loss: Tensor, weight: float, keywords: dict[str, Any]) -> None:
+        state = self.state
+        state.trains_in_eval_mode = not state.is_in_train_mode
+        state.loss_weight = weight
+        try:
+            with torch.autograd.set_multithreading_enabled(not state.has_gathered):  # MPI stays on this thread
+                self._call(Within.BACKWARD, loss.backward, **keywords)
+        finally:
+            state.loss_weight = None
 
     def _take_step(self, optimizer: Optimizer, step: partial[Any], closure: Any) -> Any:
         if Within.BACKWARD in self._within:  # by a hook of a parameter

@@ -121,6 +121,11 @@ class Stepping(ABC):
         if samples is not None and not samples >= 0:
             raise OptionsError(f"run.backward(): samples must be 0 or more, not {samples}")
         self._check_reduction(reduction)
+        if loss.numel() != 1 and reduction != "sum" and keywords.get("gradient") is None:
+            raise OptionsError(
+                f"run.backward(): the loss has the shape {tuple(loss.shape)}: give a scalar; if the axis comes from "
+                "run.gather() of a scalar, write nnlo.gather(), which leaves scalars as they are"
+            )
         self._collectives.warnings.check_backward()
         batches = self.state.iterators.select(batch, samples)._replace(is_summed=reduction == "sum")
         is_evaluated_again = Within.STEP in self._within and self.state.has_pending_gradients  # by a closure

@@ -18,6 +18,7 @@ from nnlo.loop.stepping.averaged import AveragedStepping
 from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.runtime.accelerator import global_generators
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.training.seeds import SeedPurpose
 
 
 class SplitStepping(AveragedStepping):
@@ -71,7 +72,10 @@ class SplitStepping(AveragedStepping):
 
     def _reseed(self) -> None:
         """Dropout draws as many numbers as a part has, which must not decide the first worker's next batch."""
-        seed = mix_seed(self._progress.seeding.seeds.training, self._driver.stream, self.state.backward_passes)
+        # Without the purpose, as in a run from before version 0.5.0, a seed can be that of some worker's first step.
+        purpose = [SeedPurpose.DRAWN_BATCHES] if self.state.generators.follows_parts else []
+        job_seed = self._progress.seeding.seeds.training
+        seed = mix_seed(job_seed, *purpose, self._driver.stream, self.state.backward_passes)
         with self.state.generators.use_workers():
             for generator in global_generators():
                 generator.manual_seed(seed)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -27,7 +28,8 @@ class SameNumbers:
         self.holds_part = holds_part
         self.open_blocks = 0
         self._step: Hashable = None
-        self._blocks: dict[Hashable, dict[int, int]] = {}  # by the place, the number of each ticket
+        self._counts: Counter[Hashable] = Counter()  # the blocks of this step, by their place
+        self._seeds: dict[int | None, int] = {}  # their seeds, by their tickets
 
     def __enter__(self) -> Self:
         self._token = _OF_STEP.set(self)
@@ -40,7 +42,8 @@ class SameNumbers:
 
     def restart(self) -> None:
         """Forget the blocks of the current step, which is about to be computed again."""
-        self._blocks.clear()
+        self._counts.clear()
+        self._seeds.clear()
 
     def choose_seed(self) -> int:
         """The seed of the block that begins now, from its place and the number of blocks before it.
@@ -48,14 +51,17 @@ class SameNumbers:
         Activation checkpointing repeats a block with torch's generator as it was. So a block is known by a ticket from
         that generator, and gets its first seed again. No ticket is taken from the script's own generator.
         """
+        ticket = int(torch.randint(2**62, (), device="cpu")) if self.holds_part() else None
+        if is_in_backward_pass() and ticket in self._seeds:
+            return self._seeds[ticket]
         step, place = self._locate()
         if step != self._step:
             self._step = step
             self.restart()
-        numbers = self._blocks.setdefault(place, {})
-        ticket = int(torch.randint(2**62, (), device="cpu")) if self.holds_part() else len(numbers)
-        text = repr((step, place, numbers.setdefault(ticket, len(numbers))))
-        return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) >> 1
+        self._counts[place] += 1
+        digest = hashlib.sha256(repr((step, place, self._counts[place])).encode()).digest()
+        seed = self._seeds[ticket] = int.from_bytes(digest[:8]) >> 1
+        return seed
 
 
 #: The numbers of the step of `fit` that runs in this thread.

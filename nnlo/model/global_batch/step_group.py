@@ -4,21 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import Any, Protocol, Self, TypeVar
+from numbers import Number
+from typing import Any, NoReturn, Protocol, Self, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.runtime.accelerator import has_streams
-from nnlo.tensors.named import as_real
 from nnlo.tensors.rows import list_rows, replace_rows
-from nnlo.tensors.structure import list_non_tensors
+from nnlo.tensors.structure import list_non_tensors, map_leaves
 from nnlo.torch_compat import outside_compiler
 
 T = TypeVar("T")
 Gather = Callable[[Any], Any]
-AddUp = Callable[[Tensor], Tensor]
 
 
 class StepGroup(Protocol):
@@ -32,9 +31,8 @@ class StepGroup(Protocol):
     def is_in_step(self) -> bool:
         """Whether the other workers run the current forward pass too, on their parts of its batch."""
 
-    @property
-    def is_counted(self) -> bool:
-        """False if this worker has a padding batch, whose samples must not enter any statistics."""
+    def counts(self, x: Tensor) -> bool:
+        """False if a layer's input comes from a padding batch, whose samples must not enter any statistics."""
 
     @property
     def sums_on_device(self) -> bool:
@@ -84,15 +82,17 @@ class GatherCalls(GatherContext):
 def gather(value: T) -> T:
     """The rows of the global batch, from those of this worker's part. Every worker has to make the same calls.
 
-    Call it in a step, in a model's `forward` or in an own loop, before code that relates the samples of a batch to each
-    other. Gradients flow back to each worker's own rows, from whatever any worker computes with them. In one process,
-    and wherever a rank has the whole batch, as in the validation of `fit`, it returns its argument.
+    Call it in an own loop, in a step or in a model's `forward`, before code that relates the samples of a batch to each
+    other. Gradients flow back to each worker's own rows, from whatever any worker computes with them. It returns its
+    argument wherever a rank has the whole batch: in one process, in the validation of `fit`, and on a loader that is
+    not prepared.
 
-    Take derivatives by the inputs, such as forces, before the call: afterwards, each worker would add its own copy.
+    Take derivatives, such as forces, before the call. `torch.autograd.grad` of gathered rows is refused.
 
     Args:
-        value: A tensor, or tensors in tuples, lists and dicts, with the samples along their first axis. Their other
-            axes must be the same on all workers. Scalars, such as a learnt temperature, and None stay as they are.
+        value: A tensor, or tensors in tuples, lists, dicts and dataclasses, with the samples along their first axis.
+            Their other axes must be the same on all workers. Scalars, such as a learnt temperature, strings and None
+            stay as they are.
 
     Returns:
         The same structure, with the rows of all workers in the order of the batch.
@@ -109,70 +109,28 @@ def gather(value: T) -> T:
 
 
 def list_rows_to_gather(value: Any) -> list[Tensor]:
-    """The tensors that `gather` joins. Raises OptionsError for anything else that may belong to the samples."""
-    for other in list_non_tensors(value)[:1]:
-        raise OptionsError(f"nnlo.gather() takes tensors, not a {type(other).__name__}: give torch.as_tensor() of it")
+    """The tensors that `gather` joins. Raises OptionsError for anything else that may have a row for each sample."""
+
+    def refuse(part: Any) -> NoReturn:
+        raise OptionsError(f"nnlo.gather() takes tensors, not a {type(part).__name__}: give torch.as_tensor() of it")
+
+    map_leaves(value, _is_list_of_numbers, refuse)
+    for other in list_non_tensors(value):
+        if not np.isscalar(other):  # which holds for strings too
+            refuse(other)
     return list_rows(value)
 
 
-def with_summed_gradients(tensors: Sequence[Tensor], add_up: AddUp, add_up_gradients: AddUp) -> list[Tensor]:
-    """Tensors that all workers have alike, whose gradients one call of a `StepGroup` adds up over the workers."""
-    tracked = [tensor for tensor in tensors if tensor.requires_grad]
-    if not (tracked and torch.is_grad_enabled()):
-        return list(tensors)
-    summed = iter(_SummedGradients.apply(add_up, add_up_gradients, *tracked))  # type: ignore[no-untyped-call]
-    return [next(summed) if tensor.requires_grad else tensor for tensor in tensors]
+def _is_list_of_numbers(part: Any) -> bool:
+    return type(part) is list and bool(part) and all(isinstance(item, Number) for item in part)
 
 
-def choose_backward_sum(add_up: T, add_up_gradients: T) -> tuple[T, T]:
-    """The sum for a backward pass, and the sum for the backward pass through that one.
-
-    A derivative with a graph of its own, as for forces or a gradient penalty, is a part of the step's forward pass.
-    """
-    return (add_up, add_up_gradients) if torch.is_grad_enabled() else (add_up_gradients, add_up)
-
-
-class _SummedGradients(torch.autograd.Function):
-    """See `with_summed_gradients`."""
-
-    @staticmethod
-    def forward(context: Any, add_up: AddUp, add_up_gradients: AddUp, *tensors: Tensor) -> tuple[Tensor, ...]:
-        context.sums = (add_up, add_up_gradients)
-        return tuple(tensor.clone() for tensor in tensors)
-
-    @staticmethod
-    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        return None, None, *_Sums.apply(*choose_backward_sum(*context.sums), *gradients)  # type: ignore[no-untyped-call]
-
-
-class _Sums(torch.autograd.Function):
-    """The sums of tensors over the workers by `add_up`. Their gradients are sums by its `adjoint`."""
-
-    @staticmethod
-    def forward(context: Any, add_up: AddUp, adjoint: AddUp, *tensors: Tensor) -> tuple[Tensor, ...]:
-        context.swapped = (adjoint, add_up)
-        hosts = [as_real(tensor.cpu().resolve_conj()) for tensor in tensors]
-        total = add_up(torch.cat([host.flatten().double() for host in hosts]))
-        parts = torch.split(total, [host.numel() for host in hosts])
-        sums = []
-        for part, host, tensor in zip(parts, hosts, tensors, strict=True):
-            values = part.to(host.dtype, copy=True).view(host.shape)
-            values = torch.view_as_complex(values) if tensor.is_complex() else values
-            sums.append(values.to(tensor.device, non_blocking=has_streams(tensor.device)))
-        return tuple(sums)
-
-    @staticmethod
-    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        return None, None, *_Sums.apply(*context.swapped, *gradients)  # type: ignore[no-untyped-call]
-
-
-def stop_nan(loss: Tensor) -> None:
-    """Make zeros of NaN in the backward pass of a mean over nothing, which has to run for the other workers' sake."""
-    waiting: list[Any] = [loss.grad_fn]
-    seen = set()
-    while waiting:
-        node = waiting.pop()
-        if node is not None and node not in seen and not hasattr(node, "variable"):
-            seen.add(node)
-            waiting += [earlier for earlier, _ in node.next_functions]
-            node.register_hook(lambda parts, _: tuple(None if part is None else part.nan_to_num() for part in parts))
+def describe_single_value(tensors: Sequence[Tensor], samples: int) -> str:
+    """A warning if a part of several samples has a single number with an axis, which is joined like a row; or ""."""
+    for tensor in tensors:
+        if samples > 1 and tensor.numel() == 1 and tensor.is_floating_point():
+            return (
+                f"nnlo.gather() takes a tensor of the shape {tuple(tensor.shape)} for a row of each worker: if it is a "
+                "temperature or another number for the whole batch, make it a scalar by .squeeze()"
+            )
+    return ""

@@ -5,8 +5,8 @@ A layer runs its own `forward`, whatever a subclass has made of it. Only its cal
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache, partial
 from typing import Any
 
@@ -35,25 +35,31 @@ class SyncNorms:
 
     def __init__(self, module: nn.Module, group: StepGroup, includes_plain: bool = False) -> None:
         adapter = adapter_of(module)
-        self._methods: list[tuple[dict[str, Any], str, Any]] = []
-        for number, layer in enumerate(list_norms(module, includes_plain), 1):
-            methods = adapter.pool_statistics(layer, group, number) or SyncForward(module, layer, group, number).methods
-            self._methods += [(vars(layer), name, method) for name, method in methods.items()]
+        self._methods = [
+            (layer, adapter.pool_statistics(layer, group, number) or SyncForward(module, layer, group, number).methods)
+            for number, layer in enumerate(list_norms(module, includes_plain), 1)
+        ]
 
-    @contextmanager
-    def synchronize(self) -> Iterator[None]:
+    def synchronize(self) -> AbstractContextManager[None]:
         """A context in which the layers use the samples of all workers."""
-        hidden = [attributes.get(name) for attributes, name, _ in self._methods]
-        for attributes, name, method in self._methods:
-            attributes[name] = method
-        try:
-            yield
-        finally:
-            for (attributes, name, _), method in zip(self._methods, hidden, strict=True):
-                if method is None:
-                    del attributes[name]
-                else:
-                    attributes[name] = method
+        return use_methods(self._methods)
+
+
+@contextmanager
+def use_methods(methods: Iterable[tuple[object, Mapping[str, Any]]]) -> Iterator[None]:
+    """A context in which each of these layers has further attributes."""
+    hidden = []
+    for layer, attributes in methods:
+        hidden += [(vars(layer), name, vars(layer).get(name)) for name in attributes]
+        vars(layer).update(attributes)
+    try:
+        yield
+    finally:
+        for own, name, method in hidden:
+            if method is None:
+                own.pop(name, None)
+            else:
+                own[name] = method
 
 
 class SyncForward:
@@ -97,14 +103,18 @@ class SyncForward:
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         layer = self._layer
         # Without running statistics, a layer in eval mode takes those of the batch too.
-        takes_statistics = layer.training or (self._model.training and layer.running_mean is None)
+        takes_statistics = layer.training or layer.running_mean is None
         if not takes_statistics or is_exporting():
             return self.__wrapped__(*arguments, **keywords)
         return self._run_with_statistics(*arguments, **keywords)
 
+    @property
+    def _is_in_step(self) -> bool:
+        return (self._layer.training or self._model.training) and self._group.is_in_step
+
     @outside_compiler
     def _run_with_statistics(self, *arguments: Any, **keywords: Any) -> Any:
-        if not self._group.is_in_step:
+        if not self._is_in_step:
             return self.__wrapped__(*arguments, **keywords)
         with without_process_group(self._layer), _GlobalStatistics(self._group, self._number) as mode:
             output = self.__wrapped__(*arguments, **keywords)
@@ -158,7 +168,7 @@ class _GlobalStatistics(TorchFunctionMode):
         given = dict(zip(_ARGUMENT_NAMES[function], arguments, strict=False), **keywords)
         if not given["training"]:
             return function(*arguments, **keywords)
-        sums = LayerSums(self._group, self._number, given["eps"])
+        sums = LayerSums(self._group, self._number, given["eps"], given["input"])
         names = ("input", "running_mean", "running_var", "weight", "bias", "momentum")
         return batch_norm(sums, *(given[name] for name in names))
 

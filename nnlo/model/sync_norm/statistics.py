@@ -15,7 +15,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nnlo.model.global_batch.step_group import StepGroup, choose_backward_sum
+from nnlo.model.global_batch.backflow import choose_backward_sum
+from nnlo.model.global_batch.step_group import StepGroup
 from nnlo.runtime.accelerator import has_streams
 
 _Array = NDArray[np.float64]
@@ -31,13 +32,14 @@ class LayerSums:
         group: The workers.
         number: The layer's number in its model, from 1.
         eps: What the layer adds to its variance.
+        x: The layer's input.
     """
 
-    def __init__(self, group: StepGroup, number: int, eps: float) -> None:
+    def __init__(self, group: StepGroup, number: int, eps: float, x: Tensor) -> None:
         self._group = group
         self._number = number
         self.eps = eps
-        self.is_counted = group.is_counted  # by the backward pass, a loop may have fetched another batch
+        self.is_counted = group.counts(x)  # by the backward pass, a loop may have fetched another batch
 
     def add_up(self, values: _Array) -> _Array:
         """The sum of the workers' values."""

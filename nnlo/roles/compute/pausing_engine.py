@@ -14,16 +14,20 @@ from nnlo.adapter import adapter_of
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
+from nnlo.logs import LOG
+from nnlo.model.global_batch.backflow import Backflow, stop_nan, with_summed_gradients
 from nnlo.model.global_batch.gathered_loss import describe_shapes
-from nnlo.model.global_batch.step_group import list_rows_to_gather, stop_nan, with_summed_gradients
+from nnlo.model.global_batch.step_group import describe_single_value, list_rows_to_gather
 from nnlo.model.sync_norm import list_norms
 from nnlo.model.sync_norm.counts import BatchCounts
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_obstacle
-from nnlo.roles.compute.step_calls import COUNTS, GATHER_BACKWARD, WEIGHTS, Obstacle, StepCalls
+from nnlo.roles.compute.step_calls import COUNTS, GATHER_BACKWARD, GATHER_USED, WEIGHTS, Obstacle, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
+from nnlo.runtime.accelerator import has_streams
+from nnlo.tensors.named import as_real
 from nnlo.tensors.placement import read_on_host
 from nnlo.tensors.rows import Parts, replace_rows
 from nnlo.training.job import Job
@@ -59,6 +63,7 @@ class PausingEngine(GradientEngine):
         self._follows_batches = follows and job.splits_batches
         self._follows_rounds = follows and not job.splits_batches
         self._shared_weight = 0.0
+        self._warns = context.local_state.warns
         includes_plain = bool(job.config.ranks.sync_batchnorm)
         self._counts = BatchCounts(list_norms(context.module, includes_plain) if context.plan.syncs_norms else [])
         self._saved_counts = self._counts.read()
@@ -155,8 +160,7 @@ class PausingEngine(GradientEngine):
 
     # What the step calls.
 
-    @property
-    def is_counted(self) -> bool:
+    def counts(self, x: Tensor) -> bool:
         return bool(self.step_samples)
 
     def add_up(self, layer: int, vector: Tensor) -> Tensor:
@@ -176,18 +180,38 @@ class PausingEngine(GradientEngine):
         if self._has_whole_batches:
             return value
         own = list_rows_to_gather(value)
-        if not self.is_counted:
+        if not self.step_samples:
             self._follow_one()
-            return replace_rows(value, with_summed_gradients(own, self._follow_one, self._follow_one))
+            flow = Backflow(self._find_used, self._follow_one, self._follow_one)
+            return replace_rows(value, with_summed_gradients(own, flow))
+        if self._warns and (text := describe_single_value(own, self.step_samples)):
+            LOG.warning("%s", text)
+            self._warns = False
         on_host = [read_on_host(tensor) for tensor in own]
         parts = self.wait_for(partial(self._calls.gather, on_host, self.step_samples, math.inf), is_device_idle=True)
         if isinstance(parts, Obstacle):
             raise TrainingError(f"nnlo.gather(): {describe_obstacle(parts, describe_shapes(own))}")
         assert parts is not None
-        sums = partial(self._call, GATHER_BACKWARD), partial(self._add_up_gradients, GATHER_BACKWARD)
-        return replace_rows(value, with_summed_gradients(parts.join(own), *sums))
+        add_up = partial(_add_on_host, partial(self._call, GATHER_BACKWARD))
+        add_up_gradients = partial(_add_on_host, partial(self._add_up_gradients, GATHER_BACKWARD))
+        flow = Backflow(self._find_used, add_up, add_up_gradients)
+        return replace_rows(value, with_summed_gradients(parts.join(own), flow))
+
+    def _find_used(self, are_used: list[bool]) -> list[bool]:
+        if len(are_used) == 1:
+            return [True]
+        total = self._call(GATHER_USED, torch.tensor(are_used, dtype=torch.float64, device="cpu"))
+        return [count > 0 for count in total.tolist()]
 
     def _follow_one(self, vector: Any = None) -> Any:
         """Take part in a call with a batch that does not count, whose `vector` stays as it is."""
         self.wait_for(self._calls.follow_one, is_device_idle=True)
         return vector
+
+
+def _add_on_host(add_up: Callable[[Tensor], Tensor], vector: Tensor) -> Tensor:
+    """Add a vector of any type and device by a sum that takes float64 on the CPU."""
+    host = vector.cpu()
+    values = as_real(host)
+    values.copy_(add_up(values.flatten().double()).view_as(values))
+    return host.to(vector.device, non_blocking=has_streams(vector.device))

@@ -25,6 +25,7 @@ _MOST_EAGER_BYTES = 2 << 20
 #: The calls besides those of layers: the layer of number i, from 1, makes the call i forwards and -i backwards.
 GATHER = 0.25
 GATHER_BACKWARD = 0.375
+GATHER_USED = 0.625
 COUNTS = 0.5
 WEIGHTS = 0.75
 #: A call begins with five sums: of 1, of its number, of its length, and of their squares.

@@ -423,6 +423,54 @@ def test_a_gradient_penalty_passes_through_gather():
     assert_same_model(*models)
 
 
+def derive_after_gather(model, batch, by):
+    x = batch[0].requires_grad_()
+    loss = mean_loss(*nnlo.gather((model(x), batch[1])))
+    (slopes,) = torch.autograd.grad(loss, x if by == "inputs" else model[0].weight, retain_graph=True)
+    return loss * slopes.norm()
+
+
+@pytest.mark.parametrize("by", ["inputs", "weights"])
+def test_a_derivative_of_gathered_rows_is_refused(by):
+    with pytest.raises(OptionsError, match="derivative would not be that of one process"):
+        fit(3, build(), step=lambda model, batch: derive_after_gather(model, batch, by))
+
+
+def test_the_cure_for_a_derivative_by_weights_is_exact():
+    def step(model, batch):
+        x, labels = batch
+        output = model(x)
+        (derivative,) = torch.autograd.grad(mean_loss(output, labels), model[-1].weight, retain_graph=True)
+        derivative = nnlo.gather(derivative.expand(len(x), *derivative.shape)).mean(0)
+        return dice(*nnlo.gather((output, labels))) / derivative.norm()
+
+    models = [build() for _ in range(2)]
+    for workers, model in zip((1, 3), models, strict=True):
+        fit(workers, model, step=step)
+    assert_same_model(*models)
+
+
+def test_a_gathered_output_that_no_loss_uses_gets_no_gradient():
+    def step(model, batch):
+        output, _, labels = nnlo.gather((model[0](batch[0]), model[1](batch[0]), batch[1]))
+        return dice(output, labels)
+
+    model = nn.ModuleList([build(), build()])
+    fit(3, model, step=step, optimizer=lambda net: torch.optim.AdamW(net.parameters(), 0.1), lr=None)
+    assert_same_model(model[1], build())
+
+
+def test_what_has_no_rows_passes_through_gather(log):
+    def step(model, batch):
+        others = ["name", None, 0.5, torch.tensor(2.0)]
+        output, labels, gathered, _ = nnlo.gather((model(batch[0]), batch[1], others, torch.ones(1)))
+        assert all(one is other for one, other in zip(gathered, others, strict=True))
+        return dice(output, labels)
+
+    fit(3, build(), step=step)
+    assert log.text.count("make it a scalar by .squeeze()") == 1
+
+
 def masked_step(model, batch):
     mask = batch[1] >= 0
     losses = F.cross_entropy(model(batch[0]), batch[1], reduction="none")

@@ -1,0 +1,102 @@
+"""`Run.gather`: the tensors of all workers, whatever they hold, as torch's all-gather gives them.
+
+Programs for version 0.4.0 call it where `nnlo.gather` belongs. Only for these, two rules here go by values.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from itertools import compress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.errors import OptionsError
+from nnlo.loop.collectives import Collectives
+from nnlo.loop.data.iterators import Use
+from nnlo.loop.gather.held_part import HeldPart
+from nnlo.loop.gather.whole_batch import BatchGatherer
+from nnlo.tensors.structure import map_leaves
+
+#: Two workers' losses that are this close come from the same rows.
+_LOSS_TOLERANCE = 1e-5
+
+
+class AllGather:
+    """Joins tensors by the `gatherer`, also outside the batches of prepared loaders."""
+
+    def __init__(self, collectives: Collectives, gatherer: BatchGatherer) -> None:
+        self._collectives = collectives
+        self._gatherer = gatherer
+        self._held = HeldPart(collectives)
+        self._have_losses_differed: bool | None = None  # between the workers; None until a step has shown it
+
+    def __call__(self, value: Any) -> Any:
+        leaves = _list_tensors(value)
+        is_structure = not isinstance(value, Tensor)
+        are_joined = [bool(leaf.dim()) or not (is_structure and leaf.requires_grad) for leaf in leaves]
+        own = [leaf if leaf.dim() else leaf[None] for leaf in compress(leaves, are_joined)]
+        is_padding = self._held.is_padding(own)
+        exchanged = self._gatherer.exchange(own, is_padding)
+        is_in_batch = self._held.evaluation or (torch.is_grad_enabled() and self._held.has_training_batch)
+        if not is_in_batch and exchanged.are_copies:
+            if is_structure and _are_outputs_and_labels(own):
+                return value
+            self._collectives.progress.warnings.warn(
+                "run.gather() has joined tensors that are the same on all workers, so each row counts several times: "
+                "write nnlo.gather(), which leaves whole batches as they are"
+            )
+        joined = iter(self._gatherer.join(exchanged, self._keeps_padding(own) and is_padding))
+        results = (next(joined) if is_joined else leaf for leaf, is_joined in zip(leaves, are_joined, strict=True))
+        return map_leaves(value, _is_leaf, lambda _: next(results))
+
+    def _keeps_padding(self, own: list[Tensor]) -> bool:
+        """Whether a worker with a padding batch needs its own rows in the result, beside those of the global batch.
+
+        A loss of a worker's own rows against all, as in `queries @ gather(keys).T`, looks for them there. The workers'
+        losses then differ, whereas a loss of the gathered rows alone is the same on all. Until a step has shown which
+        it is, outputs that come together with their labels stand for the latter.
+        """
+        iterator = self._collectives.fetcher.find_reading()
+        if iterator is not None and iterator.use is Use.READING:
+            needs_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in own)
+            if iterator.evaluates or iterator.current.index or not needs_gradient:  # so no backward pass will follow
+                return False
+        self._compare_losses()
+        if self._have_losses_differed is None:
+            return len({tensor.requires_grad for tensor in own}) == 1
+        return self._have_losses_differed
+
+    def _compare_losses(self) -> None:
+        worker = self._collectives.driver.allreduce
+        if worker is None or self._have_losses_differed:
+            return
+        losses = [stats.sums[0] / stats.sums[1] for stats in worker.progress.stats if stats.sums[1]]
+        if len(losses) > 1 and all(map(math.isfinite, losses)):
+            self._have_losses_differed = not math.isclose(min(losses), max(losses), rel_tol=_LOSS_TOLERANCE)
+
+
+def _are_outputs_and_labels(tensors: list[Tensor]) -> bool:
+    """Whether tensors that all workers have alike are a whole batch. Whole numbers alone may be equal by chance."""
+    return len(tensors) > 1 and any(tensor.is_floating_point() and bool(tensor.frac().any()) for tensor in tensors)
+
+
+def _is_leaf(part: Any) -> bool:
+    return not (part is None or isinstance(part, tuple | list | Mapping) or dataclasses.is_dataclass(part))
+
+
+def _list_tensors(value: Any) -> list[Tensor]:
+    """The tensors of a structure. Raises OptionsError for other leaves than these and None."""
+    tensors = []
+
+    def collect(leaf: Any) -> Any:
+        if not isinstance(leaf, Tensor):
+            raise OptionsError(f"run.gather() takes tensors, not a {type(leaf).__name__}: give torch.as_tensor() of it")
+        tensors.append(leaf)
+        return leaf
+
+    map_leaves(value, _is_leaf, collect)
+    return tensors

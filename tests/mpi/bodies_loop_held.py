@@ -1,0 +1,291 @@
+"""Bodies for test_loop.py: gathers and BatchNorm go by the batch that a worker holds, on three ranks."""
+
+import copy
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.optim.swa_utils import AveragedModel, update_bn
+from torch.utils.data import DataLoader, TensorDataset
+
+import nnlo
+from nnlo.errors import DataError, OptionsError
+from tests.support import loops
+from tests.support.loops import Alone, running
+
+
+def batches(samples, size=8):
+    """With 27 samples, the last batch of 3 leaves two of the three workers a padding batch."""
+    x, y, _ = loops.dataset(samples).tensors
+    return DataLoader(TensorDataset(x.double(), y), size)
+
+
+def network(*layers):
+    return loops.network(*layers).double()
+
+
+def assert_exact(found, expected):
+    torch.testing.assert_close(found, expected, atol=1e-9, rtol=1e-9)
+
+
+def compare(comm, script, warning=None, sync_batchnorm=True):
+    """Run the script without nnlo and on all ranks, where it must get no other warning than the one given."""
+    expected = script(Alone())
+    with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True, sync_batchnorm=sync_batchnorm) as run:
+        assert_exact(script(run), expected)
+    assert all(warning and warning in text for text in texts), texts
+
+
+def backward(run, loss, batch):
+    loss.backward() if isinstance(run, Alone) else run.backward(loss, batch=batch)
+
+
+def loss_of(output, y):
+    """No tensor that is gathered is one of the batch itself."""
+    return F.cross_entropy(*nnlo.gather((output * 2, y.clone()))).square()
+
+
+# Padding.
+
+
+@pytest.mark.parametrize("way", ["in turn", "backwards", "forward passes first", "one loss"])
+def body_a_group_may_end_with_a_padding_batch(comm, way):
+    def script(run):
+        model = network(nn.BatchNorm1d(8))
+        model, optimizer, loader = run.prepare(model, loops.momentum_sgd(model), batches(27))
+        for _ in run.epochs(2):
+            stream = iter(loader)
+            for _ in range(2):
+                group = [next(stream), next(stream)][:: -1 if way == "backwards" else 1]
+                optimizer.zero_grad()
+                outputs = (model(x / 2) for x, _ in group)
+                outputs = list(outputs) if way == "forward passes first" else outputs
+                losses = (loss_of(output, y) for output, (_, y) in zip(outputs, group, strict=True))
+                for loss, batch in zip([sum(losses)] if way == "one loss" else losses, group, strict=False):
+                    backward(run, loss, batch)
+                optimizer.step()
+        return model.state_dict()
+
+    compare(comm, script)
+
+
+@pytest.mark.parametrize("sizes", [(27, 32), (32, 27)], ids=["first is short", "second is short"])
+def body_one_of_two_loaders_may_have_a_padding_batch(comm, sizes):
+    def script(run):
+        model = network(nn.BatchNorm1d(8))
+        model, optimizer, *loaders = run.prepare(model, loops.momentum_sgd(model), *map(batches, sizes))
+        for _ in run.epochs(2):
+            for pair in zip(*loaders, strict=True):
+                optimizer.zero_grad()
+                outputs = [model(x.flip(1)) for x, _ in pair]
+                run.backward(sum(loss_of(output, y) for output, (_, y) in zip(outputs, pair, strict=True)))
+                optimizer.step()
+        return model.state_dict()
+
+    compare(comm, script, warning="sharded unequally")
+
+
+def body_a_tensor_of_both_kinds_of_batch_is_warned_of(comm):
+    with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+        model = network()
+        model, optimizer, *loaders = run.prepare(model, loops.plain_sgd(model), batches(16), batches(11))
+        for _ in run.epochs(1):
+            for first, second in zip(*loaders, strict=True):
+                run.backward(nnlo.gather(model(torch.cat([first[0], second[0]]))).mean())
+                optimizer.step()
+    assert any("counts some samples twice" in text for text in texts) == (comm.rank > 0)
+
+
+def body_a_drawn_part_lasts_through_the_steps_of_two_optimizers(comm):
+    def script(run):
+        models = run.prepare(network(nn.BatchNorm1d(8)), network(nn.BatchNorm1d(8)))
+        optimizers = run.prepare(*map(loops.momentum_sgd, models))
+        counts = []
+        for _ in run.epochs(2):
+            for batch in batches(11):
+                x, y = batch if isinstance(run, Alone) else run.split(batch)
+                for model, optimizer in zip(models, optimizers, strict=True):
+                    optimizer.zero_grad()
+                    run.backward(loss_of(model(x), y))
+                    optimizer.step()
+                counts.append(len(nnlo.gather(y + 0)))
+        return [model.state_dict() for model in models], counts
+
+    compare(comm, script)
+
+
+# Whole batches.
+
+
+@pytest.mark.parametrize("way", ["no_grad", "eval", "eval in a pass", "eval after split"])
+def body_a_validation_on_whole_batches_is_not_joined(comm, way):
+    def script(run):
+        model = network()
+        model, optimizer = run.prepare(model, loops.momentum_sgd(model))
+        loader = batches(24) if way == "eval after split" else run.prepare(batches(24))
+        counts = []
+
+        def validate():
+            model.train(way == "no_grad")
+            with torch.set_grad_enabled(way in ("eval", "eval after split")):
+                counts.extend(len(nnlo.gather((model(x).argmax(1), y))[1]) for x, y in batches(11))
+            model.train()
+
+        for _ in run.epochs(2):
+            for batch in loader:
+                x, y = run.split(batch) if way == "eval after split" and not isinstance(run, Alone) else batch
+                optimizer.zero_grad()
+                run.backward(loss_of(model(x), y))
+                optimizer.step()
+                if way == "eval in a pass":
+                    validate()
+            validate()
+        return counts
+
+    compare(comm, script, sync_batchnorm=None)
+
+
+@pytest.mark.parametrize("function", ["run.gather", "nnlo.gather"])
+def body_joined_copies_are_warned_of_once(comm, function):
+    with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+        gather = run.gather if function == "run.gather" else nnlo.gather
+
+        def validate(_):
+            with torch.no_grad():
+                assert len(gather((torch.arange(4), torch.arange(4)))[0]) == 12
+
+        loops.train(run, network(), batches(16), each_step=validate)
+    assert [f"{function}() has joined tensors that are the same" in text for text in texts] == [True] * (not comm.rank)
+
+
+# Scalars.
+
+
+class WithScalars(nn.Module):
+    def __init__(self, shape=()):
+        super().__init__()
+        self.layers = network()
+        self.temperature = nn.Parameter(torch.ones(shape, dtype=torch.float64))
+
+    def forward(self, x):
+        output = self.layers(x)
+        return output, self.temperature.exp(), output.square().mean()
+
+
+@pytest.mark.parametrize("function", ["run.gather", "nnlo.gather"])
+def body_scalar_outputs_stay_as_they_are(comm, function):
+    def script(run):
+        def loss(model, batch):
+            gather = run.gather if function == "run.gather" else nnlo.gather
+            (output, scale, term), y = gather((model(batch[0]), batch[1]))
+            return F.cross_entropy(scale * output, y).square() + term
+
+        return loops.train(run, WithScalars(), batches(27), loss=loss)
+
+    compare(comm, script, sync_batchnorm=None)
+
+
+def body_a_temperature_with_an_axis_is_named_and_a_vector_loss_refused(comm):
+    with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+        model, loader = run.prepare(WithScalars((1,)), batches(8))
+        for x, _ in loader:
+            output, scale, _ = nnlo.gather(model(x))
+            with pytest.raises(OptionsError, match=r"the loss has the shape \(3,\)"):
+                run.backward(output.mean() * scale)
+    assert any("make it a scalar by .squeeze()" in text for text in texts) == (not comm.rank)
+
+
+@pytest.mark.parametrize(
+    ("way", "cure"), [("split", "before run.split"), ("loader", "collate_whole=True"), ("whole", "pad in collate_fn")]
+)
+def body_the_cure_for_unequal_shapes_fits_the_way_of_the_batch(comm, way, cure):
+    with running(comm, split_batches=True, collate_whole=way == "whole") as run:
+        source = batches(8) if way == "split" else run.prepare(batches(8))
+        for batch in source:
+            x, _ = run.split(batch) if way == "split" else batch
+            with pytest.raises(DataError, match=cure):
+                nnlo.gather(x[:, : 1 + run.worker])
+
+
+# Derivatives.
+
+
+class Centred(nn.Module):
+    def forward(self, x):
+        return x - nnlo.gather(x).square().mean(0)
+
+
+@pytest.mark.parametrize("epochs", ["run.epochs", "range"])
+def body_a_gradient_penalty_passes_through_a_model_that_gathers(comm, epochs):
+    def script(run):
+        model = network(Centred())
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), batches(27))
+        for _ in run.epochs(2) if epochs == "run.epochs" else range(2):
+            for x, _ in loader:
+                optimizer.zero_grad()
+                (slopes,) = torch.autograd.grad(model(x.requires_grad_()).sum(), x, create_graph=True)
+                run.backward(nnlo.gather(slopes).norm())
+                optimizer.step()
+        return model.state_dict()
+
+    compare(comm, script, sync_batchnorm=None)
+
+
+@pytest.mark.parametrize("way", ["by inputs", "by weights", "by weights within", "backward"])
+def body_other_derivatives_are_refused(comm, way):
+    def loss(model, batch):
+        x = batch[0].requires_grad_()
+        output = model(x)
+        value = output.sum() if way == "by weights within" else loss_of(output, batch[1])
+        with pytest.raises(OptionsError, match="before the gather"):
+            value.backward() if way == "backward" else torch.autograd.grad(value, x if "inputs" in way else weight)
+        return loss_of(model(x), batch[1])
+
+    model = network(Centred())
+    weight = model[0].weight
+    with running(comm, split_batches=True) as run:
+        loops.train(run, model, batches(8), loss=loss, epochs=1)
+
+
+# BatchNorm.
+
+
+def body_update_bn_follows_the_training(comm):
+    def script(run):
+        model = network(nn.BatchNorm1d(8))
+        average, loader = run.prepare(AveragedModel(model), batches(27))
+        loops.train(run, model, loader, loss=lambda model, batch: loss_of(model(batch[0]), batch[1]))
+        average.update_parameters(model)
+        update_bn(loader, average)
+        assert "forward" not in vars(average.module[1])
+        return copy.deepcopy(average.state_dict())
+
+    compare(comm, script, warning="has not combined the results")
+
+
+@pytest.mark.parametrize("way", ["loader", "split"])
+def body_a_layer_without_running_statistics_sees_the_batch_of_an_evaluation(comm, way):
+    def script(run):
+        model = network(nn.BatchNorm1d(8, track_running_stats=False))
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), batches(16))
+        val_loader = run.prepare(batches(11)) if way == "loader" else batches(11)
+        outputs = []
+
+        @torch.no_grad()
+        def evaluate():
+            model.eval()
+            if not run.worker:
+                model(batches(11).dataset.tensors[0])
+            for x, _ in val_loader:
+                outputs.append(nnlo.gather(model(x if way == "loader" or isinstance(run, Alone) else run.split(x))))
+            model.train()
+
+        for _ in run.epochs(2):
+            for batch in loader:
+                loops.take_step(run, model, optimizer, batch)
+            evaluate()
+        evaluate()
+        return outputs
+
+    compare(comm, script)
