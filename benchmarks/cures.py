@@ -141,7 +141,7 @@ def train_by_loop(row: Row, is_cured: bool, model: nn.Module, loader: DataLoader
             for x, y in loader:
                 optimizer.zero_grad()
                 pair = (model(x), y)
-                run.backward(row.loss(*(run.gather(pair) if is_about_loss and is_cured else pair)))
+                run.backward(row.loss(*(nnlo.gather(pair) if is_about_loss and is_cured else pair)))
                 optimizer.step()
 
 

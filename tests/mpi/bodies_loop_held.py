@@ -70,15 +70,18 @@ def body_a_group_may_end_with_a_padding_batch(comm, way):
     compare(comm, script)
 
 
-@pytest.mark.parametrize("sizes", [(27, 32), (32, 27)], ids=["first is short", "second is short"])
-def body_one_of_two_loaders_may_have_a_padding_batch(comm, sizes):
+@pytest.mark.parametrize("way", ["first is short", "second is short", "compiled"])
+def body_one_of_two_loaders_may_have_a_padding_batch(comm, way):
+    sizes = (27, 32) if way == "first is short" else (32, 27)
+
     def script(run):
         model = network(nn.BatchNorm1d(8))
+        forward = torch.compile(model, backend="eager") if way == "compiled" else model
         model, optimizer, *loaders = run.prepare(model, loops.momentum_sgd(model), *map(batches, sizes))
         for _ in run.epochs(2):
             for pair in zip(*loaders, strict=True):
                 optimizer.zero_grad()
-                outputs = [model(x.flip(1)) for x, _ in pair]
+                outputs = [forward(x.flip(1)) for x, _ in pair]
                 run.backward(sum(loss_of(output, y) for output, (_, y) in zip(outputs, pair, strict=True)))
                 optimizer.step()
         return model.state_dict()

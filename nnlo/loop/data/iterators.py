@@ -26,6 +26,7 @@ from nnlo.loop.data.source import LoaderSource, PassSeeds
 from nnlo.observer import Observer
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import list_arrays
+from nnlo.torch_compat import outside_compiler
 
 
 class IteratorState(Enum):
@@ -295,6 +296,7 @@ class Iterators:
             self._batches[array] = entry
         return entry
 
+    @outside_compiler
     def track_padding(self) -> None:
         """Start or stop the `padding_tracker`, by the batches that the script may hold."""
         held = list(self.drawn.waiting)
@@ -304,12 +306,12 @@ class Iterators:
         if len({batch.samples > 0 for batch in held}) < 2:
             self.stop_tracking()
             return
-        self.padding_tracker = self.padding_tracker or PaddingTracker().__enter__()  # type: ignore[no-untyped-call]
+        self.padding_tracker = self.padding_tracker or PaddingTracker()
         self.padding_tracker.add((array, not batch.samples) for array, batch in self._batches.items() if batch in held)
 
     def stop_tracking(self) -> None:
         if self.padding_tracker:
-            self.padding_tracker.__exit__(None, None, None)  # type: ignore[no-untyped-call]
+            self.padding_tracker.running.close()
             self.padding_tracker = None
 
     def end_group(self, iterator: LoaderIterator) -> list[FetchedBatch]:

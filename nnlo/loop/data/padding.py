@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -10,16 +11,23 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
+from nnlo.torch_compat import is_compiler_imported
+
 
 class PaddingTracker(TorchFunctionMode):
     """Passes a mark from each tensor of a batch to all that torch computes from it.
 
-    That slows torch down, so it runs only in the rare steps in which the last fetch does not tell.
+    That slows torch down, so it runs only in the rare steps in which the last fetch does not tell: from its
+    creation until `running` is closed.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._marks: Any = WeakIdKeyDictionary()
+        self.running = ExitStack()
+        self.running.enter_context(self)
+        if is_compiler_imported():  # compiled code would pass on no marks
+            self.running.enter_context(torch.compiler.set_stance("force_eager"))
 
     def add(self, tensors: Iterable[tuple[Any, bool]]) -> None:
         """Mark the tensors of batches, given whether each belongs to a padding batch."""
@@ -39,7 +47,7 @@ class PaddingTracker(TorchFunctionMode):
         self, function: Any, types: Any, arguments: Sequence[Any] = (), keywords: Mapping[str, Any] | None = None
     ) -> Any:
         result = function(*arguments, **keywords or {})
-        if not torch.compiler.is_compiling() and (marks := self.read([arguments, list((keywords or {}).values())])):
+        if marks := self.read([arguments, list((keywords or {}).values())]):
             for tensor in _list_tensors(result):
                 self._marks[tensor] = marks
         return result
