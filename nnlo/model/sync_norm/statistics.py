@@ -107,8 +107,10 @@ def _measure(x: Tensor) -> Tensor:
     zeros = x.new_zeros(2, x.shape[1], dtype=torch.promote_types(x.dtype, torch.float32))
     if not x.numel():
         return zeros
-    # The kernel answers in the type of the running statistics that it is given.
-    return torch.stack(torch.batch_norm_update_stats(x, zeros[0], zeros[1], 0.0))
+    try:  # The kernel answers in the type of the running statistics that it is given.
+        return torch.stack(torch.batch_norm_update_stats(x, zeros[0], zeros[1], 0.0))
+    except NotImplementedError:  # MPS lacks it. On a CPU, var_mean is several times slower.
+        return torch.stack(torch.var_mean(x.to(zeros.dtype), [0, *range(2, x.dim())], correction=0)[::-1])
 
 
 @np.errstate(all="ignore")  # inf and nan are found in the gradient, as in any other layer

@@ -28,6 +28,15 @@ def test_a_layer_sees_the_global_batch(name):
     assert_plain(model)
 
 
+@pytest.mark.parametrize("name", ["twice", "far from 0"])
+def test_a_device_may_lack_the_kernel_for_the_statistics(name, monkeypatch):
+    def lack(*arguments):
+        raise NotImplementedError("not currently implemented for the MPS device")
+
+    monkeypatch.setattr(torch, "batch_norm_update_stats", lack)
+    assert_exact(fit(network(name)).state_dict(), train_plain(network(name), batches(), plain_entropy).state_dict())
+
+
 def test_a_lazy_layer_sees_the_global_batch():
     def make():
         torch.manual_seed(0)
