@@ -97,7 +97,7 @@ class MPIManager:
         batch_shares: With `split_batches`, each worker's share of a batch, such as [3, 3, 2, 2]; or "auto", to follow
             the workers' speeds.
         gather_loss: With `split_batches`, whether the loss gets the outputs and labels of the global batch. By default,
-            it gets them unless it is known to be a mean or the outputs are large.
+            it gets them up to 256 MiB unless it is known to be a mean. Give False for a mean of your own.
         sync_batchnorm: Whether BatchNorm layers normalise over the samples of all workers.
         collate_whole: With `split_batches`, each worker reads and collates the global batch, and then keeps its part.
         num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.

@@ -56,7 +56,6 @@ from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
-from nnlo.training.checkpoint_contents import MAY_GATHER_LOSS
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
 from nnlo.training.replay import flatten_settings
@@ -337,7 +336,8 @@ class Session:
         batch = describe_global_batch(job, context.train_data)
         name = adapter_of(context.module).display_name(job.builder.name)
         summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, batch, job.loss_rule.summary, steps]))
-        announce(summary, job.config.verbose and bool(job.scheduler or job.loop or job.counts_batches or batch))
+        is_notable = job.scheduler or job.loop or job.counts_batches or batch or job.loss_rule.summary
+        announce(summary, job.config.verbose and bool(is_notable))
         LOG.info("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
 
@@ -391,7 +391,9 @@ async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack
     earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
-    job = replace(job, keeps_local_loss=earlier is not None and MAY_GATHER_LOSS not in earlier)
+    if earlier:  # releases before 0.4.0 stored neither key, and gathered no loss
+        decision = earlier.get("loss_gets", "unrecorded") if "may_gather_loss" in earlier else "part"
+        job = replace(job, earlier_loss=decision)
     job = await align_generators(transport, job, earlier, cleanup)
     return await run_on_all(transport, partial(job.scaled, earlier))
 

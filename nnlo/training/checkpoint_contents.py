@@ -26,8 +26,6 @@ MASTER_FILE = "master.safetensors"
 RECORD_FILE = "record.safetensors"
 #: In the fingerprint of a job, a part that fits that of any checkpoint.
 ANY = "any"
-#: A key of the fingerprint that releases before 0.4.0 lack. Their runs go on with the loss of each part or piece.
-MAY_GATHER_LOSS = "may_gather_loss"
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
 _FINGERPRINT_LABELS = {
@@ -94,7 +92,7 @@ def fingerprint(
         "digest": layout.digest,
         **({"sharded": True} if layout.sharded else {}),
         **({"split_batches": True} if job.config.ranks.split_batches else {}),
-        **({MAY_GATHER_LOSS: True} if may_gather_loss and not job.keeps_local_loss else {}),
+        **({"may_gather_loss": True, "loss_gets": job.loss_rule.decision} if may_gather_loss else {}),
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
         "samples": samples,

@@ -69,7 +69,7 @@ class Job:
         loop: The user's own loop, if that computes the gradients.
         generator_state: The first state of the user's generator that orders split batches, in base64.
         loss_rule: Which samples the loss sees.
-        keeps_local_loss: The job continues a run of a release in which no loss was gathered.
+        earlier_loss: The `LossRule.decision` of the run that the job continues; "unrecorded" for one of version 0.4.0.
         built_modules: What the builder has returned for each rank of this process.
     """
 
@@ -101,7 +101,7 @@ class Job:
     loop: OwnLoop | None = None
     generator_state: str | None = None
     loss_rule: LossRule = field(default_factory=LossRule)
-    keeps_local_loss: bool = False
+    earlier_loss: str = "none"
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)
 
     @classmethod

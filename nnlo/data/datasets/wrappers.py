@@ -38,8 +38,6 @@ from nnlo.torch_compat import set_worker_info
 
 #: The number of samples by which the datasets of two ranks are compared.
 _COMPARED_SAMPLES = 16
-#: The samples of a batch that is collated as a whole and in halves.
-_HALVED_SAMPLES = 4
 _STREAM_KEYS = count()
 
 
@@ -152,12 +150,11 @@ class _MapReader(_Reader):
                 return [fingerprint(self._get_samples(rows)) for rows in batches]
             return [fingerprint([self.subset_rows[rows], self._get_samples(rows)]) for rows in batches]
 
-    def collate_in_halves(self, rows: Any) -> list[Any]:
-        """The batch of these samples, and those of their two halves. The samples are read once."""
+    def collate_parts(self, rows: Any, parts: Sequence[slice]) -> list[Any]:
+        """A batch for each of the `parts` of these samples. The samples are read once."""
         with self._reading(), WorkerContext(WorkerInfo), isolated_rng(0):
             samples = self._get_samples(rows)
-            half = len(rows) // 2
-            return [self.collate_fn(deep_copy(part)) for part in (samples, samples[:half], samples[half:])]
+            return [self.collate_fn(deep_copy(samples[part])) for part in parts]
 
     def _get_samples(self, rows: Any) -> Any:
         keys = rows.tolist() if isinstance(rows, np.ndarray) else rows
@@ -286,18 +283,17 @@ class DatasetData(Data):
             return list(self.processes.submit(0, "take_fingerprints", chosen).result())
         return self._reader.take_fingerprints(chosen)
 
-    def collate_in_halves(self) -> list[Any]:
-        """A batch of a few samples, and the batches of its halves; nothing unless a user's `collate_fn` makes them."""
-        rows = self.sampler.batches(0)[0] if self.sampler else _spread(len(self.dataset))
-        rows = rows[:_HALVED_SAMPLES]
+    def collate_parts(self, most: int, cut: Callable[[int], list[slice]]) -> list[tuple[Any, int]]:
+        """The batch and the size of each part that `cut` makes of up to `most` samples, by a user's `collate_fn`."""
+        rows = self.sampler.batches(0)[0][:most] if self.sampler else _spread(len(self.dataset), most)
         if self.indexes_arrays or is_marking(self.collate_fn) or self._reader.takes_batches or len(rows) < 2:
             return []
+        parts = cut(len(rows))
         if self.processes.count:
-            batches = self.processes.submit(0, "collate_in_halves", rows).result()
+            batches = self.processes.submit(0, "collate_parts", rows, parts).result()
         else:
-            batches = self._reader.collate_in_halves(rows)
-        half = len(rows) // 2
-        return list(map(self.finish_batch, batches, (rows, rows[:half], rows[half:])))
+            batches = self._reader.collate_parts(rows, parts)
+        return [(self.finish_batch(one, rows[part]), len(rows[part])) for one, part in zip(batches, parts, strict=True)]
 
     def close_files(self) -> None:
         self.processes.close()
@@ -307,9 +303,9 @@ class DatasetData(Data):
             self.sampler.reset()
 
 
-def _spread(count: int) -> Rows:
+def _spread(count: int, most: int = _COMPARED_SAMPLES) -> Rows:
     """A few numbers from 0 to `count` - 1, evenly spread."""
-    return np.linspace(0, count - 1, min(count, _COMPARED_SAMPLES)).astype(np.int64)
+    return np.linspace(0, count - 1, min(count, most)).astype(np.int64)
 
 
 def rows_of(spans: Sequence[Span]) -> Rows:

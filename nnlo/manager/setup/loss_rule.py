@@ -19,19 +19,21 @@ from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
-from nnlo.manager.setup.loss_trial import LossFindings, observe_joining, observe_mean
+from nnlo.manager.setup.loss_trial import LossFindings, observe_added_terms, observe_joining, observe_mean
 from nnlo.manager.setup.probe import StepFacts, repeat_samples
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.model.global_batch.gathered_loss import LossRule
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.manual.trial import TrialStep
+from nnlo.roles.compute.loss_joiner import FOR_MEAN
 from nnlo.roles.plan import ExchangePlan
+from nnlo.text.formatting import format_size
 from nnlo.training.job import Job
 
-#: The outputs of a global batch are gathered up to this size, also for a loss that the trial takes for a mean.
-_CHEAP_BYTES = 1 << 20
-#: Above this size, they are gathered only if the user asks for it.
+#: Above this size, a global batch is gathered only if the user asks for it.
 _MOST_BYTES = 256 << 20
+#: Above this size, version 0.4.0 did not gather a loss that its trial took for a mean. Its runs go on so.
+_OLD_BYTES = 1 << 20
 
 _GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, labels))"
 
@@ -71,30 +73,29 @@ def _can_defer(job: Job, facts: StepFacts) -> bool:
     return not facts.gives_loss or job.loss.step.reduction is not None
 
 
-def _may_gather(job: Job, facts: StepFacts) -> bool:
-    """Whether the loss gets a part of a batch whose other rows nnlo could give it, and may need them."""
-    is_split = job.splits_batches and job.batch_parts > 1
-    has_pieces = job.data.is_full_batch and _can_merge_pieces(job)
-    is_cut = has_pieces if job.data.is_full_batch else is_split
+def _may_need_batch(job: Job, facts: StepFacts) -> bool:
+    """Whether nnlo computes a loss that is no known mean, and cuts its batch into parts or pieces."""
+    is_cut = job.data.is_full_batch or (job.splits_batches and job.batch_parts > 1)
     return is_cut and _can_defer(job, facts) and job.loss.reduction is not LossReduction.MEAN
 
 
 def _can_merge_pieces(job: Job) -> bool:
-    """Whether `--batch all` can be read as one batch, of which each worker takes a part."""
+    """Whether the job has no `--batch all`, or that can be read as one batch, of which each worker takes a part."""
     has_own_samples = job.data_split is not None and job.data_split.name != "shared"
-    return not (job.data.makes_batches or has_own_samples or job.topology.processes > 1)
+    return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples or job.topology.processes > 1))
 
 
 def _try_loss(job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
-    if _may_gather(job, facts):
+    findings = LossFindings()
+    is_known_mean = _can_defer(job, facts) and job.loss.reduction is LossReduction.MEAN
+    if _may_need_batch(job, facts) and _can_merge_pieces(job):
         assert data.sample is not None
         whole = repeat_samples(data.sample, module, count_global_batch(job, data)) if facts.failure_on_part else None
-        return observe_joining(job, module, data, facts, whole)
-    is_known_mean = _can_defer(job, facts) and job.loss.reduction is LossReduction.MEAN
+        findings = observe_joining(job, module, data, facts, whole)
     # A model's loss with an unknown weight has its own warning.
-    if is_known_mean or isinstance(job.loss.step.training, TrialStep) or not facts.is_weight_known:
-        return LossFindings()
-    return observe_mean(job, module, data)
+    elif not is_known_mean and not isinstance(job.loss.step.training, TrialStep) and facts.is_weight_known:
+        findings = LossFindings(observe_mean(job, module, data, trains=False))
+    return replace(findings, adds_no_mean=observe_added_terms(job, module, data))
 
 
 def _decide(
@@ -102,19 +103,23 @@ def _decide(
 ) -> LossRule:
     wanted = job.config.ranks.gather_loss
     calls_gather = any(step.calls_gather for step in steps)
-    is_no_mean = any(found.is_mean is False for found in findings)
     rule = LossRule(calls_gather=calls_gather and (job.batch_parts > 1 or job.data.is_full_batch))
     gathers_itself = any(found.gathers_itself for found in findings)
-    if not all(_may_gather(job, step) for step in steps) or gathers_itself:
+    needs_batch = all(_may_need_batch(job, step) for step in steps)
+    samples = count_global_batch(job, data)
+    nbytes = samples * max(found.output_bytes for found in findings)
+    reason = "the pieces of these data cannot be joined"
+    if not (needs_batch and _can_merge_pieces(job)) or gathers_itself:
         if wanted and not calls_gather:
             _check_idle_option(job, steps[0], warns)
-    elif reason := _find_reason_to_stay_local(job, data, steps[0], findings):
-        rule = replace(rule, summary=f"the loss gets each {'piece' if job.data.is_full_batch else 'part'}: {reason}")
+    elif reason := _find_reason_to_stay_local(job, samples, steps[0], findings):
+        summary = f"the loss gets each {'piece' if job.data.is_full_batch else 'part'}: {reason}"
+        rule = replace(rule, summary=summary, decision="part")
     else:
-        most_bytes = math.inf if wanted else 2 * _MOST_BYTES  # with the labels
-        is_mean = all(found.is_mean for found in findings)
-        rule = LossRule(most_bytes, bool(wanted), is_mean, calls_gather, "the loss gets the global batch")
-    if rule.calls_gather and (job.topology.processes > 1 or (job.data.is_full_batch and not _can_merge_pieces(job))):
+        most_bytes = math.inf if wanted or nbytes > _MOST_BYTES else 2 * _MOST_BYTES  # with the labels
+        summary = f"the loss gets the global batch, with {format_size(nbytes)} of outputs: {FOR_MEAN}"
+        rule = LossRule(most_bytes, bool(wanted), calls_gather, summary, "batch")
+    if rule.calls_gather and (job.topology.processes > 1 or not _can_merge_pieces(job)):
         raise OptionsError(
             "nnlo.gather() cannot join the parts of --n-processes, or the pieces of --batch all from a stream or with "
             "--data-split: give --split-batches and a batch size"
@@ -122,37 +127,47 @@ def _decide(
     sees_batch = rule.gathers or (rule.calls_gather and (gathers_itself or not _can_defer(job, steps[0])))
     if not sees_batch and (failure := next((step.failure_on_part for step in steps if step.failure_on_part), "")):
         raise OptionsError(failure)
-    if job.step_batches > 1 and not job.data.is_full_batch:
-        sees_batch = False
+    lacks_batch = needs_batch and not sees_batch
+    sees_batch &= job.step_batches == 1 or job.data.is_full_batch
     if not sees_batch:
-        check_facts(job, {SUMMED_LOSS: _is_refused_sum(job), AVERAGING: _averages(job), "loss": job.loss.name})
-    if warns and is_no_mean and not sees_batch:
-        LOG.warning(
-            "the loss is not a mean over samples, so nnlo trains the mean of the batches' losses, not the loss of the "
-            "global batch: %s; for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead",
-            _name_cure(job, steps[0], findings),
-        )
+        # Releases have accepted a sum that is given as module:callable.
+        is_sum = job.loss.reduction is LossReduction.SUM and ":" not in job.loss.name
+        check_facts(job, {SUMMED_LOSS: is_sum, AVERAGING: _averages(job), "loss": job.loss.name})
+    fault = "is not a mean over samples, so nnlo trains the mean of the batches' losses, not that of the global batch"
+    cure = _name_cure(job, steps[0], findings, is_optional=rule.decision == "part")
+    if warns and any(found.adds_no_mean for found in findings) and not (sees_batch and job.topology.workers == 1):
+        LOG.warning("a term of add_loss or of an activity regulariser %s: %s", fault, cure)
+    elif warns and lacks_batch and wanted is None:
+        LOG.warning("the loss may need the global batch, and does not get it (%s): %s; %s", reason, cure, FOR_MEAN)
+    elif warns and not (lacks_batch or sees_batch) and any(found.is_mean is False for found in findings):
+        masked = "for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead"
+        LOG.warning("the loss %s: %s; %s", fault, cure, masked)
     return rule
 
 
-def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings]) -> str:
-    """How a loss that gets only a part can get the global batch."""
-    if job.algorithm.sync_every > 1:
-        return "drop --sync-every, and raise the batch size"
-    if job.data.is_full_batch and not _can_merge_pieces(job):
-        return "give --split-batches, and the number of samples as the batch size"
-    if not (job.splits_batches or job.data.is_full_batch):
-        return "give --split-batches" if _can_defer(job, facts) else f"give --split-batches, and {_GATHER_IN_STEP}"
-    if any(found.needs_whole_collation for found in findings):
-        return "give --collate-whole (collate_whole=True)"
-    if _can_defer(job, facts) and not any(found.obstacle for found in findings):
-        return "give --gather-loss (gather_loss=True)"
-    return f"in a step, {_GATHER_IN_STEP}"
+def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:
+    """How a loss that gets only a part can get the global batch; `is_optional` if nnlo has decided not to gather it."""
+    cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
+    if not _can_merge_pieces(job):
+        cures = ["give --split-batches, and the number of samples as the batch size"]
+    elif not (job.splits_batches or job.data.is_full_batch):
+        cures.append("give --split-batches")
+    if any(found.adds_no_mean for found in findings):
+        cures.append("compute the term from nnlo.gather(x)")
+    elif not _can_defer(job, facts):
+        cures.append(f"in a step, {_GATHER_IN_STEP}")
+    elif any(found.needs_whole_collation for found in findings):
+        cures.append("give --collate-whole (collate_whole=True)")
+    elif any(found.obstacle for found in findings) and facts.has_single_value:
+        cures.append("return an output of the shape (1,), such as a temperature, as a scalar, by .squeeze()")
+    elif any(found.obstacle or found.doubt for found in findings):
+        cures.append(f"give the loss only tensors with a row for each sample, or in a step, {_GATHER_IN_STEP}")
+    elif is_optional:
+        cures.append("give --gather-loss (gather_loss=True)")
+    return ", and ".join(cures)
 
 
-def _find_reason_to_stay_local(
-    job: Job, data: TrainingDataPlan, facts: StepFacts, findings: Sequence[LossFindings]
-) -> str:
+def _find_reason_to_stay_local(job: Job, samples: int, facts: StepFacts, findings: Sequence[LossFindings]) -> str:
     """Empty if the loss is to be gathered. Raises OptionsError if the user asks for that, and it cannot be done."""
     wanted = job.config.ranks.gather_loss
     obstacle = next((found.obstacle for found in findings if found.obstacle), "")
@@ -160,32 +175,28 @@ def _find_reason_to_stay_local(
         raise OptionsError(f"--gather-loss: loss '{job.loss.name}': {obstacle}: {_name_cure(job, facts, findings)}")
     if wanted is not None:
         return "" if wanted else "as asked for"
-    if job.keeps_local_loss:
+    outputs = samples * max(found.output_bytes for found in findings)
+    # Pieces bound the activations, which the inputs tell more about. A loss that is evidently no mean goes without.
+    total = outputs + job.data.is_full_batch * samples * max(found.input_bytes for found in findings)
+    was_mean = job.earlier_loss == "unrecorded" and total > _OLD_BYTES and all(found.is_mean for found in findings)
+    if was_mean or job.earlier_loss == "part":
         return "as in the run that this one continues"
-    if reason := obstacle or next((found.doubt for found in findings if found.doubt), ""):
-        return reason
-    samples = count_global_batch(job, data)
-    nbytes = samples * max(found.output_bytes for found in findings)
+    if obstacle or job.earlier_loss == "batch":
+        return obstacle
+    nbytes = outputs if job.earlier_loss == "unrecorded" or any(one.is_mean is False for one in findings) else total
     if nbytes > _MOST_BYTES:
-        return f"the outputs of a batch have {nbytes / 2**20:,.0f} MiB"
-    if job.data.is_full_batch:  # pieces are there to bound the activations, which the inputs tell more about
-        nbytes += samples * max(found.input_bytes for found in findings)
-    return "it is a mean over samples" if nbytes > _CHEAP_BYTES and all(found.is_mean for found in findings) else ""
+        return f"a batch takes {format_size(nbytes)}, which is more than {format_size(_MOST_BYTES)}"
+    return next((found.doubt for found in findings if found.doubt), "")
 
 
 def _check_idle_option(job: Job, facts: StepFacts, warns: bool) -> None:
     """Refuse `--gather-loss` for a loss that nnlo cannot gather, and warn if the loss does not need it."""
     if not _can_defer(job, facts):
         raise OptionsError(f"--gather-loss: the step or the model computes the loss: drop it, and {_GATHER_IN_STEP}")
-    if job.data.is_full_batch and not _can_merge_pieces(job):
+    if not _can_merge_pieces(job):
         raise OptionsError("--gather-loss cannot join the pieces of --batch all for these data: give a batch size")
     if warns and job.loss.reduction is LossReduction.MEAN:
         LOG.warning("--gather-loss has no effect, since loss '%s' is a mean over samples: drop it", job.loss.name)
-
-
-def _is_refused_sum(job: Job) -> bool:
-    """Releases have accepted a sum that is given as module:callable."""
-    return job.loss.reduction is LossReduction.SUM and ":" not in job.loss.name
 
 
 def _averages(job: Job) -> bool:

@@ -7,14 +7,16 @@ import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
+from nnlo.adapter import adapter_of
 from nnlo.data.base import split_batch
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.loader import Batch, take_samples
+from nnlo.data.loader import Batch, make_batch, take_samples
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.errors import describe_error
 from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
@@ -22,20 +24,21 @@ from nnlo.manager.setup.probe import StepFacts, has_sample_rows
 from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable, preserve_members
 from nnlo.model.checks import run_step
 from nnlo.model.global_batch.gathered_loss import describe_shapes, join_result, list_loss_rows
+from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.state import preserve_state
-from nnlo.model.inspect.walker import Member
-from nnlo.model.losses import Loss
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode, training_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import compute_checksum, named_tensors, parameter_dtype
 from nnlo.tensors.rows import Parts, digest_rows, list_rows
-from nnlo.tensors.structure import list_arrays, list_non_tensors
+from nnlo.tensors.structure import is_array, list_arrays, list_non_tensors, map_tensors
 from nnlo.training.job import Job
 
 _MOST_SAMPLES = 32
+_HALVED_SAMPLES = 4
+_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 #: The relative differences that rounding may cause. GPUs compute some float32 products with 10 bits.
 _CPU_TOLERANCE = 1e-4
 _DEVICE_TOLERANCE = 2e-3
@@ -46,16 +49,17 @@ _NOISE_FACTOR = 1000
 
 @dataclass(frozen=True)
 class LossFindings:
-    """What a first batch shows of a loss, as plain values. All but `is_mean` are found only for a loss to be gathered.
+    """What a first batch shows of a loss, as plain values. The sizes and faults are those of gathering it.
 
     Attributes:
         is_mean: Whether the loss of a batch is the weighted mean over its parts; None if that could not be observed.
         obstacle: Why the loss cannot be computed from the joined rows of the parts; empty if it can.
         doubt: Why it may then not be the loss of the whole batch; empty if it is.
-        needs_whole_collation: Whether a part's labels mean something only within that part.
+        needs_whole_collation: Whether a part's labels mean something only within that part, and can be cut off.
         gathers_itself: Whether the loss calls `nnlo.gather`, or the model returns gathered rows.
         input_bytes: The size of a sample.
         output_bytes: The size of the model's output for a sample.
+        adds_no_mean: Whether the terms that a Keras model adds to its loss were observed to be no mean over samples.
     """
 
     is_mean: bool | None = None
@@ -65,6 +69,7 @@ class LossFindings:
     gathers_itself: bool = False
     input_bytes: float = 0
     output_bytes: float = 0
+    adds_no_mean: bool = False
 
 
 class _BatchLoss(NamedTuple):
@@ -93,38 +98,50 @@ class _BatchLoss(NamedTuple):
     gathers_in_loss: bool
 
 
-class _Split(NamedTuple):
-    """The parts of a batch, and the step on each of them."""
-
-    batches: Sequence[Batch]
-    outcomes: Sequence[_BatchLoss]
-
-
-def observe_mean(job: Job, module: nn.Module, data: TrainingDataPlan) -> LossFindings:
-    """Try whether the job's loss is a mean over samples."""
+def observe_mean(job: Job, module: nn.Module, data: TrainingDataPlan, trains: bool, **fixed: Any) -> bool | None:
+    """Try whether the job's loss is a mean over samples; None if that cannot be seen. See `_LossTrial` for the rest."""
     # A step may need whole batches.
     with suppress_unless_io_error("--train-data"), warnings.catch_warnings(action="ignore"):
-        trial = _LossTrial(job, job.loss, module)
-        if trial.can_restore and _can_cut(batch := _read_batch(data, parameter_dtype(module))):
+        if not (trial := _LossTrial(job, module, trains, **fixed)).can_restore:
+            return None
+        batch = _read_batch(data, parameter_dtype(module))
+        is_plain = _can_cut(batch) and all(map(np.isscalar, list_non_tensors([batch.x, batch.y])))
+        if not is_plain and (batches := _collate(job, module, min(job.data.batch_size, _MOST_SAMPLES))):
+            return _is_mean(*trial.run_twice(*batches[:2]), list(map(trial.run, batches[2:])))
+        if _can_cut(batch):
             batch, whole, noise = trial.run_on_few(batch)
-            return LossFindings(_is_mean(whole, trial.run_splits(batch), noise))
-    return LossFindings()
+            return _is_mean(whole, noise, [trial.run(take_samples(batch, rows)) for rows in _cut_rows(batch.samples)])
+    return None
+
+
+def observe_added_terms(job: Job, module: nn.Module, data: TrainingDataPlan) -> bool:
+    """Try the terms of Keras' `add_loss` alone, in both modes; returns True if they are no mean over samples."""
+    step = replace(job.loss.step, reduction=LossReduction.UNKNOWN)  # which keeps the terms apart from any loss
+    job = replace(job, loss=job.loss.with_step(step))
+    modes = (False, True) if adapter_of(module).is_keras and not step.training else ()
+    return any(observe_mean(job, module, data, trains, loss=torch.zeros((), device="cpu")) is False for trains in modes)
 
 
 def observe_joining(
     job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts, sample: ProbeBatch | None
 ) -> LossFindings:
     """Try the job's loss on the joined rows of parts. `sample` is a whole batch, for a loss that fails on less."""
-    trial = _LossTrial(job, job.loss.with_step(replace(job.loss.step, defers_loss=True)), module)
+    # Keras' added terms stay with each part, and have their own trial; version 0.4.0 counted them in this one.
+    trial = _LossTrial(job, module, False, **({} if job.earlier_loss == "unrecorded" else {"penalty": None}))
+    obstacle = "the outputs or labels are not tensors with a row for each sample" if facts.output_bytes is None else ""
+    by_probe = LossFindings(None, obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0)
     with warnings.catch_warnings(action="ignore"):
         try:
-            findings = _try_joining(trial, module, data, sample) if trial.can_restore else _judge_by_probe(facts)
+            findings = _try_joining(trial, module, data, sample) if trial.can_restore else by_probe
         except Exception as error:
             raise_if_io_error("--train-data", error)
             return LossFindings(obstacle=f"its trial fails ({describe_error(error)})")
-        if findings.obstacle or not _collates_labels_by_part(job, module):
-            return findings
-    return replace(findings, obstacle="collate_fn makes labels that depend on the batch", needs_whole_collation=True)
+        with suppress_unless_io_error("--train-data"):  # collate_fn may need a full batch, or samples without copies
+            batches = [] if findings.obstacle or job.topology.workers == 1 else _collate(job, module, _HALVED_SAMPLES)
+            if batches and _have_labels_by_part(job, module, batches[1:]):
+                obstacle = "collate_fn makes labels that depend on the batch"
+                return replace(findings, obstacle=obstacle, needs_whole_collation=_can_cut(batches[0]))
+    return findings
 
 
 def _try_joining(
@@ -143,59 +160,63 @@ def _try_joining(
     )
 
 
-def _judge_by_probe(facts: StepFacts) -> LossFindings:
-    """For a step that must not be run again."""
-    obstacle = "the outputs or labels are not tensors with a row for each sample" if facts.output_bytes is None else ""
-    return LossFindings(None, obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0)
+def _collate(job: Job, module: nn.Module, most: int) -> list[Batch]:
+    """A batch of up to `most` samples twice, and then its parts; nothing unless a user's `collate_fn` makes parts."""
+    if job.config.ranks.collate_whole or not isinstance(job.data, DatasetData):
+        return []
+    collated = job.data.collate_parts(most, lambda size: [slice(size), slice(size), *_cut_rows(size)])
+    return [make_batch(job.data, *split_batch(batch), parameter_dtype(module), size) for batch, size in collated]
 
 
-def _collates_labels_by_part(job: Job, module: nn.Module) -> bool:
-    """Whether each worker's `collate_fn` makes labels that cannot be joined, such as positions or a count of tokens."""
-    is_whole = job.config.ranks.collate_whole or job.topology.workers == 1
-    if is_whole or not isinstance(job.data, DatasetData):
-        return False
-    with suppress_unless_io_error("--train-data"):  # it may need a full batch, or samples that cannot be copied
-        pairs = map(split_batch, job.data.collate_in_halves())
-        whole, *halves = (split_labels(module, x)[1] if y is None else y for x, y in pairs)
-        if list_non_tensors(whole) or len(list_rows(whole)) < len(list_arrays(whole)):
+def _have_labels_by_part(job: Job, module: nn.Module, batches: Sequence[Batch]) -> bool:
+    """Whether a batch has other labels than its two halves together, such as positions or a count of tokens."""
+    labels = [split_labels(module, batch.x)[1] if batch.y is None else batch.y for batch in batches]
+    whole, *halves = (list_non_tensors(map_tensors(y, lambda t: None if list_rows(t) else t.item())) for y in labels)
+    numbers = [[value for value in values if not isinstance(value, str)] for values in (whole, *halves)]
+    if (whole and job.earlier_loss == "unrecorded") or any(map(is_array, whole)) or numbers != [numbers[0]] * 3:
+        return True
+    for rows, *parts in zip(*map(list_rows, labels), strict=True):
+        values = torch.cat([part.flatten() for part in parts])
+        is_padded = len(values) != rows.numel()
+        if not (is_padded or torch.allclose(values.sort().values, rows.flatten().sort().values, equal_nan=True)):
             return True
-        for rows, *parts in zip(*map(list_rows, (whole, *halves)), strict=True):
-            values = torch.cat([part.flatten() for part in parts])
-            is_padded = len(values) != rows.numel()
-            if not (is_padded or torch.allclose(values.sort().values, rows.flatten().sort().values, equal_nan=True)):
-                return True
     return False
 
 
 class _LossTrial:
-    """Runs the training step, by default in eval mode, and restores what it changes.
+    """Runs the step, in training mode if `trains`, with `fixed` fields in its result, and restores what it changes.
 
     Attributes:
         can_restore: Whether that can be done; otherwise the step must not be run.
     """
 
-    def __init__(self, job: Job, loss: Loss, module: nn.Module) -> None:
-        self._loss = loss
+    def __init__(self, job: Job, module: nn.Module, trains: bool, **fixed: Any) -> None:
+        self._loss = job.loss.with_step(replace(job.loss.step, defers_loss=True))
         self._module = module
-        self._mode = eval_mode
+        self._mode = training_mode if trains else eval_mode
+        self._fixed = fixed
+        self._resumes_old_run = job.earlier_loss == "unrecorded"
         self._members = list_reachable(job, module)
-        self._relates_samples = any(map(_always_uses_batch_statistics, module.modules()))
-        self.can_restore = _can_restore(self._members, module)
+        self._relates_samples = any(isinstance(m, _NORMS) and not m.track_running_stats for m in module.modules())
+        registered = set(map(id, named_tensors(module).values()))
+        large = [member.value for member in self._members if is_large(member.value)]
+        is_saved = all(id(value) in registered or isinstance(value, nn.Parameter) for value in large)
+        self.can_restore = is_saved and not has_iterator(self._members)
 
     def run_on_few(self, batch: Batch) -> tuple[Batch, _BatchLoss, float]:
-        """The first samples of a batch, or all if the step needs them, with their result of `_run_twice`."""
+        """The first samples of a batch, or all if the step needs them, with their result of `run_twice`."""
         if _can_cut(batch) and batch.samples > _MOST_SAMPLES:
             with suppress(Exception):
                 few = take_samples(batch, slice(_MOST_SAMPLES))
-                whole, noise = self._run_twice(few)
+                whole, noise = self.run_twice(few, few)
                 if not whole.failure:
                     return few, whole, noise
-        return batch, *self._run_twice(batch)
+        return batch, *self.run_twice(batch, batch)
 
-    def _run_twice(self, batch: Batch) -> tuple[_BatchLoss, float]:
+    def run_twice(self, batch: Batch, same: Batch) -> tuple[_BatchLoss, float]:
         """The step on a batch, and the differences that chance may cause; NaN if the loss cannot be compared."""
         with preserve_members(self._members, self._module):  # once, so that the user's own generators advance
-            whole, again = (self._compute(batch, seed) for seed in (0, 1))
+            whole, again = self._compute(batch, 0), self._compute(same, 1)
         is_comparable = whole.is_comparable and not self._relates_samples
         return whole, _NOISE_FACTOR * abs(whole.value - again.value) if is_comparable else math.nan
 
@@ -203,7 +224,7 @@ class _LossTrial:
         """Go on in training mode if the model has other outputs there, such as those of an auxiliary head."""
         self._mode = training_mode
         with suppress(Exception):  # BatchNorm may need more samples
-            if digest_rows(self._run(batch).rows) != digest_rows(whole.rows):
+            if digest_rows(self.run(batch).rows) != digest_rows(whole.rows):
                 return True
         self._mode = eval_mode
         return False
@@ -213,40 +234,34 @@ class _LossTrial:
         with preserve_members(self._members, self._module):
             return self._compute(batch, 0, doubles=True).output_bytes > whole.output_bytes
 
-    def run_splits(self, batch: Batch) -> list[_Split]:
-        """The step on the parts of the batch, for one or two ways to cut it."""
-        size = batch.samples
-        cuts = [size // 3, size // 2] if size >= 6 else [size // 2]  # halves may have equal numbers of masked labels
-        pairs = [(take_samples(batch, slice(cut)), take_samples(batch, slice(cut, size))) for cut in cuts]
-        return [_Split(pair, [self._run(part) for part in pair]) for pair in pairs]
-
     def join(self, batch: Batch, whole: _BatchLoss, noise: float) -> LossFindings:
         """Do what the workers would do with the parts of the batch, and compare with `whole`."""
-        splits = []
-        if _can_cut(batch):
-            with suppress(Exception):  # the model may need more samples
-                splits = self.run_splits(batch)
-        is_mean = _is_mean(whole, splits, noise) if splits else None
-        split = splits[0] if splits else _Split([batch, batch], [whole, whole])
-        if not _can_join(whole, split, batch.samples):
+        outcomes = []
+        with suppress(Exception):  # the model may need more samples
+            parts = [take_samples(batch, rows) for rows in _cut_rows(batch.samples)] if _can_cut(batch) else []
+            outcomes = list(map(self.run, parts))
+        is_mean = _is_mean(whole, noise, outcomes)
+        batches, pair = (parts[:2], outcomes[:2]) if outcomes else ([batch, batch], [whole, whole])
+        rows = [outcome.rows for outcome in pair]
+        if not _can_join(whole, rows[0], rows[1], batch.samples):
             shapes = describe_shapes(whole.rows)
             return LossFindings(is_mean, f"the tensors of {batch.samples} samples cannot be joined by rows: {shapes}")
-        rows = [outcome.rows for outcome in split.outcomes]
-        weights = [outcome.weight for outcome in split.outcomes]
-        joined = [self._run(part, Parts(rows, own, weights)) for own, part in enumerate(split.batches)]
+        weights = [outcome.weight for outcome in pair]
+        joined = [self.run(part, Parts(rows, own, weights)) for own, part in enumerate(batches)]
         if failure := joined[0].failure or joined[1].failure:
             return LossFindings(is_mean, f"it fails on joined rows ({failure})")
-        if not splits:
+        if not outcomes:
             return LossFindings()
         if _differs(whole.value, joined, noise):
             return LossFindings(is_mean, "joined rows do not give the loss of the whole batch")
-        if _differs(joined[0].value, joined[1:]):
-            return LossFindings(is_mean, doubt="" if is_mean is False else "it reads more than the outputs and labels")
+        if _differs(joined[0].value, joined[1:]):  # harmless, unless chance has blurred the comparison above
+            is_sharp = is_mean is False or (noise <= whole.rounding and not self._resumes_old_run)
+            return LossFindings(is_mean, doubt="" if is_sharp else "it reads more than the outputs and labels")
         # No noise of the model enters this comparison. A part whose loss fails, or is NaN, does not pass it.
-        is_same = abs(_average(split.outcomes) - joined[0].value) <= joined[0].rounding
-        return LossFindings(is_same and is_mean is not False)
+        return LossFindings(abs(_average(pair) - joined[0].value) <= joined[0].rounding and is_mean is not False)
 
-    def _run(self, batch: Batch, parts: Parts | None = None) -> _BatchLoss:
+    def run(self, batch: Batch, parts: Parts | None = None) -> _BatchLoss:
+        """The step on a batch; with `parts`, its loss gets the joined rows."""
         with preserve_members(self._members, self._module):
             return self._compute(batch, 0, parts)
 
@@ -255,7 +270,7 @@ class _LossTrial:
         with isolated_rng(seed), preserve_state(module), self._mode(module):
             buffers = _checksum_statistics(module)
             with GatherCalls(doubles) as in_step:
-                result = run_step(module, *batch_on_device(batch, module), self._loss)
+                result = run_step(module, *batch_on_device(batch, module), self._loss)._replace(**self._fixed)
             rows = [] if result.loss is not None else list_loss_rows(result)
             rows = [tensor.detach().to("cpu", copy=True) for tensor in rows]
             failure = ""
@@ -282,9 +297,14 @@ def _can_cut(batch: Batch) -> bool:
     return batch.samples > 1 and has_sample_rows(batch)
 
 
-def _can_join(whole: _BatchLoss, split: _Split, samples: int) -> bool:
+def _cut_rows(size: int) -> list[slice]:
+    """The two parts of a batch, for one or two ways to cut it."""
+    cuts = [size // 3, size // 2] if size >= 6 else [size // 2]  # halves may have equal numbers of masked labels
+    return [rows for cut in cuts for rows in (slice(cut), slice(cut, size))]
+
+
+def _can_join(whole: _BatchLoss, first: list[Tensor], second: list[Tensor], samples: int) -> bool:
     """Whether the rows of the parts make up those of the batch; for an uncut batch, whether they are its samples."""
-    first, second = (outcome.rows for outcome in split.outcomes)
     if not whole.rows or len({digest_rows(rows) for rows in (whole.rows, first, second)}) > 1:
         return False
     if first is second:
@@ -292,10 +312,10 @@ def _can_join(whole: _BatchLoss, split: _Split, samples: int) -> bool:
     return all(len(one) + len(other) == len(both) for one, other, both in zip(first, second, whole.rows, strict=True))
 
 
-def _is_mean(whole: _BatchLoss, splits: Sequence[_Split], noise: float) -> bool | None:
-    if math.isnan(noise) or any(outcome.failure for split in splits for outcome in split.outcomes):
+def _is_mean(whole: _BatchLoss, noise: float, parts: Sequence[_BatchLoss]) -> bool | None:
+    if math.isnan(noise) or not parts or any(part.failure for part in parts):
         return None
-    return not any(_differs(whole.value, split.outcomes, noise) for split in splits)
+    return not any(_differs(whole.value, parts[first : first + 2], noise) for first in range(0, len(parts), 2))
 
 
 def _differs(value: float, parts: Sequence[_BatchLoss], noise: float = 0.0) -> bool:
@@ -305,18 +325,6 @@ def _differs(value: float, parts: Sequence[_BatchLoss], noise: float = 0.0) -> b
 
 def _average(parts: Sequence[_BatchLoss]) -> float:
     return sum(part.value * part.weight for part in parts) / (sum(part.weight for part in parts) or math.nan)
-
-
-def _can_restore(members: Sequence[Member], module: nn.Module) -> bool:
-    registered = set(map(id, named_tensors(module).values()))
-    large = [member.value for member in members if is_large(member.value)]
-    is_saved = all(id(value) in registered or isinstance(value, nn.Parameter) for value in large)
-    return is_saved and not has_iterator(members)
-
-
-def _always_uses_batch_statistics(layer: nn.Module) -> bool:
-    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
-    return isinstance(layer, kinds) and not layer.track_running_stats
 
 
 def _read_batch(data: TrainingDataPlan, dtype: torch.dtype) -> Batch:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sized
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -34,7 +34,7 @@ from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.rows import list_rows
-from nnlo.tensors.structure import list_arrays, list_non_tensors, map_tensors
+from nnlo.tensors.structure import is_array, list_arrays, list_non_tensors, map_leaves, map_tensors
 from nnlo.training.job import Job
 from nnlo.training.recorder import NON_METRIC_KEYS
 
@@ -53,7 +53,8 @@ class StepFacts:
         threshold: In that case, the observed `Metric.threshold`.
         batch_dependent: The functions among the metrics that a batch of validation shows to be no means over samples.
         gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
-        output_bytes: The size of a sample's output; None unless output and labels are tensors with a row for each.
+        output_bytes: The size of a sample's output; None unless the rows of output and labels are the samples.
+        has_single_value: Whether the output for several samples has a tensor of the shape (1,).
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
         failure_on_part: Their error on a part of a batch, if they work only on as many samples as the batch has.
     """
@@ -71,6 +72,7 @@ class StepFacts:
     batch_dependent: Collection[str] = ()
     gives_loss: bool = False
     output_bytes: float | None = None
+    has_single_value: bool = False
     calls_gather: bool = False
     failure_on_part: str = ""
 
@@ -286,11 +288,14 @@ def _read_result(
     step = loss.step.adapted_to(module, result, batch.samples)
     facts = StepFacts(step.input_names, step.label_name, step.weight, step.names, _count_classes(loss, result))
     facts = replace(facts, fits_default_metrics=_fits_default_metrics(job, loss, result))
-    facts = replace(facts, gives_loss=result.loss is not None)
+    outputs = list_rows(result.output)
+    has_single_value = batch.samples > 1 and any(tensor.numel() == 1 for tensor in outputs)
+    facts = replace(facts, gives_loss=result.loss is not None, has_single_value=has_single_value)
     has_rows = all(tensor.size(0) == batch.samples for tensor in list_loss_rows(result))
-    if has_rows and not list_non_tensors([result.output, result.labels]):
-        output_bytes = sum(tensor.numel() * tensor.element_size() for tensor in list_rows(result.output))
-        facts = replace(facts, output_bytes=output_bytes / batch.samples)
+    values = {"output": result.output, "labels": result.labels}
+    was_local = job.earlier_loss == "unrecorded" and list_non_tensors(values)  # version 0.4.0 let none of them pass
+    if has_rows and not (was_local or _has_sample_items(values, batch.samples)):
+        facts = replace(facts, output_bytes=sum(tensor.numel() * tensor.itemsize for tensor in outputs) / batch.samples)
     if result.loss is not None and type(step) is BatchStep and not step.function(validates):
         run_again = partial(run_step, module, *batch_on_device(batch, module), loss, validates)
         weight, is_known = find_loss_weight(result, batch.samples, run_again)
@@ -301,6 +306,13 @@ def _read_result(
         if name in taken or name.startswith(("val_", "weight of ", "loss of ")):
             raise OptionsError(f"the step returns '{name}', which has another meaning in the history: rename it")
     return facts
+
+
+def _has_sample_items(value: object, samples: int) -> bool:
+    """Whether a structure describes single samples outside tensors: in NumPy's arrays, or in a list of other values."""
+    lists: list[Sized] = []
+    map_leaves(value, lambda part: type(part) in (list, tuple) and not list_arrays(part), lists.append)
+    return samples in map(len, filter(list_non_tensors, lists)) or any(map(is_array, list_non_tensors(value)))
 
 
 def list_trial_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:

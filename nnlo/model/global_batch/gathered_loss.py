@@ -27,16 +27,16 @@ class LossRule:
     Attributes:
         most_bytes: The loss gets the rows of the global batch while they are not larger than this.
         is_required: The user has asked for that, so a batch whose rows cannot be joined is an error.
-        is_mean: The loss was observed to be a mean, so such a batch loses nothing.
         calls_gather: The step or the model calls `nnlo.gather`.
         summary: What holds, for the first line of the log.
+        decision: For checkpoints: "batch" or "part", or "none" if there was nothing to decide.
     """
 
     most_bytes: float = 0
     is_required: bool = False
-    is_mean: bool = False
     calls_gather: bool = False
     summary: str = ""
+    decision: str = "none"
 
     @property
     def gathers(self) -> bool:

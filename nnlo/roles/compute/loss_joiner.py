@@ -14,6 +14,7 @@ _CURES = {
     Obstacle.SHAPES: "if a collate_fn pads them, give --collate-whole (collate_whole=True)",
     Obstacle.SIZE: "give --gather-loss (gather_loss=True) to join them all the same",
 }
+FOR_MEAN = "for a mean over samples, give --no-gather-loss (gather_loss=False)"
 
 
 def describe_obstacle(obstacle: Obstacle, own_shapes: str) -> str:
@@ -31,7 +32,7 @@ class LossJoiner:
     def __init__(self, rule: LossRule, loss: Loss, warns: bool) -> None:
         self._rule = rule
         self._loss = loss
-        self._warns = warns and not rule.is_mean
+        self._warns = warns
         self.most_bytes = rule.most_bytes
         self.parts: Parts | Obstacle | None = None
 
@@ -50,7 +51,7 @@ class LossJoiner:
             except Exception as error:
                 if self._rule.is_required:
                     raise
-                self._fall_back(f"it fails on the joined rows ({describe_error(error)}): give --no-gather-loss")
+                self._fall_back(f"it fails on the joined rows ({describe_error(error)})")
         if result.loss is None and result.criterion:
             return result._replace(loss=result.criterion.function(*result.criterion.arguments))
         return result
@@ -59,5 +60,5 @@ class LossJoiner:
         if self._rule.is_required:
             raise TrainingError(f"--gather-loss: {reason}")
         if self._warns:
-            LOG.warning("for some batches, the loss gets only a worker's part, since %s", reason)
+            LOG.warning("for some batches, the loss gets only a worker's part, since %s; %s", reason, FOR_MEAN)
         self._warns = False

@@ -4,10 +4,12 @@ import logging
 
 import numpy as np
 import pytest
+import torch
 from torch.utils.data import DataLoader
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from tests.support.keras_terms import build, check_added_term, list_warnings, sparsity
 
 keras = pytest.importorskip("keras")
 pytestmark = pytest.mark.slow
@@ -64,3 +66,28 @@ def test_means_of_keras_stay_local(loss, caplog):
         nnlo.fit(make_model(loss, outputs), data, epochs=1, split_batches=True, comm=VirtualWorld(3))
     assert "in 2 parts" in caplog.text
     assert "the loss gets" not in caplog.text
+
+
+NO_MEANS = {
+    "sum": {"loss": "mse", "term": torch.sum},
+    "in training": {"loss": "mse", "term": torch.sum, "only_in_training": True},
+    "beside a gathered loss": {"loss": "dice", "term": torch.sum},
+    "as the only loss": {"loss": None, "term": torch.sum},
+    "activity": {"loss": "mse", "activity_regularizer": sparsity},
+}
+MEANS = {
+    "beside a gathered loss": {"loss": "dice", "term": torch.mean},
+    "regularisers": {"loss": "mse", "kernel_regularizer": "l2", "activity_regularizer": "l1"},
+}
+
+
+@pytest.mark.parametrize("name", NO_MEANS)
+def test_an_added_term_that_is_no_mean_gets_a_warning(name):
+    [warning] = list_warnings(build(**NO_MEANS[name]), VirtualWorld(3))
+    assert "add_loss" in warning
+    assert "nnlo.gather" in warning
+
+
+@pytest.mark.parametrize("name", MEANS)
+def test_an_added_mean_gives_the_weights_of_keras(name):
+    check_added_term(VirtualWorld(4), **MEANS[name])

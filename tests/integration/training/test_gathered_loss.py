@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -21,6 +22,7 @@ from tests.support import batch_losses
 from tests.support.batch_losses import LOSSES, SAMPLES, Centred, X, Y, assert_same_model, build, dice, train_plainly
 
 NO_MEAN = "not a mean over samples"
+NOT_GATHERED = "may need the global batch"
 
 
 def fit(workers, model, data=None, **options):
@@ -186,17 +188,19 @@ def test_a_mean_that_joined_rows_would_change_stays_local(name, log):
     assert "the loss gets each part" in log.text
     assert reason in log.text
     assert NO_MEAN not in log.text
+    assert log.text.count(NOT_GATHERED) == 1
+    assert not fit(3, kind(*build()), loss=loss, gather_loss=False).get("warnings")
 
 
 @pytest.mark.parametrize(
     ("loss", "limit", "options", "sizes", "is_warned"),
     [
-        (mean_loss, "_CHEAP_BYTES", {}, {3, 4}, False),
-        (mean_loss, "_CHEAP_BYTES", {"gather_loss": True}, {11}, False),
-        (dice, "_CHEAP_BYTES", {}, {11}, False),
+        (mean_loss, "_OLD_BYTES", {}, {11}, False),
+        (mean_loss, "_MOST_BYTES", {}, {3, 4}, True),
+        (mean_loss, "_MOST_BYTES", {"gather_loss": False}, {3, 4}, False),
         (dice, "_MOST_BYTES", {}, {3, 4}, True),
         (dice, "_MOST_BYTES", {"gather_loss": True}, {11}, False),
-        (dice, None, {"gather_loss": False}, {3, 4}, True),
+        (dice, None, {"gather_loss": False}, {3, 4}, False),
     ],
 )
 def test_sizes_and_the_option_decide(loss, limit, options, sizes, is_warned, monkeypatch, log):
@@ -211,7 +215,97 @@ def test_sizes_and_the_option_decide(loss, limit, options, sizes, is_warned, mon
         monkeypatch.setattr(loss_rule, limit, 11 * 3 * 8 - 1)
     fit(3, build(), DataLoader(SAMPLES, 11), loss=observed, **options)
     assert seen == sizes
-    assert log.text.count(NO_MEAN) == log.text.count("give gather_loss=True") == is_warned
+    assert log.text.count(NOT_GATHERED) == log.text.count("give gather_loss=True") == is_warned
+    assert NO_MEAN not in log.text
+
+
+def test_a_mask_that_the_first_batch_lacks_counts_with_outputs_of_any_size(log):
+    rows = [(x, y if row < 11 or row % 11 < 5 else y * 0 - 100) for row, (x, y) in enumerate(SAMPLES)]
+    loader = DataLoader(rows, 11)
+    model, plain = (nn.Sequential(*build()[:3], nn.Linear(6, 1 << 14).double()) for _ in range(2))
+    fit(3, model, loader, loss=mean_loss)
+    train_plainly(plain, mean_loss, loader)
+    assert_same_model(model, plain)
+    assert "with 1.38 MiB of outputs" in log.text
+    assert "gather_loss=False" in log.text
+
+
+@pytest.mark.parametrize(("loss", "is_gathered"), [(mean_loss, False), (dice, True)])
+def test_large_inputs_keep_the_pieces_of_the_full_batch_unless_the_loss_is_no_mean(loss, is_gathered, monkeypatch, log):
+    monkeypatch.setattr(loss_rule, "_MOST_BYTES", 33 * 3 * 8)
+    fit(2, build(), (X, Y), loss=loss, batch="all", mode="allreduce", split_batches=False)
+    assert ("the loss gets the global batch" in log.text) == is_gathered
+    assert (NOT_GATHERED in log.text) != is_gathered
+
+
+@pytest.mark.parametrize(
+    ("first", "limit", "gets"), [({"gather_loss": False}, 1 << 20, "each part"), ({}, 1, "the global batch")]
+)
+def test_a_resumed_run_keeps_its_rule(first, limit, gets, tmp_path, monkeypatch, log):
+    options = {"loss": dice, "checkpoint": tmp_path, "seed": 0}
+    model, straight = build(), build()
+    fit(3, straight, loss=dice, epochs=3, **first)
+    fit(3, model, epochs=1, **options, **first)
+    monkeypatch.setattr(loss_rule, "_MOST_BYTES", limit)
+    for epochs in (2, 3):
+        log.clear()
+        fit(3, model, epochs=epochs, restore=tmp_path, **options)
+        assert f"the loss gets {gets}" in log.text
+    assert_same_model(model, straight)
+
+
+class WithExtras(WithTemperature):
+    def forward(self, x):
+        return super().forward(x) | {"task": "pairs", "margin": 0.5}
+
+
+def with_extras(samples):
+    x, y = default_collate(samples)
+    return x, {"classes": y, "source": "web", "smoothing": 0.1, "factor": torch.tensor(2.0), "mask": None}
+
+
+@pytest.mark.parametrize("can_be_tried", [True, False])
+def test_scalars_strings_and_none_pass_through(can_be_tried):
+    def loss(output, labels):
+        return dice(output["embedding"] * output["scale"] + output["margin"], labels["classes"]) * labels["factor"]
+
+    loader = DataLoader(SAMPLES, 10, collate_fn=with_extras)
+    model, plain = WithExtras(), WithExtras()
+    model.names = list(range(1 if can_be_tried else 1000))
+    assert not fit(3, model, loader, loss=loss).get("warnings")
+    train_plainly(plain, loss, loader)
+    assert_same_model(model, plain)
+
+
+@pytest.mark.parametrize("can_be_tried", [True, False])
+def test_a_temperature_with_an_axis_gets_its_cure(can_be_tried):
+    def loss(output, labels):
+        return dice(output["embedding"] * output["scale"], labels)
+
+    model = WithTemperature()
+    model.temperature.data = model.temperature.data.reshape(1)
+    model.names = list(range(1 if can_be_tried else 1000))
+    [warning] = fit(3, model, loss=loss)["warnings"]
+    assert "as a scalar, by .squeeze()" in warning
+    with pytest.raises(OptionsError, match=r"as a scalar, by \.squeeze"):
+        fit(3, model, loss=loss, gather_loss=True)
+
+
+class WithActivity(nn.Sequential):
+    def forward(self, x):
+        output = super().forward(x)
+        return output, SimpleNamespace(activity=output.square().mean())  # nnlo does not look into this object
+
+
+def test_a_loss_that_also_reads_a_mean_over_its_part_is_gathered(log):
+    def loss(output, labels):
+        return mean_loss(output[0], labels) + output[1].activity
+
+    model, plain = WithActivity(*build()), WithActivity(*build())
+    fit(3, model, loss=loss)
+    train_plainly(plain, loss)
+    assert_same_model(model, plain)
+    assert "the loss gets the global batch" in log.text
 
 
 class WithAuxiliaryHead(nn.Sequential):
@@ -279,7 +373,8 @@ def test_labels_that_belong_to_their_part_are_not_joined(name, can_be_tried, log
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)
     assert "the loss gets each part" in log.text
-    assert log.text.count(NO_MEAN) == log.text.count("give collate_whole=True") == (can_be_tried and name != "list")
+    assert log.text.count(NOT_GATHERED) == 1
+    assert log.text.count("give collate_whole=True") == (name != "list")
 
 
 def test_positions_as_labels_are_gathered_with_collate_whole():
@@ -343,6 +438,9 @@ def test_parts_that_are_padded_differently_keep_a_mean_right_and_name_the_cure(l
     fit(3, model, loader, loss=sequence_mean)
     train_plainly(plain, sequence_mean, loader)
     assert_same_model(model, plain)
+    assert log.text.count("give collate_whole=True") == 1
+    log.clear()
+    fit(3, build(), loader, loss=sequence_mean, gather_loss=False)
     assert "collate" not in log.text
     fit(3, build(), loader, loss=lambda output, labels: sequence_mean(output, labels).square())
     assert log.text.count("give collate_whole=True") == 1

@@ -7,10 +7,10 @@ import h5py
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.manager.setup.loss_trial import LossFindings
 
 WARNING = "the loss is not a mean over samples"
 GENERATOR = torch.Generator().manual_seed(0)
@@ -93,6 +93,49 @@ def test_the_advice_gives_the_step_of_the_joint_batch(caplog):
     assert WARNING not in caplog.text
 
 
+class Graphs:
+    """As in torch_geometric, the nodes of all graphs lie in one array."""
+
+    def __init__(self, samples, noise=0.0):
+        self.x = torch.cat([x.expand(1 + int(x[0] > 0), 4) for x, _ in samples])
+        self.x = self.x + noise * torch.randn_like(self.x)
+        self.batch = torch.tensor([i for i, (x, _) in enumerate(samples) for _ in range(1 + int(x[0] > 0))])
+        self.y = torch.stack([y for _, y in samples])
+        self.num_graphs = len(samples)
+
+
+class MovableGraphs(Graphs):
+    def to(self, device):
+        return self
+
+
+def pool(model, graphs):
+    return torch.zeros_like(graphs.y).index_add(0, graphs.batch, model(graphs.x)), graphs.y
+
+
+@pytest.mark.parametrize(
+    ("collate", "loss", "is_warned"),
+    [
+        (MovableGraphs, masked, True),
+        (Graphs, masked, True),
+        (MovableGraphs, mse, False),
+        (lambda samples: MovableGraphs(samples, noise=1.0), mse, False),
+        (MovableGraphs, lambda *rows: masked(*nnlo.gather(rows)), False),
+    ],
+    ids=["graphs", "opaque", "mean", "random collation", "cure"],
+)
+def test_the_parts_of_a_graph_batch_are_collated_from_samples(collate, loss, is_warned, caplog):
+    loader = DataLoader(list(zip(X, Y, strict=True)), 32, collate_fn=collate)
+    plain = nn.Linear(4, 4)
+    model = copy.deepcopy(plain)
+    options = {"epochs": 1, "optimizer": "sgd", "lr": 0.1, "split_batches": True, "verbose": False}
+    nnlo.fit(model, loader, step=lambda net, graphs: loss(*pool(net, graphs)), comm=VirtualWorld(4), **options)
+    assert caplog.text.count(WARNING) == caplog.text.count("nnlo.gather") == is_warned
+    if collate is MovableGraphs:
+        loss(*pool(plain, next(iter(loader)))).backward()
+        assert torch.allclose(model.weight, plain.weight - 0.1 * plain.weight.grad, atol=1e-6) != is_warned
+
+
 def make_annealed_loss():
     calls = 0
     generator = torch.Generator().manual_seed(0)
@@ -113,5 +156,5 @@ def make_iterating_loss():
 @pytest.mark.parametrize("make_loss", [make_annealed_loss, make_iterating_loss])
 def test_the_observation_changes_no_result(make_loss, monkeypatch):
     observed = train(loss=make_loss())
-    monkeypatch.setattr("nnlo.manager.setup.loss_rule.observe_mean", lambda *arguments: LossFindings())
+    monkeypatch.setattr("nnlo.manager.setup.loss_rule.observe_mean", lambda *arguments, trains: None)
     torch.testing.assert_close(observed.state_dict(), train(loss=make_loss()).state_dict(), rtol=0, atol=0)
