@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 import nnlo
 from tests.support.keras_models import CASES, callbacks_that_change_things, check_against_keras, two_outputs
 from tests.support.keras_norms import NORM_MODELS, check_batch_normalization
-from tests.support.keras_terms import check_added_term, gathered_sum, sparsity
+from tests.support.keras_terms import check_added_term, gathered_sparsity, gathered_sum, sparsity
 
 
 @pytest.mark.parametrize("make", CASES)
@@ -81,4 +81,8 @@ def body_batch_normalization_sees_the_global_batch(comm: Any, make) -> None:
 
 @pytest.mark.parametrize("loss", ["mse", "dice"])
 def body_added_terms_of_gathered_rows_are_those_of_the_global_batch(comm: Any, loss) -> None:
-    check_added_term(comm, loss=loss, term=gathered_sum, activity_regularizer=lambda x: sparsity(nnlo.gather(x)))
+    check_added_term(comm, loss=loss, term=gathered_sum)
+
+
+def body_a_term_of_gathered_rows_replaces_an_activity_regulariser(comm: Any) -> None:
+    check_added_term(comm, {"loss": "mse", "activity_regularizer": sparsity}, loss="mse", term=gathered_sparsity)

@@ -10,11 +10,16 @@ Y = (X[:, :1] < 0.3).astype("float32")
 
 
 def sparsity(hidden):
-    return hidden.sum(0).square().sum()
+    return 0.01 * hidden.sum(0).square().sum()
 
 
 def gathered_sum(hidden):
-    return nnlo.gather(hidden).sum()
+    return 0.01 * nnlo.gather(hidden).square().sum()
+
+
+def gathered_sparsity(hidden):
+    rows = nnlo.gather(hidden)
+    return sparsity(rows) / len(rows)
 
 
 def build(loss, term=None, only_in_training=False, **regularisers):
@@ -23,7 +28,7 @@ def build(loss, term=None, only_in_training=False, **regularisers):
     class Penalty(keras.layers.Layer):
         def call(self, hidden, training=False):
             if term and (training or not only_in_training):
-                self.add_loss(0.01 * term(hidden * hidden))
+                self.add_loss(term(hidden))
             return hidden
 
         def compute_output_shape(self, shape):
@@ -42,9 +47,9 @@ def list_warnings(model, comm):
     return history.get("warnings", [])
 
 
-def check_added_term(comm, **options):
-    """The model gets the weights of Keras' own fit, and no warning."""
-    plain, model = build(**options), build(**options)
+def check_added_term(comm, original=None, **options):
+    """The model gets the weights of Keras' own fit, and no warning. Keras gets the `original` options, if any."""
+    plain, model = build(**original or options), build(**options)
     plain.fit(X, Y, batch_size=12, shuffle=False, verbose=0)
     assert not list_warnings(model, comm)
     for trained, wanted in zip(model.get_weights(), plain.get_weights(), strict=True):

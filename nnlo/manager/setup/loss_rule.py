@@ -153,7 +153,7 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
     elif not (job.splits_batches or job.data.is_full_batch):
         cures.append("give --split-batches")
     if any(found.adds_no_mean for found in findings):
-        cures.append("compute the term from nnlo.gather(x)")
+        cures.append("in a layer, add the term of rows = nnlo.gather(x), or else regularizer(rows) / len(rows)")
     elif not _can_defer(job, facts):
         cures.append(f"in a step, {_GATHER_IN_STEP}")
     elif any(found.needs_whole_collation for found in findings):
