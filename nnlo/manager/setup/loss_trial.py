@@ -28,6 +28,7 @@ from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.state import preserve_state
+from nnlo.model.inspect.walker import Member
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode, training_mode
 from nnlo.runtime.rng import isolated_rng
@@ -38,7 +39,6 @@ from nnlo.training.job import Job
 
 _MOST_SAMPLES = 32
 _HALVED_SAMPLES = 4
-_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 #: The relative differences that rounding may cause. GPUs compute some float32 products with 10 bits.
 _CPU_TOLERANCE = 1e-4
 _DEVICE_TOLERANCE = 2e-3
@@ -197,11 +197,8 @@ class _LossTrial:
         self._fixed = fixed
         self._resumes_old_run = job.earlier_loss == "unrecorded"
         self._members = list_reachable(job, module)
-        self._relates_samples = any(isinstance(m, _NORMS) and not m.track_running_stats for m in module.modules())
-        registered = set(map(id, named_tensors(module).values()))
-        large = [member.value for member in self._members if is_large(member.value)]
-        is_saved = all(id(value) in registered or isinstance(value, nn.Parameter) for value in large)
-        self.can_restore = is_saved and not has_iterator(self._members)
+        self._relates_samples = any(map(_always_uses_batch_statistics, module.modules()))
+        self.can_restore = _can_restore(self._members, module)
 
     def run_on_few(self, batch: Batch) -> tuple[Batch, _BatchLoss, float]:
         """The first samples of a batch, or all if the step needs them, with their result of `run_twice`."""
@@ -325,6 +322,18 @@ def _differs(value: float, parts: Sequence[_BatchLoss], noise: float = 0.0) -> b
 
 def _average(parts: Sequence[_BatchLoss]) -> float:
     return sum(part.value * part.weight for part in parts) / (sum(part.weight for part in parts) or math.nan)
+
+
+def _can_restore(members: Sequence[Member], module: nn.Module) -> bool:
+    registered = set(map(id, named_tensors(module).values()))
+    large = [member.value for member in members if is_large(member.value)]
+    is_saved = all(id(value) in registered or isinstance(value, nn.Parameter) for value in large)
+    return is_saved and not has_iterator(members)
+
+
+def _always_uses_batch_statistics(layer: nn.Module) -> bool:
+    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+    return isinstance(layer, kinds) and not layer.track_running_stats
 
 
 def _read_batch(data: TrainingDataPlan, dtype: torch.dtype) -> Batch:
