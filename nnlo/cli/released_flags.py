@@ -79,16 +79,20 @@ _FOURTH = {
 _FIFTH_TRAINING = "split-batches no-split-batches batch-shares"
 _FIFTH = dict.fromkeys(("TrainingDriver", "OptimizationDriver", "MPIGDriver"), _FIFTH_TRAINING)
 
+_SIXTH_FLAGS = "no-shuffle gather-loss no-gather-loss sync-batchnorm no-sync-batchnorm collate-whole no-collate-whole"
+_SIXTH = dict.fromkeys(_FIFTH, _SIXTH_FLAGS) | {"nnlo check": "steps timeout", "nnlo landscape": "no-shuffle"}
+_SIXTH["OptimizationDriver"] += " objectives"
+
 
 def _list_releases(command: str) -> list[frozenset[str]]:
     """All flags of a command in each release that has changed them, with their leading dashes."""
     names = _GENERAL.split()
     releases = []
-    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH):
+    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH):
         if command in added:
             names += added[command].split()
             releases.append(frozenset(f"--{name}" for name in names))
     return releases
 
 
-RELEASED_FLAGS = {command: _list_releases(command) for command in _FIRST | _THIRD | _FOURTH}
+RELEASED_FLAGS = {command: _list_releases(command) for command in _FIRST | _THIRD | _FOURTH | _SIXTH}

@@ -19,6 +19,7 @@ COMMANDS = {
     "PlotHistory": "nnlo.drivers.PlotHistory",
     "GetData": "nnlo.drivers.GetData",
     "MPIGDriver": "nnlo.drivers.MPIGDriver",
+    "nnlo check": "nnlo.check.command",
     "nnlo doctor": "nnlo.doctor.command",
     "nnlo landscape": "nnlo.cli.landscape",
     "nnlo supervise": "nnlo.supervisor.command",

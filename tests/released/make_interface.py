@@ -12,7 +12,8 @@ from tests.released import interface
 from tests.released.make_format1 import check_release
 from tests.released.trainings import FORMAT1
 
-COMMANDS = [name for name in interface.COMMANDS if name not in ("MPIGDriver", "nnlo landscape", "nnlo supervise")]
+LATER_COMMANDS = ("MPIGDriver", "nnlo check", "nnlo landscape", "nnlo supervise")
+COMMANDS = [name for name in interface.COMMANDS if name not in LATER_COMMANDS]
 #: Modules whose whole `__all__` is public.
 EXPORTING = """
     nnlo nnlo.callbacks nnlo.algos nnlo.data nnlo.data.prepare nnlo.optimize nnlo.optim nnlo.model nnlo.compress
