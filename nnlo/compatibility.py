@@ -65,6 +65,7 @@ UNSYNCED_NORMS = "--sync-batchnorm outside allreduce, or with --n-processes, --c
 SMALL_BATCH = "more workers than a full batch has samples"
 OWN_SHARDS = "data that shard themselves"
 NO_ROWS = "ready batches whose first axis is not the batch size"
+TWO_READINGS = "a list in a batch that may hold samples, or arrays with a row for each"
 UNKNOWN_SIZE = "ready batches in an own loop, without batch"
 UNSPLIT_LOSS = "run.backward() with neither a prepared loader nor run.split()"
 UNSPLIT_LOADER = "training on a further stream, batch sampler or loader of small batches, without train=True"
@@ -184,9 +185,9 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "--split-batches cuts each batch itself, and {fault}: let every rank yield the same batches, or drop "
              "--split-batches"),
         Rule(NO_ROWS,
-             "--split-batches cuts ready batches along their first axis, and a batch of {samples} has an array of "
-             "shape {shape}: state the true batch size and put the samples first, or give a map-style dataset "
-             "without --collate-whole"),
+             "--split-batches cuts batches along their first axis, and a batch of {samples} has an array of "
+             "shape {shape}, {place}: put the samples first, or {way}"),
+        Rule(TWO_READINGS, "--split-batches: {doubt}: for rows, put the arrays in a dict; for samples, {way}"),
         Rule(UNKNOWN_SIZE,
              "split_batches=True cuts ready batches along their first axis: state their size by nnlo.init(batch=)"),
         Rule(UNSPLIT_LOSS,

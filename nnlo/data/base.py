@@ -92,6 +92,8 @@ class Data:
     keeps_types = False
     #: Whether such batches may hold `NumpyFloats`, which get the model's type all the same.
     marks_numpy_floats = False
+    #: Whether torch's `default_collate` makes the batches, and whether `batch_size` is a guess from the first batch.
+    stacks_samples = guesses_batch_size = False
     #: Whether `y` is a list whose last element holds a weight for each sample: floats of shape (N,).
     has_sample_weights = False
     #: Puts them there, if `load_data` or `generate_data` does not.

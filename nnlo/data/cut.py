@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
-from typing import Any
 
 from nnlo.compatibility import SMALL_BATCH, refuse
-from nnlo.data.datasets.layout import BatchLayout
 from nnlo.observer import Observer
 
 #: BatchNorm refuses a single sample, and `squeeze()` removes its batch axis.
@@ -135,8 +133,3 @@ class ShareSchedule:
     def advance(self) -> None:
         """Go on to the next round."""
         self.change(self.coming, max(0, self.delay - 1))
-
-
-def take_part(batch: Any, rows: slice, samples: int) -> Any:
-    """Some rows of a collated batch that belongs to no loader; see `BatchLayout.take`."""
-    return BatchLayout().take(batch, rows, samples)

@@ -325,9 +325,9 @@ def join_sides(x: Any, y: Any) -> Any:
 
 
 def take_samples(batch: Batch, rows: slice, layout: BatchLayout | None = None) -> Batch:
-    """Some samples of a batch, with the `layout` of its loader. Raises OptionsError if the batch cannot be cut."""
-    part = (layout or BatchLayout()).take(join_sides(batch.x, batch.y), rows, batch.samples)
-    x, y = (part, None) if batch.y is None else part
+    """Some samples of a batch, by its loader's `layout`, or else the rows of every array. Raises OptionsError."""
+    part = (layout or BatchLayout(stacks=True)).take(join_sides(batch.x, batch.y), rows, batch.samples)
+    x, y = part if batch.y is not None and len(part) == 2 else (part, None)  # two samples may look like (x, y)
     return Batch(x, y, len(range(batch.samples)[rows]))
 
 

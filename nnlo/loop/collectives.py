@@ -12,7 +12,7 @@ from torch import Tensor
 
 from nnlo.comm.agreement import try_call
 from nnlo.compatibility import MEETING_IN_STEP, NO_SPLIT, UNEVEN_MEETING, refuse
-from nnlo.data.cut import take_part
+from nnlo.data.datasets.layout import BatchLayout, describe_batch
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.logs import announce
 from nnlo.loop.data.iterators import LoaderIterator
@@ -50,6 +50,7 @@ class Collectives:
         self._handover = self.driver.handover
         self._published: dict[str, float] = {}
         self._has_late_logs = False
+        self._layouts: dict[object, BatchLayout] = {}  # for each kind of batch that `split` gets
         self._split_evaluation: tuple[object, ...] | None = None  # the `_moment` of the last `split` without gradients
 
     @property
@@ -152,21 +153,22 @@ class Collectives:
         if self.driver.worker.world_size > 1:
             batch = self._broadcast_batch(batch)
         worker = self.driver.worker
-        samples = count_rows(batch)
+        layout = self._layouts.setdefault(describe_batch(batch), BatchLayout(warns=not worker.rank))
+        samples = count_rows(batch, layout)
         if torch.is_grad_enabled():
             full = splitter.choose_full_size(samples, iterators.drawn_size, worker.world_size)
             iterators.drawn_size = max(iterators.drawn_size, samples)
             metadata = splitter.describe_part(samples, full, worker)
             assert metadata.rows is not None
             self.progress.warnings.check_part(metadata.share, splitter.schedule.current)
-            part = take_part(batch, metadata.rows, samples)
+            part = layout.take(batch, metadata.rows, samples)
             iterators.drawn.is_advanced = True
             iterators.append(iterators.drawn, part, metadata)
             iterators.track_padding()
             self.progress.warnings.check_drawn_size()
         else:
             full = max(samples, worker.world_size)
-            part = take_part(batch, splitter.cut(samples, full, worker)[worker.rank], samples)
+            part = layout.take(batch, splitter.cut(samples, full, worker)[worker.rank], samples)
             queue = BatchQueue() if iterators.drawn_size else iterators.drawn  # a script may draw all batches this way
             queue.take(iterators.append(queue, part, splitter.describe_part(samples, full, worker)))
             self._split_evaluation = self._moment

@@ -392,7 +392,7 @@ class Run:
                 sent to all workers, so indices are cheaper.
 
         Raises:
-            OptionsError: Without `split_batches`, and if the first axes differ.
+            OptionsError: Without `split_batches`, if the first axes differ, and if a list may hold samples or fields.
 
         Example:
             >>> rows = run.split(torch.randint(len(x), (64,)))

@@ -15,7 +15,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
 from nnlo.data.cut import BatchCut
-from nnlo.data.datasets.layout import BatchLayout
+from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch, make_evaluation_order
 from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
 from nnlo.data.fold import Fold
@@ -134,7 +134,8 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     seed = derive_seed(job.seed, SeedPurpose.LOADERS, 0 if collates_whole else data.worker)
     await run_on_all(transport, partial(data.processes.set_seed, seed))
     shares = job.config.ranks.first_shares(job.batch_parts if job.splits_batches else 1)
-    layout = BatchLayout()
+    way = f"drop --collate-whole if collate_fn neither pads nor mixes samples, or in an own loop {UNPREPARED}"
+    layout = BatchLayout(way, data.stacks_samples, warns=not transport.rank)
     read_sample = partial(read_collated_part, layout=layout) if collates_whole else read_first_rows
     sample = await run_on_all(transport, partial(read_sample, data, index, shares))
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))

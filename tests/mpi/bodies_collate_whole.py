@@ -11,11 +11,24 @@ from torch.utils.data import DataLoader
 import nnlo
 from nnlo.errors import OptionsError
 from tests.support import loops
-from tests.support.collations import BATCH, COLLATIONS, LOADERS, SEQUENCES, build_model, mirror, mix_at_random
+from tests.support.collations import (
+    BATCH,
+    COLLATIONS,
+    IMAGES,
+    LOADERS,
+    SEQUENCES,
+    VIEWS,
+    build_model,
+    list_images,
+    listed_loss,
+    mirror,
+    mix_at_random,
+    views_loss,
+)
 from tests.support.loops import Alone, running, train
 from tests.support.random_shares import shares_at_random
 from tests.support.rank_files import shared_folder
-from tests.support.split_cases import assert_same_weights
+from tests.support.split_cases import Stream, assert_same_weights
 
 WHOLE = {"split_batches": True, "collate_whole": True}
 CASES = [
@@ -127,3 +140,50 @@ def body_a_batch_without_rows_is_refused(comm):
     loader = LOADERS["dataset"](lambda sequences: SimpleNamespace(sequences=sequences))
     with running(comm, **WHOLE) as run, pytest.raises(OptionsError, match=r"^`collate_whole` finds no array or list"):
         train(run, build_model(), loader)
+
+
+def train_unprepared(run, loader, loss, split):
+    """The loop of `train`, in which `split` cuts each batch."""
+    model = build_model()
+    optimizer = loops.momentum_sgd(model)
+    model, optimizer, scheduler = run.prepare(model, optimizer, loops.halving(optimizer))
+    for _ in run.epochs(2):
+        for batch in loader:
+            model.zero_grad()
+            run.backward(loss(model, split(batch)))
+            optimizer.step()
+        scheduler.step()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("form", ["list", "stream"])
+def body_three_images_of_three_channels_are_refused_with_a_way_that_works(comm, form):
+    loader = DataLoader(Stream(IMAGES) if form == "stream" else IMAGES, 3, collate_fn=list_images)
+    text = r"batch\[0\] may hold 3 samples.* \(3, 4\).* leave the loader unprepared, and give run.split"
+    with running(comm, **WHOLE) as run, pytest.raises(OptionsError, match=text):
+        train(run, build_model(), loader, loss=listed_loss)
+
+    def split(batch):
+        rows = run.split(torch.arange(len(batch[0])))
+        return [[items[row] for row in rows] for items in batch]
+
+    with running(comm, **WHOLE) as run:
+        weights = train_unprepared(run, loader, listed_loss, split)
+    assert_same_weights(weights, train(Alone(), build_model(), loader, loss=listed_loss))
+
+
+@pytest.mark.parametrize("form", ["list", "stream"])
+def body_a_list_of_default_collate_holds_fields_at_any_batch_size(comm, form):
+    loader = DataLoader(Stream(VIEWS) if form == "stream" else VIEWS, 3)
+    with running(comm, **WHOLE) as run:
+        weights = train(run, build_model(), loader, loss=views_loss)
+    assert_same_weights(weights, train(Alone(), build_model(), loader, loss=views_loss))
+
+
+@pytest.mark.parametrize("kind", ["views", "images"])
+def body_split_reads_a_short_batch_as_the_batches_before_it(comm, kind):
+    loader = DataLoader(VIEWS, 4) if kind == "views" else DataLoader(IMAGES, 4, collate_fn=list_images)
+    loss = views_loss if kind == "views" else listed_loss
+    with running(comm, split_batches=True) as run:
+        weights = train_unprepared(run, loader, loss, run.split)
+    assert_same_weights(weights, train(Alone(), build_model(), loader, loss=loss))

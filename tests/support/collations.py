@@ -95,3 +95,18 @@ LOADERS = {
     "batch sampler": lambda collate: DataLoader(SEQUENCES, batch_sampler=_KEYS, collate_fn=collate),
     "stream": lambda collate: DataLoader(Stream(SEQUENCES), BATCH, collate_fn=collate),
 }
+
+
+#: Images of three channels with their targets. Batches of 3 have as many samples as an image has channels.
+IMAGES = [(sequence[0].repeat(3, 1).cumsum(0), sequence.cos()[:1]) for sequence in SEQUENCES[:11]]
+#: Samples whose three views torch's own `collate_fn` puts into a list.
+VIEWS = [(list(image), target[0]) for image, target in IMAGES]
+
+
+def list_images(samples):
+    return tuple(map(list, zip(*samples, strict=True)))
+
+
+def views_loss(model, batch):
+    views, target = batch
+    return (model(views[0] * views[1] - views[2]) - target).square().mean()

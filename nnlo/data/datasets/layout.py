@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import chain, count
+from itertools import count
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.compatibility import NO_ROWS, refuse
+from nnlo.compatibility import NO_ROWS, TWO_READINGS, refuse
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from nnlo.tensors.structure import is_array, list_arrays, map_leaves
 
 #: Stands for the length of an array or a list that has had a row or an item for each sample.
@@ -21,38 +22,42 @@ _PER_SAMPLE = -1
 _TOP = ""
 #: A full batch, which shows that the samples lie along the first axis, is expected among so many first batches.
 FIRST_BATCHES = 16
+#: Batches seldom have more like fields, or images more channels. This decides what is said, never how a batch is cut.
+_FEW = 4
+BY_INDICES = "give run.split() the indices of the samples"
+UNPREPARED = "leave the loader unprepared, and give run.split() each array or the indices of the samples"
 
 
 @dataclass
 class BatchLayout:
     """Cuts the batches of one loader: their arrays along the first axis, and their lists with an item for each sample.
 
-    Everything else is the same in all parts, such as a number or an array of one element.
-
-    A single batch may leave open what a list is: two arrays of two rows are an (x, y) of two samples, or each the boxes
-    of one sample. Earlier batches of another size then decide. If there were none, the arrays are cut.
+    Everything else is the same in all parts, such as a number or an array of one element. A list of like items may
+    have two readings: three arrays of three rows are three images, or the fields of a batch of three samples.
 
     Attributes:
+        way: How the user can train on a batch that is refused.
+        stacks: Whether lists of arrays are known to hold fields, as those of torch's `default_collate` do.
+        warns: Whether this worker logs the warnings.
         lengths: By their places, what the arrays and lists of earlier batches have shown. Checkpoints hold this.
     """
 
+    way: str = BY_INDICES
+    stacks: bool = False
+    warns: bool = True
     lengths: dict[str, int] = field(default_factory=dict)
 
     def take(self, batch: Any, rows: slice, samples: int) -> Any:
-        """Some rows of a batch of `samples` samples, as views.
-
-        Raises:
-            OptionsError: If an array has another number of rows, and lies in no list with an item for each sample.
-        """
+        """Some rows of a batch of `samples` samples, as views. Raises OptionsError unless it has one way to be cut."""
         lengths: dict[str, int] = {}
 
         def cut(place: str, part: Any) -> Any:
-            if self._is_per_sample(place, part, samples):
+            if _count_rows(part) == samples and (not _is_list(part) or self._holds_samples(batch, place, part)):
                 lengths[place] = _PER_SAMPLE
                 return _slice(part, rows)
             if is_array(part) and not _is_one_value(part):
-                refuse(NO_ROWS, samples=samples, shape=tuple(part.shape))
-            if _is_list(part) and len(part) != samples:
+                refuse(NO_ROWS, samples=samples, shape=tuple(part.shape), place=_name(batch, place), way=self.way)
+            if _is_list(part):
                 lengths[place] = len(part)
             return _map_children(place, part, cut)
 
@@ -60,10 +65,6 @@ class BatchLayout:
         if samples > 1 and _PER_SAMPLE in lengths.values():
             self.lengths |= lengths
         return part
-
-    def learn(self, batch: Any, samples: int) -> None:
-        """Note where a batch of a known size has its samples. Raises OptionsError as `take` does."""
-        self.take(batch, slice(None), samples)
 
     def require_rows(self, batch: Any, samples: int) -> None:
         """After `take`, raise OptionsError if nothing in the batch could be cut."""
@@ -74,47 +75,89 @@ class BatchLayout:
             )
 
     def count(self, batch: Any, guess: int) -> int:
-        """The samples of a batch whose size is not known: by the places of earlier batches, or else the `guess`."""
+        """The samples of a batch of unknown size: by earlier batches, or else the `guess`. Raises OptionsError."""
         known = (part for place, part in _walk(_TOP, batch) if self.lengths.get(place) == _PER_SAMPLE)
-        lists = (part for _, part in _list_children(_TOP, batch) if _is_list(part))
-        for samples in chain(map(_count_rows, known), [guess], map(len, lists)):
+        for samples in map(_count_rows, known):
             if samples is not None and fits(batch, samples):
                 return samples
+        lists = [(place, part) for place, part in _walk(_TOP, batch) if _is_list(part) and not self.stacks]
+        if not fits(batch, guess):  # a list of two at the top may be an (x, y) with time first
+            sizes = (len(items) for place, items in lists if place != _TOP or (len(items) > 2 and _are_alike(items)))
+            return next((samples for samples in sizes if fits(batch, samples)), guess)
+        for place, items in lists:
+            is_open = len(items) not in (guess, self.lengths.get(place)) and _are_alike(items)
+            if is_open and _has_rows(items, guess) and (place == _TOP or fits(batch, len(items))):
+                self._check_fields(batch, place, items, guess)
         return guess
 
-    def _is_per_sample(self, place: str, part: Any, samples: int) -> bool:
-        if _count_rows(part) != samples:
-            return False
-        if not _is_list(part):
-            return True
+    def _holds_samples(self, batch: Any, place: str, items: Any) -> bool:
+        """Whether a list with as many items as the batch has samples holds these, and not fields such as x and y."""
+        samples = len(items)
         if self.lengths.get(place) in (samples, _PER_SAMPLE):
             return self.lengths[place] == _PER_SAMPLE
-        if place == _TOP and type(part) is tuple:  # a collate_fn gets its samples as a list
-            return not (list_arrays(part) or samples in map(_count_rows, part))
-        return not _has_fields(part, samples)
+        is_tuple = place == _TOP and type(items) is tuple  # a collate_fn gets its samples as a list
+        if not list_arrays(items):
+            return not ((is_tuple or self.stacks) and samples in map(_count_rows, items))
+        if self.stacks or not any(_has_rows(item, samples) for item in items):
+            return not (self.stacks or is_tuple)
+        if not all(fits(item, samples, inner, is_strict=True) for inner, item in _list_children(place, items)):
+            return not is_tuple and (place != _TOP or _are_alike(items))
+        if samples > 1 and _are_alike(items):
+            self._check_fields(batch, place, items, samples)
+        return False
+
+    def _check_fields(self, batch: Any, place: str, items: Any, rows: int) -> None:
+        """A list with two readings is cut as one of fields: refuse that unless fields usually have this form."""
+        are_arrays = all(is_array(item) and _count_rows(item) == rows for item in items)
+        is_usual = place == _TOP and (type(items) is tuple or (are_arrays and len(items) <= 2))
+        has_more_rows = are_arrays and rows > len(items)
+        way = self.way if self.way == BY_INDICES or rows != len(items) else f"choose another batch size, or {self.way}"
+        shape = tuple(list_arrays(items)[0].shape)
+        doubt = f"{_name(batch, place)} may hold {len(items)} samples, or arrays like {shape} whose rows are samples"
+        if len(items) > _FEW or not (is_usual or has_more_rows):
+            refuse(TWO_READINGS, doubt=doubt, way=way)
+        if self.warns and not (is_usual and has_more_rows and rows > _FEW):
+            warn_once(f"--split-batches: {doubt}; nnlo cuts rows: if that is right, put them in a dict; else {way}")
 
 
-def fits(batch: Any, samples: int) -> bool:
-    """Whether a batch can be cut as one of so many samples."""
-    return all(_fits(part, samples) for part in (batch if type(batch) is tuple else [batch]))
+def describe_batch(batch: Any) -> Hashable:
+    """What batches of one kind have in common, whatever their size."""
+    return frozenset(_describe_item(part) for _, part in _walk(_TOP, batch))
 
 
-def _fits(part: Any, samples: int) -> bool:
-    if _count_rows(part) == samples:
-        return True
+def _describe_item(part: Any) -> Hashable:
+    """What all samples in a list have in common: a class, a first key, and the type and axes of a first array."""
+    key = next(iter(part), None) if isinstance(part, Mapping) else None
+    return type(part), key, *((array.dtype, array.ndim) for array in list_arrays(part)[:1])
+
+
+def _are_alike(items: Any) -> bool:
+    return len({_describe_item(item) for item in items if item is not None}) == 1
+
+
+def fits(part: Any, samples: int, place: str = _TOP, is_strict: bool = False) -> bool:
+    """Whether a batch, or its part at `place`, can be cut into so many samples; if `is_strict`, into like ones."""
     if is_array(part):
-        return _is_one_value(part)
-    return all(_fits(child, samples) for _, child in _list_children(_TOP, part))
+        return _count_rows(part) == samples or _is_one_value(part)
+    if _count_rows(part) == samples and (_are_alike(part) if is_strict else place != _TOP or type(part) is not tuple):
+        return True
+    return all(fits(child, samples, inner, is_strict) for inner, child in _list_children(place, part))
 
 
-def _has_fields(items: Any, samples: int) -> bool:
-    """Whether a list that has as many items as the batch has samples looks like an (x, y) instead."""
-    arrays = list_arrays(items)
-    if all(_fits(array, samples) for array in arrays):
-        return samples in map(_count_rows, arrays)
-    # Other arrays have to lie in lists of samples, beside an array of the whole batch.
-    beside = [item for item in items if not (_is_list(item) and len(item) == samples)]
-    return all(_fits(item, samples) for item in beside) and samples in map(_count_rows, list_arrays(beside))
+def _has_rows(part: Any, samples: int) -> bool:
+    """Whether `part` has an array with so many rows, or a list with so many like items that hold arrays."""
+    candidates = (child for _, child in _walk(_TOP, part) if _count_rows(child) == samples)
+    return any(list_arrays(child) and (is_array(child) or _are_alike(child)) for child in candidates)
+
+
+def _name(part: Any, place: str) -> str:
+    """The Python expression for a place in the batch `part`."""
+    name = "batch"
+    for number in map(int, place.split("/")[1:]):
+        keys = list(part if isinstance(part, Mapping) else getattr(part, "__dict__", ()))
+        name += f"[{keys[number] if number < len(keys) else number!r}]"
+        part = _list_children(_TOP, part)[number][1]
+    return name
 
 
 def _is_list(part: Any) -> bool:
@@ -148,14 +191,9 @@ def _map_children(place: str, part: Any, function: Callable[[str, Any], Any]) ->
 
 
 def _list_children(place: str, part: Any) -> list[tuple[str, Any]]:
-    children = []
-
-    def collect(place: str, child: Any) -> Any:
-        children.append((place, child))
-        return child
-
-    _map_children(place, part, collect)
-    return children
+    children: dict[str, Any] = {}
+    _map_children(place, part, children.setdefault)
+    return list(children.items())
 
 
 def _walk(place: str, part: Any) -> Iterator[tuple[str, Any]]:

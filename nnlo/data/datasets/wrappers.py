@@ -202,6 +202,7 @@ class DatasetData(Data):
         if loader is not None:
             self._reader = _MapReader(dataset, loader.collate_fn, takes_batches=loader.batch_sampler is None)
         self.collate_fn = self._reader.collate_fn
+        self.stacks_samples = loader is None or loader.collate_fn is default_collate
         #: Whether batches are cut from arrays, so that no code of the user's runs.
         self.indexes_arrays = self._reader.indexes_arrays
         self.subset_rows = self._reader.subset_rows
@@ -350,6 +351,7 @@ class IterableData(Data):
         size = None if loader.batch_size is None else batch_size
         collate_fn = choose_collate(loader.collate_fn)
         self.collate_fn = collate_fn
+        self.stacks_samples = loader.collate_fn is default_collate
         self.marks_numpy_floats = is_marking(collate_fn)
         self._loader = DataLoader(loader.dataset, size, collate_fn=collate_fn, drop_last=loader.drop_last)
         self._reader = _StreamReader(loader.dataset, self._loader)

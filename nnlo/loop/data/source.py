@@ -10,13 +10,13 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
 
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import OWN_SHARDS, UNKNOWN_SIZE, refuse
 from nnlo.data.cut import LEAST_PART
 from nnlo.data.datasets.generators import GatherStates, GeneratorPass, SharedGenerator, find_generator
-from nnlo.data.datasets.layout import BatchLayout
+from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
 from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards, set_sampler_epoch
 from nnlo.data.datasets.self_sharding import FirstBatches
 from nnlo.data.datasets.wrappers import set_dataset_epoch
@@ -116,7 +116,9 @@ class LoaderSource:
         self.trains = trains
         self.prefetch_depth = prefetch_depth
         self.groups = Groups(has_stated_depth=prefetch_depth is not None)
-        self._layout = BatchLayout()
+        way = f"state the true batch size (--batch), or {UNPREPARED}" if loader.batch_sampler is None else UNPREPARED
+        stacks = is_plain(loader) and loader.collate_fn is default_collate
+        self._layout = BatchLayout(way, stacks, warns=not options.worker.rank)
         self.options = options
         self.passes = 0
         self.is_zipped = False
@@ -325,7 +327,7 @@ class LoaderSource:
             read = partial(self._open_reader, numpy_dtype, isolates, collates_whole)
             if splitter and all(isinstance(keys, list | np.ndarray) for keys in order.batches[:1]):
                 if collates_whole:
-                    return CollatedShard(order, read(alone), worker, splitter, self.batch_size)
+                    return CollatedShard(order, read(alone), worker, splitter, self.batch_size, layout=self._layout)
                 return SplitShard(order, read(info), worker, splitter, self.batch_size)
             open_shard = partial(self._open_map_shard, order, read, seed)
         if splitter is None:

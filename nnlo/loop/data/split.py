@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from nnlo.data.cut import LEAST_PART, Shares, ShareSchedule, choose_least_part, cut_batch
+from nnlo.data.cut import ALL_ROWS, LEAST_PART, Shares, ShareSchedule, choose_least_part, cut_batch
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
 from nnlo.data.loader import mix_seed
@@ -68,10 +68,10 @@ class Splitter:
         return BatchMetadata(0, size, share, rows if size else slice(0, LEAST_PART), global_samples=samples)
 
 
-def count_rows(batch: Any, layout: BatchLayout | None = None) -> int:
+def count_rows(batch: Any, layout: BatchLayout) -> int:
     """The samples of a collated batch, or of a list of indices; `layout` is that of its loader."""
     guess = len(batch) if isinstance(batch, Sequence) and not list_arrays(batch) else count_samples(batch)
-    return (layout or BatchLayout()).count(batch, guess)
+    return layout.count(batch, guess)
 
 
 class SplitShard(MapShard):
@@ -162,11 +162,9 @@ class SplitShard(MapShard):
 class CollatedShard(SplitShard):
     """With `collate_whole`, its reader collates each whole batch, of which the worker keeps its rows."""
 
-    def __init__(
-        self, order: PassOrder, reader: BatchReader, worker: WorkerRank, splitter: Splitter, full: int
-    ) -> None:
-        super().__init__(order, reader, worker, splitter, full)
-        self._layout = BatchLayout()
+    def __init__(self, *arguments: Any, layout: BatchLayout) -> None:
+        super().__init__(*arguments)
+        self._layout = layout
 
     def _read_next(self) -> tuple[Any, BatchMetadata]:
         batch, metadata = super()._read_next()
@@ -258,11 +256,11 @@ class RowsShard(Shard):
         """
         while len(self._ahead) < FIRST_BATCHES and self._read_ahead():
             if fits(self._ahead[-1], self._full):
-                self._layout.learn(self._ahead[-1], self._full)
+                self._layout.take(self._ahead[-1], ALL_ROWS, self._full)
                 return
-        is_short = len(self._ahead) <= 1 and sum(map(count_rows, self._ahead)) < self._full
+        is_short = len(self._ahead) <= 1 and all(count_rows(batch, self._layout) < self._full for batch in self._ahead)
         if self._is_first and not is_short:
-            self._layout.learn(self._ahead[0], self._full)
+            self._layout.take(self._ahead[0], ALL_ROWS, self._full)
 
     def take_padding(self) -> tuple[Any, BatchMetadata]:
         raise DataError("split_batches=True: the stream is longer on another worker: let all yield the same batches")

@@ -19,7 +19,7 @@ from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
+from nnlo.data.datasets.layout import FIRST_BATCHES, UNPREPARED, BatchLayout, fits
 from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
@@ -292,9 +292,13 @@ def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
 
 def _find_full_batch(data: Data, probe: _GeneratorProbe) -> None:
     """Let the probe go by the first full batch, if there is one: a short batch looks like a batch with time first."""
+    way = "" if data.guesses_batch_size else "state the true batch size (--batch), or "
+    probe.layout = BatchLayout(f"{way}in an own loop {UNPREPARED}", data.stacks_samples, warns=not data.worker)
+    if probe.sample and data.guesses_batch_size:
+        probe.layout.count(join_sides(probe.sample.x, probe.sample.y), data.batch_size)
     for sample in chain([probe.sample], islice(read_batches(data), 1, FIRST_BATCHES)):
         if sample and fits(batch := join_sides(sample.x, sample.y), data.batch_size):
-            probe.layout.learn(batch, data.batch_size)
+            probe.layout.take(batch, slice(None), data.batch_size)
             probe.sample = sample
             return
 

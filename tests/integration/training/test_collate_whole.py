@@ -12,9 +12,22 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from tests.support import loops
-from tests.support.collations import BATCH, COLLATIONS, LOADERS, SEQUENCES, build_model, mirror, mixed_loss
+from tests.support.collations import (
+    BATCH,
+    COLLATIONS,
+    IMAGES,
+    LOADERS,
+    SEQUENCES,
+    VIEWS,
+    build_model,
+    list_images,
+    listed_loss,
+    mirror,
+    mixed_loss,
+    views_loss,
+)
 from tests.support.random_shares import shares_at_random
-from tests.support.split_cases import assert_same_training, assert_same_weights
+from tests.support.split_cases import Stream, assert_same_training, assert_same_weights
 
 WHOLE = {"split_batches": True, "collate_whole": True, "epochs": 2, "verbose": False}
 TRAINING = {**WHOLE, "optimizer": loops.momentum_sgd, "scheduler": loops.halving}
@@ -110,3 +123,35 @@ def test_data_without_a_collate_step_are_refused(form, tmp_path):
 def test_batches_that_cannot_be_cut_are_refused(collate, text):
     with pytest.raises(OptionsError, match=text):
         fit(VirtualWorld(3), LOADERS["dataset"](collate), mixed_loss)
+
+
+@pytest.mark.parametrize("form", [list, Stream])
+def test_a_list_of_default_collate_holds_fields_at_any_batch_size(form):
+    loader = DataLoader(form(VIEWS), 3)
+    weights, _ = fit(VirtualWorld(3), loader, views_loss)
+    assert_same_weights(weights, loops.train(loops.Alone(), build_model(), loader, loss=views_loss))
+
+
+@pytest.mark.parametrize(("size", "options"), [(4, {}), (3, {"collate_whole": False})])
+def test_three_images_of_three_channels_are_refused_with_ways_that_work(size, options):
+    text = r"batch\[0\] may hold 3 samples.* \(3, 4\).* another batch size, or drop `collate_whole`"
+    with pytest.raises(OptionsError, match=text):
+        fit(VirtualWorld(3), DataLoader(IMAGES, 3, collate_fn=list_images), listed_loss)
+    loader = DataLoader(IMAGES, size, collate_fn=list_images)
+    weights, _ = fit(VirtualWorld(3), loader, listed_loss, **options)
+    assert_same_weights(weights, loops.train(loops.Alone(), build_model(), loader, loss=listed_loss))
+
+
+def test_a_short_batch_of_two_samples_is_no_pair():
+    def loss(model, images):
+        return model(torch.stack(images)).square().mean()
+
+    loader = DataLoader([image[:2] for image, _ in IMAGES], 3, collate_fn=list)
+    weights, _ = fit(VirtualWorld(4), loader, loss)
+    assert_same_weights(weights, loops.train(loops.Alone(), build_model(), loader, loss=loss))
+
+
+def test_ready_lists_of_samples_are_not_counted_by_their_rows():
+    loader = DataLoader([[{"image": image} for image, _ in IMAGES[:4]]] * 2, batch_size=None)
+    with pytest.raises(OptionsError, match=r"batch may hold 4 samples.* for samples, in an own loop"):
+        fit(VirtualWorld(3), loader, lambda model, batch: model(batch[0]["image"]).mean(), collate_whole=False)

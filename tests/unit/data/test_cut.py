@@ -3,9 +3,8 @@
 import random
 
 import pytest
-import torch
 
-from nnlo.data.cut import choose_least_part, cut_batch, take_part
+from nnlo.data.cut import choose_least_part, cut_batch
 from nnlo.errors import OptionsError
 
 
@@ -49,13 +48,3 @@ def test_the_least_part_is_one_only_if_full_batches_need_it():
     assert [choose_least_part(size, 3) for size in (3, 5, 6, 100)] == [1, 1, 2, 2]
     with pytest.raises(OptionsError, match="a batch of 2 is too small for 3 workers"):
         choose_least_part(2, 3)
-
-
-def test_a_part_has_the_structure_of_its_batch():
-    batch = {"x": [torch.arange(3)], "names": ("a", "b", "c"), "scale": torch.tensor(7), "task": "abc"}
-    assert take_part(batch, slice(1, 2), 3) == {"x": [torch.tensor([1])], "names": ("b",), "scale": 7, "task": "abc"}
-
-
-def test_a_batch_with_time_first_is_refused():
-    with pytest.raises(OptionsError, match=r"a batch of 3 has an array of shape \(5, 3\)"):
-        take_part((torch.zeros(5, 3), torch.zeros(3)), slice(0, 2), 3)

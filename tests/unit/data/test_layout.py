@@ -6,10 +6,15 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 import torch
+from torch.utils.data import default_collate
 
+from nnlo.data.cut import ALL_ROWS
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.errors import OptionsError
+from nnlo.logs import WARNED_ONCE, warn_once
+from nnlo.loop.data.split import count_rows
 from tests.support.collations import Padded
+from tests.support.loops import warnings_of_nnlo
 
 
 class Pair(NamedTuple):
@@ -68,7 +73,7 @@ def test_a_part_is_the_batch_of_its_samples(form, last):
     assert describe(layout.take(collate(last), slice(0, 1), len(last))) == describe(collate(last[:1]))
 
 
-@pytest.mark.parametrize("form", ["pair", "two inputs", "arrays of samples", "dicts of samples", "samples", "objects"])
+@pytest.mark.parametrize("form", ["pair", "arrays of samples", "dicts of samples", "samples", "objects"])
 def test_a_first_batch_of_two_samples(form):
     collate = FORMS[form]
     assert describe(BatchLayout().take(collate([2, 3]), slice(1, 2), 2)) == describe(collate([3]))
@@ -84,13 +89,13 @@ def test_a_batch_of_lists_alone_is_counted_by_them():
 
 def test_a_list_may_change_its_role_between_batches():
     layout = BatchLayout()
-    layout.learn({"x": torch.zeros(3), "names": []}, 3)
+    layout.take({"x": torch.zeros(3), "names": []}, ALL_ROWS, 3)
     assert layout.take({"x": torch.zeros(3), "names": ["a", "b", "c"]}, slice(2, 3), 3)["names"] == ["c"]
 
 
 def test_a_short_list_of_indices_is_cut_after_a_check_for_the_full_size():
     layout = BatchLayout()
-    layout.learn([7, 8, 9], 5)
+    layout.take([7, 8, 9], ALL_ROWS, 5)
     assert layout.take([7, 8, 9], slice(1, 3), 3) == [8, 9]
 
 
@@ -103,6 +108,104 @@ def test_nested_tensors_of_torch_are_cut(kind):
 
 
 @pytest.mark.parametrize("samples", [2, 3])
-def test_time_first_is_refused(samples):
+@pytest.mark.parametrize("kind", [list, tuple])
+def test_time_first_is_refused(kind, samples):
     with pytest.raises(OptionsError, match=rf"a batch of {samples} has an array of shape \(5, {samples}\)"):
-        BatchLayout().take((torch.zeros(5, samples), torch.zeros(samples)), slice(0, 1), samples)
+        BatchLayout().take(kind([torch.zeros(5, samples), torch.zeros(samples)]), slice(0, 1), samples)
+
+
+def test_a_part_has_the_structure_of_its_batch():
+    batch = {"x": [torch.arange(3)], "names": ("a", "b", "c"), "scale": torch.tensor(7), "task": "abc"}
+    part = BatchLayout().take(batch, slice(1, 2), 3)
+    assert part == {"x": [torch.tensor([1])], "names": ("b",), "scale": 7, "task": "abc"}
+
+
+def test_a_refusal_names_the_place_of_the_array():
+    batch = torch.zeros(3), {"id": 1, "inputs": Padded(torch.zeros(3), torch.zeros(5, 3))}
+    with pytest.raises(OptionsError, match=r"\(5, 3\), batch\[1\]\['inputs'\]\['mask'\]: .* or try this$"):
+        BatchLayout("try this").take(batch, slice(1), 3)
+
+
+def make_images(count, channels=3):
+    return [torch.rand(channels, 4 + number, 5) for number in range(count)]
+
+
+def make_frames(count, atoms):
+    return [{"positions": torch.rand(atoms, 3), "energy": 0.5} for _ in range(count)]
+
+
+def cut_unknown(batch, layout=None):
+    """The first row or sample of a batch of unknown size, and the warnings."""
+    layout = layout or BatchLayout()
+    warn_once.cache_clear()
+    WARNED_ONCE.clear()
+    with warnings_of_nnlo() as texts:
+        return describe(layout.take(batch, slice(1), count_rows(batch, layout))), texts
+
+
+@pytest.mark.parametrize(
+    "batch",
+    [
+        (make_images(3), torch.arange(3)),
+        (tuple(make_images(2, channels=2)), torch.arange(2)),
+        {"images": make_images(4), "labels": [0, 1, 2, 3]},
+        FORMS["two inputs"]([2, 3]),
+        make_images(3),
+        make_images(8),
+        tuple(make_images(8)),
+        make_images(5, channels=12),
+        make_frames(1, atoms=12),
+        make_frames(2, atoms=12),
+        make_frames(4, atoms=4),
+        (torch.arange(2), [torch.rand(2, 4), None]),
+        (torch.arange(2), [torch.arange(2), torch.arange(1)]),
+    ],
+)
+def test_a_list_with_two_readings_is_refused(batch):
+    with pytest.raises(OptionsError, match=r"may hold \d samples, .* like \(\d+,.*run.split\(\) the indices"):
+        cut_unknown(batch)
+
+
+@pytest.mark.parametrize("kind", [list, tuple])
+@pytest.mark.parametrize(("fields", "rows", "warnings"), [(1, 8, 0), (2, 8, 0), (2, 2, 1), (2, 3, 1), (3, 4, 1)])
+def test_a_few_like_arrays_are_fields_with_a_warning_if_they_could_be_images(kind, fields, rows, warnings):
+    batch = kind(make_images(fields, channels=rows))
+    part, texts = cut_unknown(batch)
+    assert (part, len(texts)) == (describe(kind(array[:1] for array in batch)), warnings)
+
+
+@pytest.mark.parametrize("samples", [2, 3, 4])
+@pytest.mark.parametrize(
+    "collate",
+    [
+        lambda images: [torch.stack([image[0, 0] for image in images]), torch.arange(len(images))],
+        lambda images: [images, [{"size": torch.zeros(len(image[0]), 2)} for image in images]],
+        lambda images: [{"image": image, "lines": image[0].repeat(2, 1)} for image in images],
+        lambda images: [(image, number) for number, image in enumerate(images)],
+    ],
+)
+def test_a_list_with_one_reading_is_cut_in_silence(collate, samples):
+    images = make_images(samples, channels=7)
+    with warnings_of_nnlo() as texts:
+        assert describe(BatchLayout().take(collate(images), slice(1), samples)) == describe(collate(images[:1]))
+    assert not texts
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("make", [make_images, lambda count: list("abc"[:count])])
+def test_the_lists_of_default_collate_hold_fields(make, size):
+    samples = [(make(size), make(size)) for _ in range(size)]
+    part = BatchLayout(stacks=True).take(default_collate(samples), slice(1), size)
+    assert describe(part) == describe(default_collate(samples[:1]))
+
+
+def test_samples_of_several_forms_are_counted_and_cut():
+    batch = make_images(2), [torch.rand(2, 4), torch.tensor([])]
+    assert cut_unknown(batch) == (describe((batch[0][:1], batch[1][:1])), [])
+
+
+def test_earlier_batches_choose_between_two_readings():
+    layout = BatchLayout()
+    cut_unknown([*make_frames(2, atoms=5), *make_frames(1, atoms=6)], layout)
+    frames = make_frames(4, atoms=12)
+    assert cut_unknown(frames, layout) == (describe(frames[:1]), [])
