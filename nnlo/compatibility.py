@@ -207,6 +207,16 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(DISTRIBUTED_SHARES,
              "batch_shares='auto' cannot tell work from waiting within {kind}: list the shares, such as [3, 3, 2, 2]"),
     ),
+    "Micro-batches": (
+        Rule("--fixed-micro-batches", _FOR_PARTS, without="--split-batches"),
+        Rule("--fixed-micro-batches", "{subject} needs their size: give --micro-batch too", without="--micro-batch"),
+        Rule("--micro-batch", beside="--sync-batchnorm",
+             message="--sync-batchnorm needs the whole batch at each layer, which --micro-batch does not hold: drop "
+             "one, or give --fixed-micro-batches instead of --sync-batchnorm for the same weights on any ranks"),
+        Rule("--micro-batch", beside=MANUAL,
+             message=_MANUAL + " with --micro-batch, since it would step for each micro-batch: let the step return "
+             "its loss, or use run.accumulate() in an own loop"),
+    ),
     "Modes": (
         Rule("--local-lr | --post-local-from", without="--sync-every",
              message="{subject} has no effect with --sync-every 1: give --sync-every 2 or more, or drop it"),

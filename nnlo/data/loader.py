@@ -39,12 +39,14 @@ class Batch:
     """Features and labels with their samples along axis 0, or any other batch, whole, in `x`; `y` is then None.
 
     If the samples could not be read, `x` and `y` are empty, `samples` still counts them, and `fault` says why.
+    With fixed micro-batches, `first_row` is the place of the first sample in the global batch.
     """
 
     x: Any
     y: Any
     samples: int
     fault: str | None = None
+    first_row: int = 0
 
 
 #: The part of a worker for which a short batch has no sample left.

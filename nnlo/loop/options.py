@@ -35,7 +35,7 @@ _TAKEN = {
     *("mode", "epochs", "rounds", "seed", "early_stopping", "target_metric", "max_bad_updates", "data_split"),
     *("device", "max_gpus", "master_gpu", "deterministic", "n_servers", "master_trains", "collective_backend"),
     *("wait", "transport", "on_worker_loss", "stall_timeout", "min_workers", "split_batches", "batch_shares"),
-    *("sync_batchnorm", "collate_whole"),
+    *("sync_batchnorm", "collate_whole", "micro_batch", "fixed_micro_batches"),
 } - {"dry_run", "snapshots_per_epoch", "log_lr"}
 
 _OF_OPTIMIZER = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "elastic_momentum", "gem_lr")

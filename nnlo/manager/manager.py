@@ -100,6 +100,8 @@ class MPIManager:
             it gets them up to 256 MiB unless it is known to be a mean. Give False for a mean of your own.
         sync_batchnorm: Whether BatchNorm layers normalise over the samples of all workers.
         collate_whole: With `split_batches`, each worker reads and collates the global batch, and then keeps its part.
+        micro_batch: The most samples that the model gets at once. The weights stay those of the whole batch.
+        fixed_micro_batches: With `split_batches`, micro-batches and their random numbers do not depend on the ranks.
         num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
         rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
         callbacks: Called on rank 0 during training.
@@ -209,6 +211,8 @@ class MPIManager:
         gather_loss: bool | None = None,
         sync_batchnorm: bool | None = None,
         collate_whole: bool = False,
+        micro_batch: int | None = None,
+        fixed_micro_batches: bool = False,
         num_servers: int = RanksArguments.n_servers,
         rounds: int | None = None,
         callbacks: Sequence[Callback] = (),

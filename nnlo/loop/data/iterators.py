@@ -292,6 +292,7 @@ class Iterators:
             Observer.current.see_batch(batch, metadata.rows, metadata.global_samples)
         arrays = list_arrays(batch)
         entry = queue.append(batch, arrays, metadata.samples, metadata.share)
+        entry.first_row = metadata.rows.start if metadata.rows else 0
         for array in arrays:
             self._batches[array] = entry
         return entry

@@ -15,10 +15,13 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
+
+from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 
 #: A prefetch depth that is larger than any prefetcher's, so that the oldest batch is the current batch.
 ANY_DEPTH = 1024
@@ -37,6 +40,8 @@ class FetchedBatch:
         share: The size relative to the mean of all workers in the same step.
         identity: The `id` of the object that the loader has yielded.
         storages: The memory of its tensors, for `guess_prefetch_depth`.
+        first_row: With split batches, the place of its first sample in the global batch.
+        collate: Makes its micro-batches, for a batch whose rows cannot be cut or must not be; else None.
     """
 
     queue: BatchQueue
@@ -45,6 +50,8 @@ class FetchedBatch:
     share: float = 1.0
     identity: int = 0
     storages: list[weakref.ref[Any]] = field(default_factory=list)
+    first_row: int = 0
+    collate: Callable[[], CollatedMicroBatches] | None = None
 
 
 class BatchQueue:

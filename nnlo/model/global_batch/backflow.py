@@ -84,13 +84,13 @@ class _SummedGradients(torch.autograd.Function):
             start += size
         if not flow.is_counted():
             vector.zero_()  # which keeps the graph of a derivative, whose collectives this worker has to join
-        total = _Sum.apply(vector, flow, *choose_backward_sum(flow.add_up, flow.add_up_gradients))  # type: ignore[no-untyped-call]
+        total = _VectorSum.apply(vector, flow, *choose_backward_sum(flow.add_up, flow.add_up_gradients))  # type: ignore[no-untyped-call]
         for (number, (shape, dtype, device)), part in zip(used.items(), total.split(sizes), strict=True):
             results[number] = (part if dtype.is_complex else part.real).view(shape).to(device, dtype)
         return None, *results
 
 
-class _Sum(torch.autograd.Function):
+class _VectorSum(torch.autograd.Function):
     """The sum of a vector over the workers by `add_up`. Its gradient is a sum by the `adjoint`."""
 
     @staticmethod
@@ -101,7 +101,7 @@ class _Sum(torch.autograd.Function):
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         context.arguments[0].find_used([True])
-        return _Sum.apply(gradients[0].clone(), *context.arguments), None, None, None  # type: ignore[no-untyped-call]
+        return _VectorSum.apply(gradients[0].clone(), *context.arguments), None, None, None  # type: ignore[no-untyped-call]
 
 
 def _check_derivative(thread: int, is_training: bool) -> None:

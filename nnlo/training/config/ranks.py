@@ -44,6 +44,18 @@ class RanksArguments(Options):
         help="with --split-batches, let each worker read and collate the global batch, and then keep its part; for a "
         "collate_fn that mixes or pads the samples",
     )
+    micro_batch: int | None = option(
+        None,
+        help="accumulate gradients: the model gets at most N samples at once, and the weights stay those of the whole "
+        "batch",
+        metavar="N",
+        at_least=1,
+    )
+    fixed_micro_batches: bool = option(
+        False,
+        help="with --split-batches, cut the global batch into the same micro-batches on any number of ranks, so that "
+        "dropout, augmentation and BatchNorm give the same weights too",
+    )
     master_trains: bool = option(
         False,
         help="make rank 0 a worker too, so that N ranks are N workers; for the modes without a parameter server: "
@@ -109,6 +121,8 @@ class RanksArguments(Options):
             ("gather_loss", None),
             ("sync_batchnorm", None),
             ("collate_whole", False),
+            ("micro_batch", None),
+            ("fixed_micro_batches", False),
             ("master_trains", False),
             ("n_servers", 1),
             ("collective_backend", "auto"),

@@ -1,0 +1,48 @@
+"""Cuts a worker's batch into micro-batches."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+from nnlo.data.datasets.layout import BatchLayout
+from nnlo.errors import OptionsError
+
+
+@dataclass
+class CollatedMicroBatches:
+    """Stands for a batch whose micro-batches were collated one by one, as those of graphs have to be.
+
+    Attributes:
+        batches: Each in the form that the whole batch would have, for the rows of `cut_micro_batches`.
+    """
+
+    batches: list[Any]
+
+
+def cut_micro_batches(samples: int, most: int) -> list[slice]:
+    """The rows of each micro-batch: `most` each, and then the rest. That gets a second sample if it would have one.
+
+    Any consecutive micro-batches of the result are cut alike when they are cut by themselves.
+    """
+    starts = list(range(0, samples, most))
+    if most > 2 and len(starts) > 1 and starts[-1] == samples - 1:
+        starts[-1] -= 1
+    return [slice(start, stop) for start, stop in pairwise([*starts, samples])]
+
+
+def take_micro_batches(batch: Any, samples: int, most: int, layout: BatchLayout) -> list[tuple[Any, slice]]:
+    """The micro-batches of a batch, each with its rows. Raises OptionsError if the batch cannot be cut."""
+    cut = cut_micro_batches(samples, most)
+    if isinstance(batch, CollatedMicroBatches):
+        return list(zip(batch.batches, cut, strict=True))
+    if len(cut) == 1:
+        return [(batch, cut[0])]
+    parts = [(layout.take(batch, rows, samples), rows) for rows in cut]
+    if not layout.lengths:
+        raise OptionsError(
+            f"--micro-batch finds no array or list of {samples} samples in a {type(batch).__name__}: give them in a "
+            "tuple, a dict or a dataclass"
+        )
+    return parts
