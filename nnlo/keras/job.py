@@ -70,7 +70,7 @@ def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: boo
     if link == "sigmoid" and job.has_default_metrics and metrics:
         metrics = (replace(get_metrics(["binary_acc"], loss)[0], name="acc"),)
     moves_classes = link == "softmax" and loss.name != "kl_divergence"
-    averages_gradients = job.step_batches > 1 or job.batch_parts > 1
+    averages_gradients = job.step_batches > 1 or job.batch_parts > 1 or bool(job.config.ranks.micro_batch)
     counts_terms = step.is_compiled and averages_gradients and not _overrides(model, "compute_loss")
     step = replace(step, counts_terms=counts_terms, link=link, moves_classes=moves_classes, is_compiled=is_compiled)
     if step.is_compiled and model.loss is not None and not _overrides(model, "compute_loss"):
@@ -156,7 +156,8 @@ def _uses_added_loss(job: Job, module: KerasModule, step: KerasStep, sample: Pro
 def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     """A loss that tells nnlo's metrics how the first output stands for classes; and Keras' accuracy, if it does."""
     keras = import_keras()
-    may_gather = (job.splits_batches or job.data.is_full_batch) and not _overrides(model, "compute_loss")
+    is_cut = job.splits_batches or job.data.is_full_batch or bool(job.config.ranks.micro_batch)
+    may_gather = is_cut and not _overrides(model, "compute_loss")
     unaveraged = ("none", None) if may_gather else ("sum", "none", None)
     is_summed = any(getattr(loss, "reduction", "") in unaveraged for loss in keras.tree.flatten(model.loss))
     if is_summed and (job.round_batches > 1 or job.batch_parts > 1):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -21,7 +22,7 @@ from nnlo.loop.data.split import count_rows
 from nnlo.loop.diagnostics.steps import StepWarnings
 from nnlo.loop.distributed.models import load_on_device
 from nnlo.loop.generators import LOOSE_PART
-from nnlo.loop.group import Answer
+from nnlo.loop.group import FORWARD, GATHER, Answer
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import Fetcher
 from nnlo.loop.logs import VALIDATION_PREFIX, merge_logs
@@ -50,6 +51,7 @@ class Collectives:
         self._handover = self.driver.handover
         self._published: dict[str, float] = {}
         self._has_late_logs = False
+        self._logged: dict[str, Any] | None = None
         self._layouts: dict[object, BatchLayout] = {}  # for each kind of batch that `split` gets
         self._split_evaluation: tuple[object, ...] | None = None  # the `_moment` of the last `split` without gradients
 
@@ -58,6 +60,11 @@ class Collectives:
         """Changes when the script trains, or begins to read a prepared loader."""
         state = self.state
         return state.step, state.epoch, state.iterators.drawn.fetched, state.iterators.latest
+
+    @property
+    def is_accumulating(self) -> bool:
+        """Whether the function of `Run.accumulate` is running on a micro-batch."""
+        return self._logged is not None
 
     @property
     def has_split_evaluation(self) -> bool:
@@ -70,12 +77,24 @@ class Collectives:
 
     def begin_call(self, call: str) -> LoaderIterator | None:
         """The script is about to make a call of all workers; returns the iterator whose batch it has."""
-        self.progress.end_pass_if_over()
+        if self.is_accumulating and call not in (FORWARD, GATHER):
+            raise OptionsError(f"a worker {call} for each micro-batch of run.accumulate(): do that before or after it")
+        if not self.is_accumulating:  # whose second pass comes after the batch has left its queue
+            self.progress.end_pass_if_over()
         self.check_call(call)
         iterator = self.fetcher.find_reading()
         if iterator is not None and not iterator.is_trained:
             iterator.pad_every_step()
         return iterator
+
+    @contextmanager
+    def within_accumulation(self) -> Iterator[dict[str, Any]]:
+        """A context for the function of `Run.accumulate`, which gets what that logs, and refuses collectives."""
+        self._logged = {}
+        try:
+            yield self._logged
+        finally:
+            self._logged = None
 
     def check_call(self, call: str) -> None:
         """Outside `allreduce`, a call brings about a sync point. Raises OptionsError where that cannot work."""
@@ -243,6 +262,9 @@ class Collectives:
             return
         number: float | Tensor = value.detach() if isinstance(value, Tensor) else value
         number = number.float().reshape(()) if isinstance(number, Tensor) and not number.is_cpu else float(number)
+        if self._logged is not None:
+            self._logged[name] = number
+            return
         is_validation = is_late or name.startswith(VALIDATION_PREFIX)
         iterator = self.fetcher.find_reading()
         if iterator is None or iterator.is_trained:

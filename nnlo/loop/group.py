@@ -22,6 +22,8 @@ from nnlo.tensors.flat import HEADER_BYTES
 #: The calls of a worker that is about to run a model that torch distributes, with and without gradients.
 FORWARD = "runs a model that torch distributes"
 EVALUATE = "evaluates a model"
+#: The call of `nnlo.gather` and of `Run.gather`.
+GATHER = "gathers tensors"
 
 
 class Answer(NamedTuple):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, cast, overload
@@ -20,6 +20,7 @@ from nnlo.algos.allreduce import Allreduce
 from nnlo.comm import choose_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.compatibility import DISTRIBUTED_LOSS, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
+from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.diagnostics.batches import BatchWarnings
@@ -378,7 +379,44 @@ class Run:
         Example:
             >>> run.backward(token_losses.sum() / run.sum(mask.sum()), reduction="sum")
         """
+        if self._collectives.is_accumulating:
+            raise OptionsError("run.backward() is called within run.accumulate(): let the function return its loss")
+        if "micro_batch" in self._options and "_accumulator" not in vars(self):
+            self._progress.warnings.warn("micro_batch has no effect on run.backward(): call run.accumulate() instead")
         self._stepping.backward(loss, None if samples is None else float(samples), batch, reduction, keywords)
+
+    @outside_compiler
+    @name_keywords_in_errors(training_options)
+    def accumulate(self, function: Callable[[Any], Any], batch: Any) -> Tensor:
+        """Call this in the place of `run.backward(function(batch))`, to give the model `micro_batch` samples at a time.
+
+        The gradient is that of the whole batch, and the workers communicate as for one call of `backward`.
+
+        Args:
+            function: Gets a micro-batch, and returns what a step of `fit` returns: its mean loss, or a dict with
+                "loss". There, "samples" states what the loss is the mean over, such as tokens, and further numbers
+                are logged. It may call `nnlo.gather` and `log`, but no other method of the run. If it gathers, it
+                runs twice on each micro-batch.
+            batch: This worker's batch, with the samples along the first axis of each tensor. A batch of graphs has to
+                be the object that a prepared loader has yielded.
+
+        Returns:
+            What the loss of `function(batch)` would have been, without a gradient.
+
+        Raises:
+            OptionsError: If the batch cannot be cut, or the gradient would not be that of the whole batch.
+
+        Example:
+            >>> run = nnlo.init(split_batches=True, micro_batch=8)
+            >>> loss = run.accumulate(lambda batch: F.cross_entropy(model(batch[0]), batch[1]), batch)
+        """
+        return self._accumulator(function, batch)
+
+    @cached_property
+    def _accumulator(self) -> Callable[[Callable[[Any], Any], Any], Tensor]:
+        from nnlo.loop.stepping.accumulation import Accumulator
+
+        return Accumulator(self._collectives, self._stepping)
 
     @name_keywords_in_errors(training_options)
     def split(self, batch: T) -> T:

@@ -6,8 +6,9 @@ import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from functools import partial
 from numbers import Real
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -77,6 +78,17 @@ class StepResult(NamedTuple):
         return self.output if self.squeezed is None else self.squeezed
 
 
+class MicroBatching(Protocol):
+    """Cuts batches for `micro_batch`."""
+
+    @property
+    def needs_whole(self) -> bool:
+        """Whether a loss needs the outputs of a whole batch, or that is not known yet."""
+
+    def cut(self, x: Any, y: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
+        """The x, the y and the size of each micro-batch. `samples` is None for a trial of the set-up."""
+
+
 @dataclass(frozen=True)
 class BatchStep:
     """How a model is run on a batch, in training, in validation and in the checks before them.
@@ -97,6 +109,7 @@ class BatchStep:
         loss_scale: The first factor for the loss, if the model computes in float16 by itself.
         reduction: That of a loss which the step computes and can defer, as the compiled loss of Keras; else None.
         defers_loss: In training, such a loss is returned as a `Criterion`.
+        micro_batching: With `micro_batch`, what cuts the batches for `run_in_micro_batches`, and for training.
     """
 
     training: StepFunction | None = None
@@ -113,6 +126,7 @@ class BatchStep:
     loss_scale: float | None = None
     reduction: LossReduction | None = None
     defers_loss: bool = False
+    micro_batching: MicroBatching | None = None
 
     def __post_init__(self) -> None:
         for name, function in (("step", self.training), ("validation_step", self.validation)):
@@ -131,12 +145,26 @@ class BatchStep:
             return result
         return result._replace(output=output, squeezed=None if self.takes_logits else result.output)
 
+    def run_in_micro_batches(
+        self, module: nn.Module, x: Any, y: Any, validates: bool = False, samples: int | None = None
+    ) -> StepResult:
+        """As a call, but the model gets at most `micro_batch` samples at once. The result is not one to train with."""
+        if self.micro_batching is None:
+            return self(module, x, y, validates)
+        parts = self.micro_batching.cut(x, y, samples)
+        if len(parts) == 1:
+            return self(module, *parts[0][:2], validates)
+        from nnlo.model.micro_batches.merged import run_merged
+
+        return run_merged(partial(self, module, validates=validates), module, parts)
+
     def _run(self, module: nn.Module, x: Any, y: Any, validates: bool) -> StepResult:
         if self.input_names:
             x = self.name_inputs(x)
         if function := self.function(validates):
             returned = call_with_derivatives(function, module, x if y is None else (x, y))
-            return _read_result(returned, function is self.validation)
+            is_validation_step = function is self.validation
+            return read_result(returned, "validation_step" if is_validation_step else "the step", is_validation_step)
         if y is None:
             x, y = split_labels(module, x)
         output = call_with_derivatives(forward, module, x, {self.label_name: y} if self.label_name else {})
@@ -220,8 +248,8 @@ def check_same_entries(result: StepResult, names: tuple[str, ...], has_weight: b
         raise OptionsError(f"the step returns {later} for one batch and {first} for another: return the same for all")
 
 
-def _read_result(returned: Any, is_validation_step: bool) -> StepResult:
-    subject = "validation_step" if is_validation_step else "the step"
+def read_result(returned: Any, subject: str, is_validation_step: bool = False) -> StepResult:
+    """What a user's step has returned. Raises OptionsError, which names the `subject`."""
     if not isinstance(returned, Mapping):
         return StepResult(None, None, _as_loss(returned, subject))
     entries = {str(key).removeprefix("val_" * is_validation_step): value for key, value in returned.items()}

@@ -130,7 +130,7 @@ def run_step(module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = Fa
     x, y = map_tensors((x, y), Tensor.clone)  # a step may change its batch
     try:
         with torch.set_grad_enabled(torch.is_grad_enabled() and not validates):
-            return loss.step(module, x, y, validates)
+            return loss.step.run_in_micro_batches(module, x, y, validates)
     except NnloError:
         raise
     except Exception as error:
@@ -238,10 +238,10 @@ def check_gradient(module: nn.Module, x: Any, y: Any, loss: Loss) -> None:
     A model may do without a gradient in eval mode, so it is tried again in training mode.
     """
     with trial_mode(module, loss):
-        if loss.of(loss.step(module, x, y)).requires_grad:
+        if loss.of(loss.step.run_in_micro_batches(module, x, y)).requires_grad:
             return
     with training_mode(module):
-        require_gradient(loss.step(module, x, y), loss)
+        require_gradient(loss.step.run_in_micro_batches(module, x, y), loss)
 
 
 def trial_mode(module: nn.Module, loss: Loss) -> AbstractContextManager[None]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +18,9 @@ from nnlo.model.step import GradientStep
 from nnlo.tensors.flat import FlatModel, Layout, count_elements
 from nnlo.tensors.placement import sum_dtype
 
+if TYPE_CHECKING:
+    from nnlo.model.micro_batches.step import Accumulation
+
 
 class BatchGradient:
     """Computes the gradient of a batch's mean loss into a flat vector.
@@ -29,6 +32,7 @@ class BatchGradient:
         loss: the loss.
         metrics: the metrics that are summed along with it.
         amp: the 16-bit type for mixed precision, or None.
+        accumulation: with `micro_batch`, how the gradient is accumulated.
 
     Attributes:
         step: the forward and backward pass.
@@ -43,15 +47,20 @@ class BatchGradient:
         loss: Loss,
         metrics: Sequence[Metric] = (),
         amp: torch.dtype | None = None,
+        accumulation: Accumulation | None = None,
     ) -> None:
         self.gradients = FlatGradients(module, layout, gradient)
-        self.step = step = GradientStep(module, loss, metrics, amp, self.gradients.backward)
+        if accumulation is None:
+            self.step = GradientStep(module, loss, metrics, amp, self.gradients.backward)
+        else:
+            self.step = accumulation.make_step(self.gradients, module, loss, metrics, amp)
+        step = self.step
         scale = step.loss.step.loss_scale
         self._step = ScaledStep(step, gradient, scale) if amp is torch.float16 or scale else step
 
     def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
         """Run the forward pass of a batch ahead; the next call goes on from its result."""
-        return self.step.start(x, y)
+        return self.step.start(x, y, samples)
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         """Compute the gradient, and add to `sums`, float64 with an element for each of `sum_names`.

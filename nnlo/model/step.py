@@ -71,7 +71,7 @@ class GradientStep:
             self._weight = float(self._weighted_sums[len(self._weighted_sums) // 2])
         return self._weight
 
-    def start(self, x: Any, y: Any) -> StepResult:
+    def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
         """Run the forward pass of a batch ahead; the next call goes on from its result."""
         if not self.module.training:
             self.module.train()
@@ -117,7 +117,9 @@ class GradientStep:
         return value.detach()
 
     def backward(self, x: Any, y: Any, scale: float = 1.0) -> tuple[Any, Tensor]:
-        """Add `scale` times the gradient; returns the module's output and the loss."""
+        """Add `scale` times the gradient; returns the module's output and the loss. Only a first micro-batch runs."""
+        if self.loss.step.micro_batching:
+            x, y, _ = self.loss.step.micro_batching.cut(x, y, None)[0]
         result = self._forward(x, y)
         return result.output, self._backward(result, scale)
 
@@ -176,7 +178,7 @@ class Evaluation:
         loss = self._loss
         if loss.step.tracker and self._device is None:  # the first batch
             loss.step.tracker.reset()
-        result = loss.step(module, x, y, validates=True)
+        result = loss.step.run_in_micro_batches(module, x, y, True, samples)
         weight = _weight_of(result, x, y, samples)
         device = self._device = self._device or next((parameter.device for parameter in module.parameters()), HOST)
         if device.type != "cpu":
@@ -229,9 +231,12 @@ def evaluate(
         OptionsError: if a user's step does not return the same entries for all batches.
     """
     evaluation = Evaluation(loss, metrics)
+    micro_batching = get_loss(loss).step.micro_batching
     with eval_without_grad(module):
         for x, y, *samples in batches:
-            evaluation.add(evaluation.score(module, x, y, *samples))
+            is_cut = micro_batching and samples and not micro_batching.needs_whole  # so that no outputs are joined
+            for part in micro_batching.cut(x, y, *samples) if micro_batching and is_cut else [(x, y, *samples)]:
+                evaluation.add(evaluation.score(module, *part))
     return evaluation.compute()
 
 

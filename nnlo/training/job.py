@@ -115,6 +115,11 @@ class Job:
         if loss.step.training or loss.step.prefers_model_loss:
             data = _with_optional_labels(data)
             val_data = None if val_data is None else _with_optional_labels(val_data)
+        if config.ranks.micro_batch:
+            from nnlo.training.micro_batching import MicroBatchCutter
+
+            cutter = MicroBatchCutter.for_data(config.ranks.micro_batch, data)
+            loss = loss.with_step(replace(loss.step, micro_batching=cutter))
         chooses_samples = config.train_split is not None or config.data_loading.classes or data.is_full_batch
         if config.ranks.split_batches and not chooses_samples:
             data = with_seeded_order(data, val_data)

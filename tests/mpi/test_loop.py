@@ -17,6 +17,7 @@ test_steps = bodies_test("bodies_loop_steps.py", ranks=(3,), seconds=60.0, sampl
 test_basics = bodies_test("bodies_loop_basics.py", ranks=(2,), seconds=60.0, others=())
 test_gather = bodies_test("bodies_loop_gather.py", ranks=(3,), seconds=60.0, others=())
 test_held_batches = bodies_test("bodies_loop_held.py", ranks=(3,), seconds=60.0, others=())
+test_accumulate = bodies_test("bodies_loop_accumulate.py", ranks=(3,), seconds=90.0, others=())
 test_random = bodies_test("bodies_loop_random.py", ranks=(3,), seconds=60.0, others=())
 # In one job, since each of its ranks imports the libraries of the models.
 test_models = pytest.mark.sampled(mpi="mpich")(bodies_test("bodies_loop_models.py", ranks=(3,), seconds=120.0))

@@ -292,7 +292,7 @@ class Iterators:
             Observer.current.see_batch(batch, metadata.rows, metadata.global_samples)
         arrays = list_arrays(batch)
         entry = queue.append(batch, arrays, metadata.samples, metadata.share)
-        entry.first_row = metadata.rows.start if metadata.rows else 0
+        entry.rows = metadata.rows or slice(0, metadata.samples)
         for array in arrays:
             self._batches[array] = entry
         return entry
@@ -397,6 +397,14 @@ class Iterators:
         return LossBatches(new, ended, max(1, round(samples)), samples, bool(repeated))
 
     def _identify(self, batch: Any) -> FetchedBatch:
+        if found := self.find_batch(batch):
+            return found
+        raise OptionsError(
+            "run.backward(): batch= is not from a prepared loader: give the object that the loader has yielded, or "
+            "one of its tensors before any conversion"
+        )
+
+    def find_batch(self, batch: Any) -> FetchedBatch | None:
         """Find the batch that an object is or belongs to. If it also has a tensor of all batches, take the oldest."""
         arrays = list_arrays(batch)
         found: list[FetchedBatch] = [self._batches[array] for array in arrays if array in self._batches]
@@ -406,10 +414,7 @@ class Iterators:
             for entry in reversed([iterator.queue.taken, *iterator.queue.waiting]):
                 if entry.identity == id(batch) and not any(array is batch for array in arrays):
                     return entry
-        raise OptionsError(
-            "run.backward(): batch= is not from a prepared loader: give the object that the loader has yielded, or "
-            "one of its tensors before any conversion"
-        )
+        return None
 
     def _put_first(
         self, named: FetchedBatch, new: dict[LoaderIterator, FetchedBatch]

@@ -40,7 +40,7 @@ class FetchedBatch:
         share: The size relative to the mean of all workers in the same step.
         identity: The `id` of the object that the loader has yielded.
         storages: The memory of its tensors, for `guess_prefetch_depth`.
-        first_row: With split batches, the place of its first sample in the global batch.
+        rows: Its rows in the global batch, with split batches; those of a padding batch too.
         collate: Makes its micro-batches, for a batch whose rows cannot be cut or must not be; else None.
     """
 
@@ -50,7 +50,7 @@ class FetchedBatch:
     share: float = 1.0
     identity: int = 0
     storages: list[weakref.ref[Any]] = field(default_factory=list)
-    first_row: int = 0
+    rows: slice = field(default_factory=lambda: slice(0, 0))
     collate: Callable[[], CollatedMicroBatches] | None = None
 
 

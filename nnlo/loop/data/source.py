@@ -93,6 +93,7 @@ class LoaderSource:
 
     Attributes:
         passes: The number of the next pass.
+        stacks: Whether torch's `default_collate` makes the batches.
         is_zipped: Whether a pass has begun together with a pass over a training loader, and so is sharded alike.
         least_part: The smallest part into which a last step is cut. A loop with `drop_last` expects whole batches.
         last_batch: The batch that was fetched last.
@@ -117,8 +118,8 @@ class LoaderSource:
         self.prefetch_depth = prefetch_depth
         self.groups = Groups(has_stated_depth=prefetch_depth is not None)
         way = f"state the true batch size (--batch), or {UNPREPARED}" if loader.batch_sampler is None else UNPREPARED
-        stacks = is_plain(loader) and loader.collate_fn is default_collate
-        self._layout = BatchLayout(way, stacks, warns=not options.worker.rank)
+        self.stacks = is_plain(loader) and loader.collate_fn is default_collate
+        self._layout = BatchLayout(way, self.stacks, warns=not options.worker.rank)
         self.options = options
         self.passes = 0
         self.is_zipped = False

@@ -64,6 +64,10 @@ class DistributedModels:
         self._sharded: list[Any] = []
         self._device = torch.device("cpu")
 
+    @property
+    def is_sharded(self) -> bool:
+        return bool(self._sharded)
+
     def add(self, root: nn.Module, device: torch.device) -> None:
         self._device = device
         self.roots.append(root)

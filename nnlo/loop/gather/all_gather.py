@@ -35,6 +35,8 @@ class AllGather:
         self._have_losses_differed: bool | None = None  # between the workers; None until a step has shown it
 
     def __call__(self, value: Any) -> Any:
+        if self._collectives.is_accumulating:
+            raise OptionsError("run.gather() cannot join the micro-batches of run.accumulate(): write nnlo.gather()")
         leaves = _list_tensors(value)
         is_structure = not isinstance(value, Tensor)
         are_joined = [bool(leaf.dim()) or not (is_structure and leaf.requires_grad) for leaf in leaves]

@@ -14,7 +14,7 @@ from nnlo.loop.collectives import Collectives
 from nnlo.loop.gather.device_rows import RowTable, describe
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.gather.rows import TensorParts, interleave_samples
-from nnlo.loop.group import Answer
+from nnlo.loop.group import GATHER, Answer
 from nnlo.model.global_batch.backflow import Backflow, with_summed_gradients
 from nnlo.model.global_batch.step_group import describe_single_value, list_rows_to_gather
 from nnlo.tensors.rows import replace_rows
@@ -96,7 +96,7 @@ class BatchGatherer:
         group = driver.device_group
         on_device = [tensor.detach() for tensor in own if group and not tensor.is_cpu]
         entries = [describe(tensor) if group and not tensor.is_cpu else tensor.detach() for tensor in own]
-        answers = self._collectives.join("gathers tensors", [*entries, is_padding])
+        answers = self._collectives.join(GATHER, [*entries, is_padding])
         descriptions = [[entry for entry in answer.value if isinstance(entry, list)] for answer in answers]
         if group is None or len(answers) == 1 or not any(descriptions):
             return answers

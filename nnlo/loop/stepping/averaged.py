@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from nnlo.compatibility import CONSTANT_LOSS, LATE_PARAMETERS, OWN_BACKWARD, STEP_IN_BACKWARD, UNSYNCED_STEP, refuse
+from nnlo.errors import OptionsError
 from nnlo.loop.data.iterators import LossBatches
 from nnlo.loop.handover import MicroStep
 from nnlo.loop.objects import list_parameters
@@ -20,7 +21,7 @@ from nnlo.loop.roles.averaging import GradientMean
 from nnlo.loop.roles.setup import AllreduceRoles
 from nnlo.loop.roles.step_rendezvous import Call
 from nnlo.loop.state import Gradients
-from nnlo.loop.stepping.base import Stepping, Within
+from nnlo.loop.stepping.base import Differentiate, Stepping, Within
 from nnlo.manager.sharing import broadcast_optimizer
 from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.observer import Observer
@@ -30,7 +31,6 @@ from nnlo.tensors.sharded import is_sharded
 class AveragedStepping(Stepping):
     roles = AllreduceRoles
     is_lockstep = True
-    _syncs = True
     _is_summed = False  # the last loss
     _stepped_in_backward: tuple[Optimizer, ...] = ()
 
@@ -44,15 +44,15 @@ class AveragedStepping(Stepping):
     def no_sync(self) -> Iterator[None]:
         """torch cannot average afterwards, so a model of DDP or FSDP syncs if a step may follow the pass."""
         distributed = self.state.objects.distributed
-        if not self._syncs or (distributed.roots and self._may_be_last_batch()):
+        if not self.syncs or (distributed.roots and self._may_be_last_batch()):
             yield
             return
-        self._syncs = False
+        self.syncs = False
         try:
             with distributed.no_sync():
                 yield
         finally:
-            self._syncs = True
+            self.syncs = True
 
     def _may_be_last_batch(self) -> bool:
         iterator = self._collectives.fetcher.find_training()
@@ -66,22 +66,30 @@ class AveragedStepping(Stepping):
             self.state.objects.distributed.holds_gradients = False
 
     def backward(
-        self, loss: Tensor, samples: float | None, batch: Any, reduction: str, keywords: dict[str, Any]
+        self,
+        loss: Tensor,
+        samples: float | None,
+        batch: Any,
+        reduction: str,
+        keywords: dict[str, Any],
+        differentiate: Differentiate | None = None,
     ) -> None:
         """Also ends a step that hooks have taken within the backward pass, or that a script takes by hand."""
         self._stepped_in_backward = ()
         self._is_summed = reduction == "sum"
-        super().backward(loss, samples, batch, reduction, keywords)
+        super().backward(loss, samples, batch, reduction, keywords, differentiate)
         if self.handover.micro_step is None or self._progress.is_halted:
             return
         if self._stepped_in_backward:
             self.handover.micro_step.steps += self._stepped_in_backward[:-1]
             self._end_step(self._stepped_in_backward[-1])
-        elif not self.state.objects.optimizers and self._syncs:
+        elif not self.state.objects.optimizers and self.syncs:
             self._notify_observer(None)
             self._end_step(None)
 
-    def _add_gradient(self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any]) -> MicroStep | None:
+    def _add_gradient(
+        self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any], differentiate: Differentiate
+    ) -> MicroStep | None:
         micro_step = self._enter_micro_step(batches)
         worker = self._driver.allreduce
         if micro_step is None or worker is None:
@@ -97,15 +105,15 @@ class AveragedStepping(Stepping):
         if worker.mean.is_needed:
             worker.rendezvous.loader = name_loader(next(iter(self.state.iterators.of_last_loss), None))
             self._follow_script(worker.mean)
-            self._average_backward(worker.mean, loss, batches, keywords, held_gradients)
+            self._average_backward(worker.mean, loss, batches, keywords, differentiate, held_gradients)
             if micro_step.loss is None:
                 micro_step.total_weight = worker.mean.total_weight
         elif batches.weight:
-            self._call(Within.BACKWARD, loss.backward, **keywords)
+            self.call_backward(differentiate, **keywords)
         if worker.has_buffers and not worker.rendezvous.is_aborted:
             samples = micro_step.samples * (loss.isfinite().all() if batches.weight else 1)
             worker.rendezvous.deferred = partial(worker.average_buffers, samples)
-        is_reduced = self._syncs or not (worker.mean.is_needed or distributed.roots)
+        is_reduced = self.syncs or not (worker.mean.is_needed or distributed.roots)
         self.state.gradients = Gradients.REDUCED if is_reduced else Gradients.LOCAL
         return micro_step
 
@@ -123,18 +131,24 @@ class AveragedStepping(Stepping):
             mean.follow_loss_scale(objects.read_loss_scale(self._driver.device))
 
     def _average_backward(
-        self, mean: GradientMean, loss: Tensor, batches: LossBatches, keywords: dict[str, Any], held_gradients: bool
+        self,
+        mean: GradientMean,
+        loss: Tensor,
+        batches: LossBatches,
+        keywords: dict[str, Any],
+        differentiate: Differentiate,
+        held_gradients: bool,
     ) -> None:
         """Gradients that are mixed before they are averaged, over batches or workers, have to be weighted first."""
         ask = self._driver.ask
         objects = self.state.objects
-        if objects.distributed.roots and loss.grad_fn is None:
+        if objects.distributed.roots and not loss.requires_grad:
             refuse(CONSTANT_LOSS)
         needs_all = self.state.has_gathered or bool(objects.distributed.roots)  # the backward pass itself communicates
         weight = share = batches.weight
         untouched = []
         factor = None
-        if not self._syncs or self.state.gradients is Gradients.LOCAL or needs_all:
+        if not self.syncs or self.state.gradients is Gradients.LOCAL or needs_all:
             factor = ask(partial(mean.weigh, weight))
             if factor is None and not held_gradients:  # a gradient of zero would still move weights by their momentum
                 untouched = [parameter for parameter in objects.list_optimized() if parameter.grad is None]
@@ -144,27 +158,27 @@ class AveragedStepping(Stepping):
         if factor is not None:
             keywords = keywords | {"gradient": factor * keywords.get("gradient", torch.ones_like(loss))}
             share = 1.0
-        overlaps = mean.overlaps and self._syncs and not needs_all
+        overlaps = mean.overlaps and self.syncs and not needs_all
         if overlaps:
             ask(partial(mean.begin, share, weight, loss if weight else None))
         if needs_all:
             if not weight and not loss.isfinite().all():
                 stop_nan(loss)
-            self._differentiate_together(loss, weight, keywords)
+            self._differentiate_together(differentiate, weight, keywords)
         elif weight:
-            self._call(Within.BACKWARD, loss.backward, **keywords)
+            self.call_backward(differentiate, **keywords)
         for parameter in untouched:
             parameter.grad = None
-        if self._syncs and mean.parameters:
+        if self.syncs and mean.parameters:
             ask(mean.finish if overlaps else partial(mean.average, share, weight))
 
-    def _differentiate_together(self, loss: Tensor, weight: float, keywords: dict[str, Any]) -> None:
+    def _differentiate_together(self, differentiate: Differentiate, weight: float, keywords: dict[str, Any]) -> None:
         state = self.state
         state.trains_in_eval_mode = not state.is_in_train_mode
         state.loss_weight = weight
         try:
             with torch.autograd.set_multithreading_enabled(not state.has_gathered):  # MPI stays on this thread
-                self._call(Within.BACKWARD, loss.backward, **keywords)
+                self.call_backward(differentiate, **keywords)
         finally:
             state.loss_weight = None
 
@@ -172,6 +186,8 @@ class AveragedStepping(Stepping):
         if Within.BACKWARD in self._within:  # by a hook of a parameter
             if self._driver.worker.world_size > 1 and not all(map(is_sharded, list_parameters(optimizer))):
                 refuse(STEP_IN_BACKWARD)
+            if "micro_batch" in self._collectives.options:
+                raise OptionsError("a hook would step for each micro-batch: call optimizer.step() in the loop instead")
             self._stepped_in_backward += (optimizer,)
             self._notify_observer(optimizer)
             return step()

@@ -27,6 +27,8 @@ from nnlo.torch_compat import mark_stepped
 
 #: A micro-step ends after so many steps even if the script fetches no other batch, so that workers exchange and report.
 _MOST_STEPS = 64
+#: A backward pass, which takes the keywords of `Tensor.backward`.
+Differentiate = Callable[..., None]
 
 
 class Within(Enum):
@@ -44,12 +46,14 @@ class Stepping(ABC):
     Attributes:
         roles: The class that sets the roles up for this way of stepping.
         is_lockstep: Whether all workers make the same calls, and so have the same weights.
+        syncs: False within `Run.no_sync`.
         most_steps: The steps after which a micro-step ends in any case.
         trainable: The parameters that were trainable when they were prepared.
     """
 
     roles: ClassVar[type[LoopRoles]]
     is_lockstep = False
+    syncs = True
     most_steps = _MOST_STEPS
 
     def __init__(self, collectives: Collectives) -> None:
@@ -112,9 +116,15 @@ class Stepping(ABC):
     # The backward pass.
 
     def backward(
-        self, loss: Tensor, samples: float | None, batch: Any, reduction: str, keywords: dict[str, Any]
+        self,
+        loss: Tensor,
+        samples: float | None,
+        batch: Any,
+        reduction: str,
+        keywords: dict[str, Any],
+        differentiate: Differentiate | None = None,
     ) -> None:
-        """See `Run.backward`."""
+        """See `Run.backward`. If `differentiate` is given, it takes the place of `loss.backward`."""
         if self._progress.is_finished:
             refuse(ENDED, call="run.backward()")
         self._driver.repeat_swallowed_error()
@@ -129,7 +139,7 @@ class Stepping(ABC):
         self._collectives.warnings.check_backward()
         batches = self.state.iterators.select(batch, samples)._replace(is_summed=reduction == "sum")
         is_evaluated_again = Within.STEP in self._within and self.state.has_pending_gradients  # by a closure
-        micro_step = self._add_gradient(loss, batches, keywords)
+        micro_step = self._add_gradient(loss, batches, keywords, differentiate or loss.backward)
         if micro_step is None or self._progress.is_halted:
             self._drop_step()
             return
@@ -155,7 +165,9 @@ class Stepping(ABC):
             )
 
     @abstractmethod
-    def _add_gradient(self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any]) -> MicroStep | None:
+    def _add_gradient(
+        self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any], differentiate: Differentiate
+    ) -> MicroStep | None:
         """Differentiate the loss, before or after `_enter_micro_step`, whose result this returns."""
 
     def _enter_micro_step(self, batches: LossBatches) -> MicroStep | None:
@@ -165,6 +177,10 @@ class Stepping(ABC):
             micro_step = self._progress.begin_micro_step(batches.samples, next(iter(batches.new), None))
         self._collectives.fetcher.train_on(batches)
         return micro_step
+
+    def call_backward(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+        """Run a backward pass whose gradients belong to the training."""
+        self._call(Within.BACKWARD, function, *args, **kwargs)
 
     def _call(self, within: Within, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._within.append(within)

@@ -19,7 +19,7 @@ from nnlo.loop.rendezvous import FOLLOW
 from nnlo.loop.roles.engine import Activity
 from nnlo.loop.roles.setup import GuidedRoles, LocalRoles, LoopRoles, SendingRoles
 from nnlo.loop.state import Gradients
-from nnlo.loop.stepping.base import Stepping, Within, wrap_method
+from nnlo.loop.stepping.base import Differentiate, Stepping, wrap_method
 from nnlo.torch_compat import mark_stepped
 
 
@@ -42,9 +42,11 @@ class LocalStepping(Stepping):
         follower = self._driver.roles.follower if self.handover.is_training else None
         return follower.use_centre() if follower else nullcontext()
 
-    def _add_gradient(self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any]) -> MicroStep | None:
+    def _add_gradient(
+        self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any], differentiate: Differentiate
+    ) -> MicroStep | None:
         if batches.weight and not self._progress.is_halted:  # before the role can change the weights
-            self._call(Within.BACKWARD, loss.backward, **keywords)
+            self.call_backward(differentiate, **keywords)
         micro_step = self._enter_micro_step(batches)
         self.state.gradients = Gradients.REDUCED
         return micro_step

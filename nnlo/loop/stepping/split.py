@@ -6,7 +6,6 @@ import copy
 from collections.abc import Hashable
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -15,6 +14,7 @@ from nnlo.loop.collectives import Collectives
 from nnlo.loop.generators import LOOSE_PART
 from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.averaged import AveragedStepping
+from nnlo.loop.stepping.base import Differentiate
 from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.runtime.accelerator import global_generators
 from nnlo.storage.checkpoint.serialize import Tree
@@ -35,8 +35,8 @@ class SplitStepping(AveragedStepping):
     def _locate(self) -> tuple[Hashable, Hashable]:
         """Where the script is, for `same_random`.
 
-        A resumed run repeats the first lines of its epoch in a later step. An evaluation may be run by one worker
-        alone, and the last batch of a pass may leave a worker out, so each of these has a place of its own.
+        A resumed run repeats the first lines of its epoch in a later step. The last batch of an evaluation may leave a
+        worker out, so each batch is a place of its own.
         """
         state = self.state
         progress = self._progress
@@ -44,7 +44,7 @@ class SplitStepping(AveragedStepping):
         has_trained = progress.policy.counts_steps or (state.is_within_epoch and not progress.restoring)
         step = (progress.seeding.seeds.training, state.epoch, state.step if has_trained else None)
         batch = iterator and (iterator.source.key, iterator.current.index)
-        return step, (batch, state.backward_passes, torch.is_grad_enabled())
+        return step, (batch, state.backward_passes)
 
     def _follow_start(self, _: object) -> None:
         self._passes_at_step = self.state.backward_passes
@@ -55,10 +55,16 @@ class SplitStepping(AveragedStepping):
             worker.schedule.change(worker.share_policy.shares)
 
     def backward(
-        self, loss: Tensor, samples: float | None, batch: Any, reduction: str, keywords: dict[str, Any]
+        self,
+        loss: Tensor,
+        samples: float | None,
+        batch: Any,
+        reduction: str,
+        keywords: dict[str, Any],
+        differentiate: Differentiate | None = None,
     ) -> None:
         self.state.generators.note_loss()
-        super().backward(loss, samples, batch, reduction, keywords)
+        super().backward(loss, samples, batch, reduction, keywords, differentiate)
         if self._is_aborted and self._before_abort is None:
             self._before_abort = copy.deepcopy(self.state.objects.state_dict()), self.state.step
         if self.state.iterators.drawn.fetched and not self.state.iterators.trained:

@@ -60,6 +60,10 @@ async def choose_loss_rule(
     steps = [StepFacts(**step) for step, _ in gathered]
     findings = [LossFindings(**found) for _, found in gathered]
     rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
+    if cutter := job.loss.step.micro_batching:
+        is_mean = job.loss.reduction is LossReduction.MEAN or not all(_can_defer(job, step) for step in steps)
+        cutter = replace(cutter, needs_whole=rule.calls_gather or not is_mean)  # type: ignore[type-var]
+        job = replace(job, loss=job.loss.with_step(replace(job.loss.step, micro_batching=cutter)))
     return replace(job, loss_rule=rule)
 
 
@@ -76,6 +80,7 @@ def _can_defer(job: Job, facts: StepFacts) -> bool:
 def _may_need_batch(job: Job, facts: StepFacts) -> bool:
     """Whether nnlo computes a loss that is no known mean, and cuts its batch into parts or pieces."""
     is_cut = job.data.is_full_batch or (job.splits_batches and job.batch_parts > 1)
+    is_cut |= _accumulates(job) and job.topology.processes == 1
     return is_cut and _can_defer(job, facts) and job.loss.reduction is not LossReduction.MEAN
 
 
@@ -103,7 +108,7 @@ def _decide(
 ) -> LossRule:
     wanted = job.config.ranks.gather_loss
     calls_gather = any(step.calls_gather for step in steps)
-    rule = LossRule(calls_gather=calls_gather and (job.batch_parts > 1 or job.data.is_full_batch))
+    rule = LossRule(calls_gather=calls_gather and (job.batch_parts > 1 or job.data.is_full_batch or _accumulates(job)))
     gathers_itself = any(found.gathers_itself for found in findings)
     needs_batch = all(_may_need_batch(job, step) for step in steps)
     samples = count_global_batch(job, data)
@@ -150,7 +155,7 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
     cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
     if not _can_merge_pieces(job):
         cures = ["give --split-batches, and the number of samples as the batch size"]
-    elif not (job.splits_batches or job.data.is_full_batch):
+    elif not (job.splits_batches or job.data.is_full_batch or (_accumulates(job) and job.topology.workers == 1)):
         cures.append("give --split-batches")
     if any(found.adds_no_mean for found in findings):
         cures.append("in a layer, add the term of rows = nnlo.gather(x), or else regularizer(rows) / len(rows)")
@@ -200,7 +205,11 @@ def _check_idle_option(job: Job, facts: StepFacts, warns: bool) -> None:
 
 
 def _averages(job: Job) -> bool:
-    return job.round_batches > 1 or job.batch_parts > 1
+    return job.round_batches > 1 or job.batch_parts > 1 or _accumulates(job)
+
+
+def _accumulates(job: Job) -> bool:
+    return job.loss.step.micro_batching is not None
 
 
 def with_one_batch(job: Job, samples: int) -> Job:

@@ -9,6 +9,7 @@ from torch import nn
 
 from nnlo.algos.allreduce import Allreduce
 from nnlo.compatibility import UNSYNCED_NORMS, refuse
+from nnlo.errors import OptionsError
 from nnlo.logs import LOG, warn_once_in_search
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.model.sync_norm import list_norms
@@ -29,6 +30,9 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
     layers = list_norms(module, includes_plain=True)
     if warns and option and not layers:
         _warn(job, "--sync-batchnorm has no effect on a model that trains no BatchNorm layer")
+    if job.config.ranks.micro_batch and option is None:
+        _check_micro_batches(job, module, warns)
+        return plan
     if option is False or (job.topology.workers == 1 and job.topology.processes == 1):
         return plan
     chosen = list_norms(module, includes_plain=bool(option))
@@ -51,6 +55,22 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
         return plan
     # Buckets would be summed between the layers' sums, of which an idle worker knows no order.
     return replace(plan, syncs_norms=True, bucket_bytes=0)
+
+
+def _check_micro_batches(job: Job, module: nn.Module, warns: bool) -> None:
+    """Refuse layers that ask for the statistics of the whole batch, and warn of those that silently lack them."""
+    if list_norms(module, includes_plain=False):
+        raise OptionsError(
+            "SyncBatchNorm needs the whole batch at each layer, which --micro-batch does not hold: drop that option, "
+            "or give --no-sync-batchnorm to normalise each micro-batch by itself"
+        )
+    layers = list_norms(module, includes_plain=True)
+    if warns and not job.config.ranks.fixed_micro_batches and not all(_is_frozen(job, layer) for layer in layers):
+        _warn(
+            job,
+            "BatchNorm normalises each micro-batch by itself: for the same weights on any number of ranks, give "
+            "--fixed-micro-batches (fixed_micro_batches=True); to keep it so, --no-sync-batchnorm",
+        )
 
 
 def _is_frozen(job: Job, layer: Any) -> bool:

@@ -108,16 +108,33 @@ class FlatGradients:
         self._versions = list(map(tensor_version, self._small_views))
         self._written.clear()
 
+    def hold(self) -> None:
+        """Count no part as complete until `release`, since several backward passes add to the vector."""
+        if self._tracker:
+            self._tracker.hold()
+
+    def release(self) -> None:
+        """Say that the next backward pass is the last one of this batch."""
+        if self._tracker:
+            self._tracker.begin()
+
+    def _list_written(self) -> set[int]:
+        """The offsets of the parameters that have got a gradient since `begin`."""
+        small = zip(self._small_views, self._versions, self._small_offsets, strict=True)
+        written = {offset for view, version, offset in small if tensor_version(view) != version}
+        return written | {self._large_offsets[index] for index in self._written}
+
     def backward(self, loss: Tensor) -> None:
         """As `loss.backward()`, but huge linear layers write their gradients straight into the vector."""
         for parameter, view in zip(self._small_parameters, self._small_views, strict=True):
             if parameter.grad is not view:  # the user's step has called zero_grad()
                 parameter.grad = view
-        if self._tracker:
-            for index in self._tracker.skip_unused(loss):
-                slot = self.layout.parameters[index]
-                mark_missing(slot.view(self.vector))
-                self._unused.add(slot.offset)
+        if self._tracker and (unused := self._tracker.skip_unused(loss)):
+            written = self._list_written()  # by earlier micro-batches
+            for slot in (self.layout.parameters[index] for index in unused):
+                if slot.offset not in written:
+                    mark_missing(slot.view(self.vector))
+                    self._unused.add(slot.offset)
         for index, (_, hooked) in self._hooked.items():
             self._hooked_versions[index] = tensor_version(hooked)
         leaves = self._register_direct_hooks(AutogradGraph(loss)) if self._direct_candidates else None

@@ -57,6 +57,10 @@ class GradientTracker:
         self._undefined.clear()
         self._outside_graph.clear()
 
+    def hold(self) -> None:
+        """Ignore all backward passes until the next `begin`."""
+        self._pending = []
+
     def skip_unused(self, loss: Tensor) -> list[int]:
         """Count the parameters as complete that the backward pass of `loss` will not reach; returns their indices.
 

@@ -49,6 +49,14 @@ def list_loss_rows(result: StepResult) -> list[Tensor]:
     return list_rows(result.criterion.arguments if result.criterion else (result.output, result.labels))
 
 
+def replace_loss_rows(result: StepResult, rows: Sequence[Tensor]) -> StepResult:
+    """The result with these tensors in the places of `list_loss_rows(result)`."""
+    if criterion := result.criterion:
+        return result._replace(criterion=criterion._replace(arguments=replace_rows(criterion.arguments, rows)))
+    output, labels = replace_rows((result.output, result.labels), rows)
+    return result._replace(output=output, labels=labels, squeezed=None)
+
+
 def join_result(loss: Loss, result: StepResult, parts: Parts) -> StepResult:
     """The result with the loss of the global batch; where the job's loss function computes that, with its rows too."""
     if len(parts.tensors) == 1:
@@ -56,10 +64,10 @@ def join_result(loss: Loss, result: StepResult, parts: Parts) -> StepResult:
     weight = parts.weights[parts.own]
     factor = sum(parts.weights) / weight if weight else 0.0
     rows = parts.join([_scale_gradient(tensor, factor) for tensor in list_loss_rows(result)])
-    if criterion := result.criterion:
-        return result._replace(loss=criterion.function(*replace_rows(criterion.arguments, rows)))
-    output, labels = replace_rows((result.output, result.labels), rows)
-    return result._replace(output=output, labels=labels, loss=loss(output, labels), squeezed=None)
+    joined = replace_loss_rows(result, rows)
+    if criterion := joined.criterion:
+        return result._replace(loss=criterion.function(*criterion.arguments))
+    return joined._replace(loss=loss(joined.output, joined.labels))
 
 
 def describe_shapes(tensors: Sequence[Tensor]) -> str:

@@ -6,7 +6,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from typing import Self
 
 import torch
@@ -27,22 +27,24 @@ class SameNumbers:
         self._locate = locate
         self.holds_part = holds_part
         self.open_blocks = 0
+        self._tokens: list[Token[SameNumbers | None]] = []
         self._step: Hashable = None
         self._counts: Counter[Hashable] = Counter()  # the blocks of this step, by their place
+        self._first_counts: Counter[Hashable] = Counter()
         self._seeds: dict[int | None, int] = {}  # their seeds, by their tickets
 
     def __enter__(self) -> Self:
-        self._token = _OF_STEP.set(self)
+        self._tokens.append(_OF_STEP.set(self))
         _ENTERED.append(self)
         return self
 
     def __exit__(self, *_: object) -> None:
         _ENTERED.remove(self)
-        _OF_STEP.reset(self._token)
+        _OF_STEP.reset(self._tokens.pop())
 
     def restart(self) -> None:
         """Forget the blocks of the current step, which is about to be computed again."""
-        self._counts.clear()
+        self._counts = self._first_counts.copy()
         self._seeds.clear()
 
     def choose_seed(self) -> int:
@@ -54,14 +56,43 @@ class SameNumbers:
         ticket = int(torch.randint(2**62, (), device="cpu")) if self.holds_part() else None
         if is_in_backward_pass() and ticket in self._seeds:
             return self._seeds[ticket]
+        seed = self._seeds[ticket] = self._count(torch.is_grad_enabled())  # one worker may evaluate alone
+        return seed
+
+    def _count(self, purpose: Hashable) -> int:
+        """Count a use of the numbers at the current place; returns its seed."""
         step, place = self._locate()
         if step != self._step:
             self._step = step
             self.restart()
-        self._counts[place] += 1
-        digest = hashlib.sha256(repr((step, place, self._counts[place])).encode()).digest()
-        seed = self._seeds[ticket] = int.from_bytes(digest[:8]) >> 1
-        return seed
+        self._counts[place, purpose] += 1
+        digest = hashlib.sha256(repr((step, place, purpose, self._counts[place, purpose])).encode()).digest()
+        return int.from_bytes(digest[:8]) >> 2
+
+
+class RepeatedNumbers(SameNumbers):
+    """The numbers of the current step for its micro-batches, each of which gets the same ones after `restart`.
+
+    Args:
+        is_fixed: Whether `seed` is to be the same on all workers, and not a draw of this one.
+
+    Attributes:
+        seed: From which the micro-batches' own seeds follow.
+    """
+
+    def __init__(self, is_fixed: bool) -> None:
+        outer = self._outer = _find_numbers()
+        common = outer and outer._count("micro-batches")
+        self.seed = common if is_fixed and common else int(torch.randint(2**62, (), device="cpu"))
+        location = outer._locate() if outer else (self.seed, None)
+        super().__init__(lambda: location, lambda: True)
+        self._step = location[0]
+        self._first_counts = outer._counts if outer else Counter()
+
+    def close(self) -> None:
+        """Let the rest of the step go on after the blocks of one micro-batch."""
+        if self._outer:
+            self._outer._counts = self._counts
 
 
 #: The numbers of the step of `fit` that runs in this thread.

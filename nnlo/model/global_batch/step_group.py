@@ -103,9 +103,13 @@ def gather(value: T) -> T:
         ...     output, y = nnlo.gather((model(x), y))
         ...     return dice_loss(output, y)
     """
-    function = _STEP_GATHER.get() or (LOOP_GATHERS[-1] if LOOP_GATHERS else None)
-    gathered: T = value if function is None else function(value)
+    gathered: T = find_gather()(value)
     return gathered
+
+
+def find_gather() -> Gather:
+    """What `gather` does at this place."""
+    return _STEP_GATHER.get() or (LOOP_GATHERS[-1] if LOOP_GATHERS else lambda value: value)
 
 
 def list_rows_to_gather(value: Any) -> list[Tensor]:

@@ -35,8 +35,16 @@ class CompiledGradient(BatchGradient):
     slower kernels, for any size, for all batches.
     """
 
-    def __init__(self, job: Job, context: RankContext, gradient: Tensor, loss: Loss, metrics: Sequence[Metric]) -> None:
-        super().__init__(context.module, context.layout, gradient, loss, metrics, job.amp)
+    def __init__(
+        self,
+        job: Job,
+        context: RankContext,
+        gradient: Tensor,
+        loss: Loss,
+        metrics: Sequence[Metric],
+        accumulation: Any = None,
+    ) -> None:
+        super().__init__(context.module, context.layout, gradient, loss, metrics, job.amp, accumulation)
         torch.compiler.reset()  # torch compiles a function only a few times, and a search trains many models
         module = self.step.module
         self._plain = (module, loss)
@@ -53,6 +61,9 @@ class CompiledGradient(BatchGradient):
             self._least_samples = rows.stop - rows.start
         else:
             self._least_samples = full_size // job.batch_parts
+        if accumulation:
+            self._least_samples = min(self._least_samples, job.config.ranks.micro_batch or self._least_samples)
+            accumulation.around = self._compiling
 
     def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
         with self._compiling(samples):

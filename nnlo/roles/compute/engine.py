@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
@@ -33,12 +33,16 @@ from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.flat import Arena, FlatModel
+from nnlo.tensors.named import find_owner, named_tensors
 from nnlo.tensors.placement import HOST, read_on_host
 from nnlo.tensors.rows import Parts
 from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job
 from nnlo.training.own_loop import Groups
 from nnlo.training.seeds import get_random_state, set_random_state
+
+if TYPE_CHECKING:
+    from nnlo.model.micro_batches.step import Accumulation
 
 T = TypeVar("T")
 
@@ -66,6 +70,23 @@ class ComputeResult:
     busy: float = 0.0
     exhausted: bool = False
     unread: int = 0
+
+
+def _plan_accumulation(job: Job, context: RankContext) -> Accumulation | None:
+    if job.loss.step.micro_batching is None:
+        return None
+    from nnlo.model.micro_batches.step import Accumulation
+
+    layout = context.layout
+    tensors = named_tensors(context.module)
+    changing = (slot.name for slot in (*layout.buffers, *layout.counters, *layout.mutated) if slot.name in tensors)
+    return Accumulation(
+        [find_owner(context.module, name) for name in dict.fromkeys(changing)],
+        joins_outputs=job.loss_rule.gathers,
+        calls_gather=job.loss_rule.calls_gather,
+        is_weighted=job.weight_index is not None,
+        is_fixed=job.config.ranks.fixed_micro_batches,
+    )
 
 
 class GradientEngine:
@@ -114,6 +135,7 @@ class GradientEngine:
         self._least_weight = job.least_weight
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
+        self._accumulation = None if job.loop else _plan_accumulation(job, context)
         self._step = self._make_step(job, context)
         self._has_whole_batches = job.batch_parts == 1
         self._joiner: LossJoiner | None = None
@@ -139,13 +161,13 @@ class GradientEngine:
         loss, metrics = job.loss, job.metrics
         if self._staging:
             loss, metrics = place_objective(loss, metrics, self._device)
-        if job.loss_rule.gathers and job.batch_parts > 1:
+        if job.loss_rule.gathers and (job.batch_parts > 1 or self._accumulation):
             loss = loss.with_step(replace(loss.step, defers_loss=True))
         if context.plan.step is StepKind.MANUAL:
             return ManualStep(self.flat, context.optimized.optimizers, loss, metrics)
         if job.config.devices.compile:
-            return CompiledGradient(job, context, self._gradient, loss, metrics)
-        return BatchGradient(context.module, context.layout, self._gradient, loss, metrics, job.amp)
+            return CompiledGradient(job, context, self._gradient, loss, metrics, self._accumulation)
+        return BatchGradient(context.module, context.layout, self._gradient, loss, metrics, job.amp, self._accumulation)
 
     @property
     def batch_gradient(self) -> BatchGradient:
@@ -248,6 +270,8 @@ class GradientEngine:
         return await self.prefetcher.next()
 
     async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        if self._accumulation:
+            self._accumulation.first_row = batch.first_row
         if not batch.samples:
             await self._skip_part()
         elif self._joiner:

@@ -132,7 +132,9 @@ class Validator:
     @property
     def can_share(self) -> bool:
         """Whether workers can compute batches: not if each takes its random numbers after those of the one before."""
-        return device_of(self._module) == HOST and not (self.is_exclusive or self._asks_for_progress)
+        if self._loss.step.micro_batching or self.is_exclusive or self._asks_for_progress:
+            return False
+        return device_of(self._module) == HOST
 
     def evaluate(self, with_training_set: bool = False) -> dict[str, Any]:
         """The mean loss and metrics, with the prefix val_; those on the training samples are in "training_set"."""

@@ -1,0 +1,102 @@
+"""The result of a step on a whole batch from those on its micro-batches, for validation and the set-up's trials."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from nnlo.errors import OptionsError
+from nnlo.model.batch_step import StepResult
+from nnlo.model.micro_batches.buffers import list_buffers
+from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass
+from nnlo.tensors.rows import digest_rows, list_rows, replace_rows
+from nnlo.tensors.structure import map_tensors
+
+
+def run_merged(
+    step: Callable[[Any, Any], StepResult], module: nn.Module, parts: Sequence[tuple[Any, Any, int]]
+) -> StepResult:
+    """Run the step on micro-batches, each (x, y, samples), and merge the results. Only the last keeps its graph."""
+    micro_batches = number_micro_batches([((x, y), samples) for x, y, samples in parts], 0)
+    buffers = list_buffers([module]) if module.training else []
+    current = MicroBatchPass(lambda sides: step(*sides), micro_batches, buffers, trains=False)
+    current.start()
+    results: list[StepResult] = []
+    for micro_batch, result in current.results():
+        results.append(result if micro_batch is micro_batches[-1] else map_tensors(result, Tensor.detach))
+        del result
+    current.finish()
+    return _merge(results, [samples for _, _, samples in parts], current.has_gathered)
+
+
+def number_micro_batches(parts: Sequence[tuple[Any, int]], first_row: int) -> list[MicroBatch]:
+    """Give micro-batches, each with its size, their places in a batch."""
+    micro_batches = []
+    for batch, samples in parts:
+        micro_batches.append(MicroBatch(batch, samples, first_row))
+        first_row += samples
+    return micro_batches
+
+
+def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> StepResult:
+    last = results[-1]
+    weights = [
+        size if has_gathered or result.weight is None else result.weight
+        for result, size in zip(results, sizes, strict=True)
+    ]
+    average = partial(_average, weights=weights)
+    join = partial(_join, sizes=sizes, has_gathered=has_gathered)
+    criterion = last.criterion and last.criterion._replace(
+        arguments=join([result.criterion and result.criterion.arguments for result in results])
+    )
+    states = [result.state for result in results if result.state is not None]
+    return StepResult(
+        output=join([result.output for result in results]),
+        labels=join([result.labels for result in results]),
+        loss=average([result.loss for result in results]),
+        weight=last.weight if has_gathered or last.weight is None else sum(weights),
+        numbers={name: average([result.numbers[name] for result in results]) for name in last.numbers},
+        penalty=_average([result.penalty for result in results], sizes),
+        state=torch.stack(states).sum(0) if states else None,
+        criterion=criterion,
+    )
+
+
+def _average(values: Sequence[Any], weights: Sequence[float]) -> Any:
+    """The weighted mean. A value without weight may be NaN; if all lack one, so is the mean."""
+    if values[-1] is None or not any(weights):
+        return values[-1]
+    return sum(value * (weight / sum(weights)) for value, weight in zip(values, weights, strict=True) if weight)
+
+
+def _join(values: Sequence[Any], sizes: Sequence[int], has_gathered: bool) -> Any:
+    """Join structures by rows, and average their scalars. A tensor that has all rows already was gathered."""
+    rows = [list_rows(value) for value in values]
+    if type(values[-1]) is list and list(map(len, values)) == list(sizes) and len(set(map(len, rows))) > 1:
+        return [item for value in values for item in value]
+    if len(set(map(digest_rows, rows))) > 1:
+        raise OptionsError(
+            "--micro-batch: the outputs or labels of the micro-batches differ in more than their first axis, and "
+            "cannot be joined: put the samples first, or let a step return only its loss"
+        )
+    joined = [
+        parts[-1] if has_gathered and len(parts[-1]) == sum(sizes) else torch.cat(parts)
+        for parts in zip(*rows, strict=True)
+    ]
+    means = (_average(parts, sizes) for parts in zip(*map(_list_scalars, values), strict=True))
+    merged = replace_rows(values[-1], joined)
+    return map_tensors(merged, lambda tensor: next(means) if _is_scalar(tensor) else tensor)
+
+
+def _is_scalar(tensor: Tensor) -> bool:
+    return not tensor.dim() and tensor.is_floating_point()
+
+
+def _list_scalars(value: Any) -> list[Tensor]:
+    tensors: list[Tensor] = []
+    map_tensors(value, tensors.append)
+    return list(filter(_is_scalar, tensors))

@@ -1,0 +1,367 @@
+"""The passes over the micro-batches of one batch, for `fit` and own loops alike.
+
+Micro-batches are like workers that take turns: each has a seed of its own, and runs the whole step. Without a gather,
+that takes one pass. Otherwise, a first pass leaves the step at the call and collects the rows, which go into one real
+gather. The loss of the joined rows gives each row its gradient, and the second pass leads that into the model (Gao et
+al. 2021, "Scaling deep contrastive learning batch size under memory limited setup", arXiv:2101.06983). So the workers
+make the same collective calls as without micro-batches, however many of these each has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
+
+import torch
+from torch import Tensor
+
+from nnlo.errors import OptionsError
+from nnlo.model.global_batch.same_random import RepeatedNumbers
+from nnlo.model.global_batch.step_group import GatherContext, find_gather, list_rows_to_gather
+from nnlo.model.micro_batches.buffers import BufferMean, TensorPlace
+from nnlo.runtime.rng import RNG_LOCK, RngState, seed_generators
+from nnlo.tensors.rows import digest_rows, replace_rows
+from nnlo.tensors.structure import map_tensors
+
+T = TypeVar("T")
+#: What the step gets at a call of `gather` that is not known yet, given its own tensors.
+_AtCall = Callable[[list[Tensor]], Sequence[Tensor]]
+#: Seeds of one batch differ by this for each call of `gather`, and by one for each row.
+_SEEDS_OF_CALL = 1 << 24
+
+
+class MicroBatch(NamedTuple):
+    """Some samples of a worker's batch.
+
+    Attributes:
+        batch: What the step gets.
+        samples: Its size; 0 for one that is only run because other workers have more micro-batches.
+        first_row: The place of its first sample, from which its seed follows.
+    """
+
+    batch: Any
+    samples: int
+    first_row: int
+
+
+@dataclass(eq=False)
+class _Call:
+    """A call of `gather`.
+
+    Attributes:
+        own: The tensors that each micro-batch has given, as leaves.
+        joined: The result of the real call, whose graph leads to `own`.
+        given: The same values as leaves, which the step gets.
+        gradients: For the last call that has gradients, those of `given` by the loss, once they are known.
+    """
+
+    own: list[list[Tensor]] = field(default_factory=list)
+    joined: list[Tensor] = field(default_factory=list)
+    given: list[Tensor] = field(default_factory=list)
+    gradients: list[Tensor | None] | None = None
+
+    def flow_back(self, gradients: Sequence[Tensor | None], factor: Tensor | float = 1.0) -> None:
+        """Give `own` their gradients, by the backward pass of the real call."""
+        used = [number for number, gradient in enumerate(gradients) if gradient is not None]
+        if used:
+            scaled = [gradient * factor for gradient in gradients if gradient is not None]
+            if not isinstance(factor, Tensor) and not factor:  # the gradient of a mean over nothing may be NaN
+                scaled = list(map(torch.zeros_like, scaled))
+            torch.autograd.backward([self.joined[number] for number in used], scaled)
+        self.joined = []
+
+
+class _Pause(BaseException):
+    """Leaves the user's step at a call of `gather`."""
+
+
+class MicroBatchPass(Generic[T]):
+    """One batch. Call `start`, then `send_gradients` if it `needs_row_gradients`, and then `results` and `finish`.
+
+    Args:
+        step: Computes a result from a micro-batch.
+        micro_batches: Those of this worker's batch.
+        buffers: What the step may change in the models.
+        is_fixed: Whether the seeds are the same on all workers, as `first_row` is then a place in the global batch.
+        checks: Whether to verify what the second pass relies on. That makes the host wait for a GPU.
+        trains: False for a trial, whose backward pass only has to show which parameters it reaches.
+
+    Attributes:
+        samples: The size of the batch.
+    """
+
+    def __init__(
+        self,
+        step: Callable[[Any], T],
+        micro_batches: Sequence[MicroBatch],
+        buffers: Sequence[TensorPlace],
+        is_fixed: bool = False,
+        checks: bool = False,
+        trains: bool = True,
+    ) -> None:
+        self._step = step
+        self._micro_batches = micro_batches
+        self._buffers = BufferMean(buffers)
+        self._checks = checks
+        self._trains = trains
+        self._gather = find_gather()
+        self._numbers = RepeatedNumbers(is_fixed)
+        self._random = RngState()
+        self._calls: list[_Call] = []
+        self._is_local = False  # whether the next call joins only this worker's micro-batches
+        self._is_complete = False  # whether all calls are known
+        self._first: list[T] = []  # the result of `start`, as long as `results` can use it
+        self._factor: Tensor | float = 1.0
+        self.samples = sum(micro_batch.samples for micro_batch in micro_batches)
+        self._is_in_step = False
+
+    @property
+    def has_gathered(self) -> bool:
+        return bool(self._calls)
+
+    @property
+    def needs_row_gradients(self) -> bool:
+        """Whether the step has gathered tensors that need a gradient."""
+        return bool(self._list_differentiable())
+
+    @property
+    def has_further_passes(self) -> bool:
+        """Whether `finish` will differentiate too."""
+        return len(self._list_differentiable()) > 1
+
+    def _list_differentiable(self) -> list[_Call]:
+        return [call for call in self._calls if any(tensor.requires_grad for tensor in call.given)]
+
+    # The first pass.
+
+    def start(self) -> T:
+        """Find the results of all calls of `gather`. Returns the step's result for one micro-batch."""
+        while not self._is_complete:
+            call = _Call()
+            for number in range(len(self._micro_batches)):
+                with suppress(_Pause):
+                    result = self._run(number, lambda own, call=call: self._collect(call, own))  # type: ignore[misc]
+                    if call.own and call not in self._calls:
+                        _refuse_unequal_calls()
+                    self._is_complete = True
+                    break
+        self._first = [] if self._calls else [result]
+        return result
+
+    def _collect(self, call: _Call, own: list[Tensor]) -> Sequence[Tensor]:
+        """Keep a micro-batch's rows. The last one gathers, and goes on to the end of the step or to its next call."""
+        if call in self._calls:
+            raise _Pause
+        rows = slice(None if self._micro_batches[len(call.own)].samples else 0)
+        call.own.append([tensor[rows].detach().clone().requires_grad_(tensor.requires_grad) for tensor in own])
+        if len(call.own) < len(self._micro_batches):
+            raise _Pause
+        if len(set(map(digest_rows, call.own))) > 1:
+            raise OptionsError(
+                "--micro-batch: the micro-batches give a gather tensors that differ in more than their first axis: pad "
+                "them in collate_fn, and give --collate-whole with --fixed-micro-batches"
+            )
+        self._is_in_step = False
+        with torch.enable_grad():
+            of_worker = [torch.cat(tensors) for tensors in zip(*call.own, strict=True)]
+        call.joined = of_worker if self._is_local else self._gather(of_worker)
+        call.given = [tensor.detach().requires_grad_(tensor.requires_grad) for tensor in call.joined]
+        self._calls.append(call)
+        self._is_in_step = True
+        return self._give(call, len(call.own) - 1, own, is_last=True)
+
+    def join_micro_batches(self, tensors: list[Tensor]) -> list[Tensor]:
+        """Within the step, gather the rows of this worker's micro-batches, but not those of other workers."""
+        self._is_local = True
+        try:
+            joined: list[Tensor] = find_gather()(tensors)
+        finally:
+            self._is_local = False
+        return joined
+
+    def send_gradients(self, loss: Tensor) -> Callable[[Tensor | float], None]:
+        """Differentiate the loss of the result of `start` by the gathered rows, which frees its graph.
+
+        Returns:
+            The backward pass of the real gather, which takes the factor of the loss. Call it before `results`.
+        """
+        call = self._list_differentiable()[-1]
+        needed = [tensor for tensor in call.given if tensor.requires_grad]
+        found = iter(torch.autograd.grad(loss, needed, allow_unused=True) if loss.requires_grad else ())
+        gradients = [next(found, None) if tensor.requires_grad else None for tensor in call.given]
+
+        def send(factor: Tensor | float) -> None:
+            call.flow_back(gradients, factor)
+            call.gradients = gradients
+            self._factor = factor
+
+        return send
+
+    # The second pass.
+
+    def results(self, before: Callable[[MicroBatch], None] = lambda _: None) -> Iterator[tuple[MicroBatch, T]]:
+        """Yield each micro-batch with its result. Differentiate that, and drop it, before taking the next.
+
+        After `send_gradients`, a loss has to be differentiated with that factor times its share of the samples.
+        """
+        for number, micro_batch in enumerate(self._micro_batches):
+            before(micro_batch)
+            results = [self._first.pop() if self._first else self._run(number, _refuse_unequal_calls)]
+            self._buffers.note(micro_batch.samples / self.samples)
+            yield micro_batch, results.pop()
+
+    @contextmanager
+    def differentiating(self) -> Iterator[None]:
+        """A context for what follows the step: a loss, whose random numbers are the same each time, and autograd."""
+        self._reseed(len(self._calls) + 1, 0)
+        with GatherContext(_refuse_late_call), self._numbers:
+            yield
+
+    def finish(self, differentiate: Callable[[Tensor], None] = torch.autograd.backward) -> None:
+        """Lead the gradients of earlier calls into the model, by a pass for each, and average the buffers."""
+        for call in reversed(self._list_differentiable()[:-1] if self._trains else []):
+            call.flow_back([tensor.grad for tensor in call.given])
+            for number, leaves in enumerate(call.own):
+                if any(leaf.grad is not None and len(leaf) for leaf in leaves):
+                    differentiate(self._run_to(call, number))
+        self._buffers.apply()
+        self._numbers.close()
+        self._random.restore()
+
+    def _run_to(self, call: _Call, number: int) -> Tensor:
+        """Run a micro-batch up to a call; returns a scalar whose gradient is that of its rows."""
+        terms = []
+
+        def pause(own: list[Tensor]) -> NoReturn:
+            for tensor, leaf in zip(own, call.own[number], strict=True):
+                if leaf.grad is not None:
+                    terms.append((tensor * leaf.grad.conj()).real.sum())
+            raise _Pause
+
+        with suppress(_Pause):
+            self._run(number, pause, self._calls.index(call))
+        return sum(terms[1:], terms[0])
+
+    # One run of the step.
+
+    def _run(self, number: int, at_new_call: _AtCall, known: int | None = None) -> T:
+        """Run the step on a micro-batch. Its first `known` calls, by default all that are, get their results."""
+        micro_batch = self._micro_batches[number]
+        calls = self._calls[:known]
+        made = 0
+
+        def gather(value: Any) -> Any:
+            nonlocal made
+            own = list_rows_to_gather(value)
+            made += 1
+            if made > len(calls):
+                return replace_rows(value, at_new_call(own))
+            is_last = self._is_complete and made == len(self._calls)
+            return replace_rows(value, self._give(calls[made - 1], number, own, is_last))
+
+        self._buffers.restore()
+        self._numbers.restart()
+        self._reseed(0, micro_batch.first_row + 1)
+        self._is_in_step = True
+        try:
+            with GatherContext(gather), self._numbers:
+                result = self._step(map_tensors(micro_batch.batch, _copy))
+        finally:
+            self._is_in_step = False
+        if made < len(calls):
+            _refuse_unequal_calls()
+        return result
+
+    def _reseed(self, call: int, row: int) -> None:
+        with RNG_LOCK:
+            seed_generators(self._numbers.seed + call * _SEEDS_OF_CALL + row)
+
+    def _give(self, call: _Call, number: int, own: list[Tensor], is_last: bool) -> Sequence[Tensor]:
+        """The result of a known call. After the last call, all micro-batches draw the same numbers for their loss."""
+        self._reseed(self._calls.index(call) + 1, 0 if is_last else self._micro_batches[number].first_row + 1)
+        if self._checks and self._micro_batches[number].samples and any(map(_differ, own, call.own[number])):
+            raise OptionsError(
+                "--micro-batch: a micro-batch gives other outputs when it runs again for a gathered loss: draw from "
+                "the global generators, and keep what the step changes in the model's buffers"
+            )
+        forms = [(tensor.shape, tensor.dtype, tensor.device) for tensor in own]
+
+        def differentiate(gradients: Sequence[Tensor | None]) -> Sequence[Tensor | None]:
+            return self._differentiate(call, number, gradients, forms)
+
+        given: Sequence[Tensor] = _GivenRows.apply(differentiate, len(own), *call.given, *own)  # type: ignore[no-untyped-call]
+        return given
+
+    def _differentiate(
+        self, call: _Call, number: int, gradients: Sequence[Tensor | None], forms: Sequence[Any]
+    ) -> list[Tensor | None]:
+        """The gradients for the tensors that a call has given, and then for the micro-batch's own."""
+        if self._is_in_step:
+            raise OptionsError(
+                "--micro-batch: a derivative leads through a gather, and so needs all samples at once: take it before "
+                "the gather, or drop --micro-batch"
+            )
+        nothing = [None] * len(gradients)
+        samples = self._micro_batches[number].samples
+        if not self._trains or (call.gradients and not samples):  # the backward pass still has to reach the model
+            return [*nothing, *(torch.zeros(shape, dtype=dtype, device=device) for shape, dtype, device in forms)]
+        if call.gradients is None:
+            return [*gradients, *nothing]
+        if self._checks:
+            self._check_gradients(call.gradients, gradients, self._factor * samples / self.samples)
+        return [*nothing, *(leaf.grad for leaf in call.own[number])]
+
+    @staticmethod
+    def _check_gradients(first: Sequence[Tensor | None], now: Sequence[Tensor | None], factor: Tensor | float) -> None:
+        for expected, found in zip(first, now, strict=True):
+            if expected is not None and found is not None and _differ(found, expected * factor):
+                raise OptionsError(
+                    "--micro-batch: the loss combines gathered rows with rows that are not gathered, which two passes "
+                    "cannot differentiate: gather all that the loss needs, also the losses of single samples"
+                )
+
+
+class _GivenRows(torch.autograd.Function):
+    """The result of a call, as a function of its leaves and of one micro-batch's own tensors."""
+
+    @staticmethod
+    def forward(context: Any, differentiate: Callable[..., Any], count: int, *tensors: Tensor) -> tuple[Tensor, ...]:
+        context.set_materialize_grads(False)
+        context.differentiate = differentiate
+        copies = tuple(tensor.clone() for tensor in tensors[:count])  # the step may write to them
+        context.mark_non_differentiable(*(copies[index] for index in range(count) if not tensors[index].requires_grad))
+        return copies
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
+        return None, None, *context.differentiate(gradients)
+
+
+def _copy(tensor: Tensor) -> Tensor:
+    """A step may write to its batch, and may run on it again."""
+    return tensor.clone()
+
+
+def _differ(found: Tensor, expected: Tensor) -> bool:
+    """Whether two tensors differ by more than rounding. With inf or nan, they do not."""
+    if found.shape != expected.shape:
+        return True
+    if not (found.is_floating_point() or found.is_complex()):
+        return False  # rounding may change a predicted class
+    limit = torch.finfo(found.dtype).eps ** 0.5 * torch.linalg.vector_norm(expected.detach())
+    return bool(torch.linalg.vector_norm(found.detach() - expected.detach()) > limit + torch.finfo(found.dtype).tiny)
+
+
+def is_checked(batches: int) -> bool:
+    """Whether the batch of this number, from 1, is verified: the first, second, fourth and so on."""
+    return batches & (batches - 1) == 0
+
+
+def _refuse_late_call(_: object) -> NoReturn:
+    raise OptionsError("--micro-batch cannot repeat nnlo.gather() in a backward pass: call it outside checkpoint()")
+
+
+def _refuse_unequal_calls(*_: object) -> NoReturn:
+    raise OptionsError("--micro-batch: the micro-batches differ in their calls of nnlo.gather(): make the same in all")

@@ -1,0 +1,54 @@
+"""How a job with `micro_batch` cuts the batches of its data."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from typing import Any
+
+from nnlo.data.base import Data, split_batch
+from nnlo.data.datasets.layout import BatchLayout, describe_batch, fits
+from nnlo.data.datasets.micro_batches import CollatedMicroBatches, take_micro_batches
+from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.loader import join_sides
+from nnlo.tensors.structure import count_samples
+
+_WAY = "give a map-style dataset, whose micro-batches nnlo can collate one by one"
+
+
+@dataclass(frozen=True)
+class MicroBatchCutter:
+    """The `MicroBatching` of a job.
+
+    Attributes:
+        most: The option `micro_batch`.
+        stacks: Whether a list of arrays in a batch is known to hold fields, and not samples.
+        needs_whole: Whether a loss needs the outputs of a whole batch, or that is not known yet.
+    """
+
+    most: int
+    stacks: bool
+    needs_whole: bool = True
+    _layouts: dict[Hashable, BatchLayout] = field(default_factory=dict, compare=False, repr=False)
+
+    @classmethod
+    def for_data(cls, most: int, data: Data) -> MicroBatchCutter:
+        has_users_batches = isinstance(data, DatasetData) or data.makes_batches
+        return cls(most, data.stacks_samples or not has_users_batches)
+
+    def cut(self, x: Any, y: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
+        """See `MicroBatching.cut`."""
+        if samples is not None and samples <= self.most and not isinstance(x, CollatedMicroBatches):
+            return [(x, y, samples)]
+        batch = join_sides(x, y)
+        layout = self._layouts.setdefault(describe_batch(batch), BatchLayout(_WAY, self.stacks))
+        if samples is None:  # the set-up's sample, which is short already if it cannot be cut
+            samples = layout.count(batch, count_samples(batch))
+            if not fits(batch, samples):
+                return [(x, y, samples)]
+        has_sides = y is not None
+        parts = []
+        for part, rows in take_micro_batches(batch, samples, self.most, layout):
+            sides = split_batch(part) if isinstance(x, CollatedMicroBatches) else part if has_sides else (part, None)
+            parts.append((sides[0], sides[1], rows.stop - rows.start))
+        return parts
