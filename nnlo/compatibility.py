@@ -395,7 +395,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
     ),
     "A loop of your own": (
         Rule(FIT_OPTION, "nnlo.init() has no option {option}: {fix}"),
-        Rule(LOOP_ACCUMULATION, "sync_every: in a loop, accumulate gradients within run.no_sync() instead"),
+        Rule(LOOP_ACCUMULATION, "sync_every: in a loop, give micro_batch for run.accumulate(), or use run.no_sync()"),
         Rule(IDLE_RANK, "master_trains=False: in this mode, a loop of your own runs on every rank: drop it"),
         Rule(VIRTUAL_LOOP, "comm: a loop of your own needs a process for each worker: use mpirun, or nnlo.fit"),
         Rule(UNKNOWN_OBJECT,

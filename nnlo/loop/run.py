@@ -104,6 +104,7 @@ def init(
             of one process. `batch` then states the size of ready batches, such as the items of a loader with
             `batch_size=None`. `batch_shares`, a list or "auto", gives unequal workers unequal parts.
             `sync_batchnorm=True` lets BatchNorm see the global batch, and `collate_whole=True` a `collate_fn`.
+            `micro_batch` and `fixed_micro_batches` are for `Run.accumulate`.
 
     Returns:
         The run. An earlier run of this process is finished first.
