@@ -6,7 +6,10 @@ from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
 from nnlo.compatibility import SMALL_BATCH, refuse
+from nnlo.data.datasets.micro_batches import cut_micro_batches
+from nnlo.logs import warn_once
 from nnlo.observer import Observer
+from nnlo.text.formatting import pluralize
 
 #: BatchNorm refuses a single sample, and `squeeze()` removes its batch axis.
 LEAST_PART = 2
@@ -34,6 +37,37 @@ def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> l
             sizes[sizes.index(max(sizes))] -= 1
             sizes[worker] += 1
     return [slice(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
+
+
+def cut_parts(samples: int, shares: Shares, full: int, fixed_size: int | None) -> list[slice]:
+    """The rows of each worker in a global batch.
+
+    Args:
+        samples: The size of the batch.
+        shares: The shares of all workers.
+        full: The size of a full batch.
+        fixed_size: The size of fixed micro-batches, of which each worker takes whole ones, or none; else None.
+
+    Raises:
+        OptionsError: Without fixed micro-batches, if a full batch has fewer samples than there are workers.
+    """
+    if fixed_size is None:
+        return cut_batch(samples, shares, choose_least_part(full, len(shares)))
+    bounds = [0, *(rows.stop for rows in cut_micro_batches(samples, fixed_size))]
+    return [slice(bounds[part.start], bounds[part.stop]) for part in cut_batch(len(bounds) - 1, shares, least=1)]
+
+
+def warn_of_uneven_parts(full: int, shares: Shares, fixed_size: int) -> None:
+    """Say once what it costs if the fixed micro-batches of a full batch do not divide among the workers."""
+    parts = cut_parts(full, shares, full, fixed_size)
+    longest = max((rows.stop - rows.start) / share for rows, share in zip(parts, shares, strict=True))
+    if percent := round(100 * (longest * sum(shares) / full - 1)):
+        count = len(cut_micro_batches(full, fixed_size))
+        counted = "1 micro-batch" if count == 1 else f"{count} micro-batches"
+        warn_once(
+            f"{counted} on {pluralize(len(shares), 'worker')} {'takes' if count == 1 else 'take'} {percent} % longer "
+            "than an even split of the batch: choose a size of micro-batches or a number of workers that divides it"
+        )
 
 
 def cut_batches(sizes: Sequence[int], workers: int, least: float) -> list[tuple[int, slice]]:
@@ -76,20 +110,22 @@ class BatchCut:
         batch_size: The samples of a full batch.
         worker: The worker, from 0.
         shares: The shares of all workers.
+        fixed_size: The size of fixed micro-batches; None without them.
 
     Raises:
-        OptionsError: If a full batch has fewer samples than there are workers.
+        OptionsError: As `cut_parts` does.
     """
 
-    def __init__(self, batch_size: int, worker: int, shares: Shares) -> None:
+    def __init__(self, batch_size: int, worker: int, shares: Shares, fixed_size: int | None = None) -> None:
         self._batch_size = batch_size
+        self._fixed_size = fixed_size
         self.resize(worker, shares)
 
     def resize(self, worker: int, shares: Shares) -> None:
         """Cut for another group of workers. Parts that were read ahead have to be read again."""
         self._worker = worker
         self._changes = [((0, 0), shares)]
-        self._least = choose_least_part(self._batch_size, len(shares))
+        cut_parts(self._batch_size, shares, self._batch_size, self._fixed_size)  # refuses too small a batch
 
     def change(self, epoch: int, k: int, shares: Shares) -> None:
         """Cut by other shares from batch k of an epoch on. No worker may have begun to read these batches."""
@@ -101,7 +137,7 @@ class BatchCut:
 
     def rows(self, epoch: int, k: int, samples: int) -> slice:
         """This worker's rows of batch k of an epoch, which has `samples` samples."""
-        rows = cut_batch(samples, self.shares(epoch, k), self._least)[self._worker]
+        rows = cut_parts(samples, self.shares(epoch, k), self._batch_size, self._fixed_size)[self._worker]
         if Observer.current:
             Observer.current.see_cut((epoch, k), rows, samples)
         return rows

@@ -39,7 +39,7 @@ class Batch:
     """Features and labels with their samples along axis 0, or any other batch, whole, in `x`; `y` is then None.
 
     If the samples could not be read, `x` and `y` are empty, `samples` still counts them, and `fault` says why.
-    With fixed micro-batches, `first_row` is the place of the first sample in the global batch.
+    With split batches, `first_row` is the place of the first sample in the global batch.
     """
 
     x: Any
@@ -157,12 +157,14 @@ class IndexedLoader(BatchLoader):
         self._pending_windows: dict[tuple[int, int], list[int]] = {}
 
     def read(self, epoch: int, k: int) -> Batch | None:
-        return self._assemble(self._pieces(epoch, k)) if k < self._order.batches else None
+        return self._assemble(*self._locate(epoch, k)) if k < self._order.batches else None
 
-    def _pieces(self, epoch: int, k: int) -> list[WindowSlice]:
-        return self._order.batch_pieces(epoch, k, self._own_rows(epoch, k, self.batch_size(k)))
+    def _locate(self, epoch: int, k: int) -> tuple[list[WindowSlice], int]:
+        """Where the windows have this worker's rows of a batch, and the first of these rows."""
+        rows = self._own_rows(epoch, k, self.batch_size(k))
+        return self._order.batch_pieces(epoch, k, rows), rows.start
 
-    def _assemble(self, pieces: Sequence[WindowSlice]) -> Batch:
+    def _assemble(self, pieces: Sequence[WindowSlice], first_row: int) -> Batch:
         if not pieces:
             return EMPTY_PART
         parts = [self._gather(piece) for piece in pieces]
@@ -170,14 +172,14 @@ class IndexedLoader(BatchLoader):
             x, y = parts[0]
         else:
             x, y = (_concatenate([x for x, _ in parts]), _concatenate([y for _, y in parts]))
-        return _pair_batch(x, y, sum(piece.stop - piece.start for piece in pieces))
+        return _pair_batch(x, y, sum(piece.stop - piece.start for piece in pieces), first_row)
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
         # A batch may span more windows than there is room for.
         if self._order.shortest_window * self._order.streams < self._order.batch:
             return super().read_ahead(epoch, k, upcoming, submit)
         self._buffer.submit = submit
-        pieces = self._pieces(epoch, k)
+        pieces, first_row = self._locate(epoch, k)
         windows = [piece.window for piece in pieces]
         keep = {*windows, *chain.from_iterable(self._pending_windows.values())}
         reads = [self._buffer.start_reading(window, keep) for window in windows]
@@ -185,11 +187,11 @@ class IndexedLoader(BatchLoader):
             return None
         self._pending_windows[epoch, k] = windows
         self.preload(upcoming, keep)
-        return PendingBatch(reads, partial(self._take, (epoch, k), pieces))
+        return PendingBatch(reads, partial(self._take, (epoch, k), pieces, first_row))
 
-    def _take(self, key: tuple[int, int], pieces: Sequence[WindowSlice]) -> Batch:
+    def _take(self, key: tuple[int, int], pieces: Sequence[WindowSlice], first_row: int) -> Batch:
         self._pending_windows.pop(key, None)
-        return self._assemble(pieces)
+        return self._assemble(pieces, first_row)
 
     def batch_size(self, k: int) -> int:
         start, stop = self._order.batch_span(k)
@@ -330,7 +332,8 @@ def take_samples(batch: Batch, rows: slice, layout: BatchLayout | None = None) -
     """Some samples of a batch, by its loader's `layout`, or else the rows of every array. Raises OptionsError."""
     part = (layout or BatchLayout(stacks=True)).take(join_sides(batch.x, batch.y), rows, batch.samples)
     x, y = part if batch.y is not None and len(part) == 2 else (part, None)  # two samples may look like (x, y)
-    return Batch(x, y, len(range(batch.samples)[rows]))
+    taken = range(batch.samples)[rows]
+    return Batch(x, y, len(taken), first_row=batch.first_row + taken.start)
 
 
 def make_batch(data: Data, x: Any, y: Any, dtype: torch.dtype, samples: int | None = None) -> Batch:
@@ -357,11 +360,11 @@ def as_batch(x: Any, y: Arrays | None, dtype: torch.dtype) -> Batch:
     )
 
 
-def _pair_batch(x: Tensors, y: Tensors, samples: int) -> Batch:
+def _pair_batch(x: Tensors, y: Tensors, samples: int, first_row: int = 0) -> Batch:
     """The batch (x, y); of files without labels, x alone."""
     if are_empty_labels(y):
-        return Batch(Inputs(x) if isinstance(x, list) else x, None, samples)
-    return Batch(x, y, samples)
+        return Batch(Inputs(x) if isinstance(x, list) else x, None, samples, first_row=first_row)
+    return Batch(x, y, samples, first_row=first_row)
 
 
 def adopt_batch(batch: Any, samples: int | None = None) -> Batch:

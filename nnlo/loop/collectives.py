@@ -176,6 +176,8 @@ class Collectives:
         samples = count_rows(batch, layout)
         if torch.is_grad_enabled():
             full = splitter.choose_full_size(samples, iterators.drawn_size, worker.world_size)
+            if samples > iterators.drawn_size:
+                splitter.warn_of_uneven_parts(splitter.ready_size or samples, worker)
             iterators.drawn_size = max(iterators.drawn_size, samples)
             metadata = splitter.describe_part(samples, full, worker)
             assert metadata.rows is not None
@@ -187,6 +189,7 @@ class Collectives:
             self.progress.warnings.check_drawn_size()
         else:
             full = max(samples, worker.world_size)
+            splitter = splitter.for_evaluation(samples, worker.world_size)
             part = layout.take(batch, splitter.cut(samples, full, worker)[worker.rank], samples)
             queue = BatchQueue() if iterators.drawn_size else iterators.drawn  # a script may draw all batches this way
             queue.take(iterators.append(queue, part, splitter.describe_part(samples, full, worker)))

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import OTHER_SPLIT, OWN_SHARDS, UNSPLIT_LOADER, UNSPLIT_LOSS, refuse
+from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches, Padding, Use
@@ -357,6 +358,7 @@ class Fetcher:
             if not iterator.is_threaded:
                 self._state.generators.hold(iterator)
                 self._leave_batch(iterator)
+                iterator.queue.drop_micro_batches(bool(iterator.source.trains))
             iterator.source.count_fetch(iterator.seeds, iterator.queue.fetched, step_batches, iterator.is_trained)
             is_halted = iterator.is_trained and self._progress.is_halted and not self._progress.is_finished
             taken = None if is_halted else iterator.shard.take() or self._take_padding(iterator)
@@ -367,6 +369,9 @@ class Fetcher:
                     self._warnings.check_part(metadata.share, self.splitter.schedule.current)
                 batch = self._upload(batch, iterator)
                 iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
+                if metadata.micro_batches:
+                    micro_batches = CollatedMicroBatches(metadata.micro_batches)
+                    iterator.source.last_batch.collate = partial(self._upload, micro_batches, iterator)
                 if not iterator.is_threaded:
                     self._iterators.track_padding()
                 iterator.source.groups.fetches += not iterator.evaluates
@@ -491,7 +496,9 @@ class Fetcher:
         if not batches.is_known:
             refuse(UNSPLIT_LOSS)
         for iterator in batches.new:
-            if not iterator.shard.is_split:
+            splitter = iterator.source.splitter
+            is_cut_for_evaluation = splitter is not None and splitter is not self.splitter
+            if is_cut_for_evaluation or not iterator.shard.is_split:
                 refuse(UNSPLIT_LOADER)
             if not (iterator.is_trained or self._progress.is_halted):
                 answers = self._rendezvous.exchange("begins a pass", iterator.shard.describe_order(), iterator)

@@ -72,8 +72,11 @@ def choose_sharding(options: dict[str, Any], algorithm: Algorithm, worker: Worke
     graph_batches = algorithm.sync_every if on_graph else 0
     ranks = build_options(RanksArguments, options)
     schedule = ShareSchedule(ranks.first_shares(worker.world_size), ranks.has_automatic_shares)
-    splitter = Splitter(options.get("batch"), schedule, ranks.collate_whole) if ranks.split_batches else None
-    return ShardingOptions(split if has_parts else None, worker, graph_batches, splitter)
+    fixed_size = ranks.micro_batch if ranks.fixed_micro_batches else None
+    splitter = (
+        Splitter(options.get("batch"), schedule, ranks.collate_whole, fixed_size) if ranks.split_batches else None
+    )
+    return ShardingOptions(split if has_parts else None, worker, graph_batches, splitter, ranks.micro_batch)
 
 
 def describe_optimizer(mode: str, optimizer: Optimizer, module: torch.nn.Module) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
 from nnlo.data.cut import Shares, cut_probe
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.layout import BatchLayout
+from nnlo.data.datasets.micro_reading import MicroBatchReading, can_cut_batches, has_getitems
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.hdf5.missing import MissingDatasetError, common_missing_error
@@ -33,6 +34,7 @@ from nnlo.io_errors import report_io_error
 from nnlo.logs import LOG
 from nnlo.manager.setup.file_consistency import check_same_files
 from nnlo.model import user_code
+from nnlo.observer import Observer
 from nnlo.tensors.structure import Inputs
 from nnlo.training.job import Job
 
@@ -155,11 +157,16 @@ def _join_first(texts: Sequence[str]) -> str:
     return "; ".join([*texts[:_NAMED_FILES], *more])
 
 
-def read_first_rows(data: Data, index: SampleIndex, shares: Shares = (1,)) -> ProbeBatch:
-    """The first few samples; of a dataset a part of a batch by `shares`, since its code may count on that size."""
+def read_first_rows(
+    data: Data, index: SampleIndex, shares: Shares = (1,), reading: MicroBatchReading | None = None
+) -> ProbeBatch:
+    """The first few samples; of a dataset a part of a batch by `shares`, since its code may count on that size.
+
+    If the `reading` collates micro-batches apart, they are a micro-batch.
+    """
     if isinstance(data, DatasetData):
         rows = _list_first_rows(data, index)
-        rows = rows[cut_probe(len(rows), shares)]
+        rows = rows[: reading.size] if reading and reading.collates_apart else rows[cut_probe(len(rows), shares)]
         with user_code(f"reading a batch of {type(data.dataset).__name__}"):
             return _make_probe(data, *split_batch(data.read_batch(rows, 0)), len(rows))
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
@@ -167,6 +174,30 @@ def read_first_rows(data: Data, index: SampleIndex, shares: Shares = (1,)) -> Pr
         x, y = index.read(data, 0, min(SAMPLE_ROWS + 1, index.samples))
     names = data.list_feature_members() if isinstance(x, list) else ()
     return ProbeBatch(x, y, data.schema, feature_names=names)
+
+
+def choose_reading(
+    data: DatasetData, index: SampleIndex, size: int | None, is_fixed: bool = False
+) -> MicroBatchReading | None:
+    """How to read a dataset for micro-batches of `size` samples; None if its batches are read at once, and then cut."""
+    if size is None or data.indexes_arrays:
+        return None
+    has_own_collation = data.takes_batches or not data.stacks_samples
+    collates_apart = has_own_collation and (is_fixed or not _can_cut(data, index, size))
+    if not (is_fixed or collates_apart):
+        return None
+    is_seeded = is_fixed or Observer.current is not None
+    return MicroBatchReading(size, is_seeded, collates_apart, data.takes_batches, has_getitems(data.dataset))
+
+
+def _can_cut(data: DatasetData, index: SampleIndex, size: int) -> bool:
+    """Whether the batches of a dataset have rows by which to cut them, or need no cut."""
+    rows = max(data.sampler.batches(0), key=len) if data.sampler else _list_first_rows(data, index)
+    if len(rows) < 2 or (len(rows) <= size and not data.sampler):
+        return True
+    with user_code(f"reading a batch of {type(data.dataset).__name__}"):
+        batch = data.read_batch(rows, 0)
+    return can_cut_batches(batch, len(rows), lambda count: data.read_batch(rows[:count], 0))
 
 
 def read_collated_part(data: DatasetData, index: SampleIndex, shares: Shares, layout: BatchLayout) -> ProbeBatch:

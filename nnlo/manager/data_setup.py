@@ -14,9 +14,10 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
-from nnlo.data.cut import BatchCut
+from nnlo.data.cut import BatchCut, warn_of_uneven_parts
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch, make_evaluation_order
+from nnlo.data.datasets.micro_reading import MicroBatchReading
 from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
@@ -30,6 +31,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error, suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import (
+    choose_reading,
     count_dataset,
     count_files,
     read_collated_part,
@@ -78,7 +80,10 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
     if not job.splits_batches:
         return plan
     shares = job.config.ranks.first_shares(data.num_workers)
-    cut = await run_on_all(transport, partial(BatchCut, job.data.batch_size, data.worker, shares))
+    fixed_size = job.config.ranks.micro_batch if job.config.ranks.fixed_micro_batches else None
+    cut = await run_on_all(transport, partial(BatchCut, job.data.batch_size, data.worker, shares, fixed_size))
+    if fixed_size and transport.rank == 0:
+        warn_of_uneven_parts(min(job.data.batch_size, plan.samples), shares, fixed_size)
     return replace(plan, cut=cut)
 
 
@@ -136,14 +141,20 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     shares = job.config.ranks.first_shares(job.batch_parts if job.splits_batches else 1)
     way = f"drop --collate-whole if collate_fn neither pads nor mixes samples, or in an own loop {UNPREPARED}"
     layout = BatchLayout(way, data.stacks_samples, warns=not transport.rank)
-    read_sample = partial(read_collated_part, layout=layout) if collates_whole else read_first_rows
+    size = None if collates_whole else job.config.ranks.micro_batch
+    reading = await run_on_all(
+        transport, partial(choose_reading, data, index, size, job.config.ranks.fixed_micro_batches)
+    )
+    read_sample = (
+        partial(read_collated_part, layout=layout) if collates_whole else partial(read_first_rows, reading=reading)
+    )
     sample = await run_on_all(transport, partial(read_sample, data, index, shares))
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
     if data.sampler:
-        plan = await run_on_all(transport, partial(_plan_sampler, job, data, index, sample, transport.rank))
+        plan = await run_on_all(transport, partial(_plan_sampler, job, data, index, sample, reading, transport.rank))
     else:
-        plan = replace(await _plan_order(transport, job, data, index, sample), held_out=held_out)
+        plan = replace(await _plan_order(transport, job, data, index, sample, reading), held_out=held_out)
     if not collates_whole:
         return plan
     alone = replace(plan.locator, worker=0, workers=1)
@@ -151,7 +162,12 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
 
 
 async def _plan_order(
-    transport: Transport, job: Job, data: DatasetData, index: SampleIndex, sample: ProbeBatch
+    transport: Transport,
+    job: Job,
+    data: DatasetData,
+    index: SampleIndex,
+    sample: ProbeBatch,
+    reading: MicroBatchReading | None,
 ) -> TrainingDataPlan:
     """The plan for a dataset whose order nnlo decides."""
     parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
@@ -161,7 +177,9 @@ async def _plan_order(
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker if parts else 0)
     locator = _make_locator(job, data, pools)
     stride = locator.stride
-    make_loader = partial(DatasetLoader, data, DatasetOrder(data, own_index, seed), stride=stride, locator=locator)
+    make_loader = partial(
+        DatasetLoader, data, DatasetOrder(data, own_index, seed), stride=stride, locator=locator, reading=reading
+    )
     is_worker = job.topology.nodes[transport.rank].worker
     order = DatasetOrder(data, own_index if is_worker else index, seed, trains=False)
     share = (0, order.batches)
@@ -173,14 +191,16 @@ async def _plan_order(
         batches_per_assignment=max(1, index.samples // data.batch_size),
         sample=sample,
         make_loader=make_loader,
-        accuracy_batches=BatchRange(partial(DatasetLoader, data, order), *share),
+        accuracy_batches=BatchRange(partial(DatasetLoader, data, order, reading=reading), *share),
         files_digest=index.digest,
         order=f"{DATASET_ORDER}{stride}",
         locator=locator,
     )
 
 
-def _plan_sampler(job: Job, data: DatasetData, index: SampleIndex, sample: ProbeBatch, rank: int) -> TrainingDataPlan:
+def _plan_sampler(
+    job: Job, data: DatasetData, index: SampleIndex, sample: ProbeBatch, reading: MicroBatchReading | None, rank: int
+) -> TrainingDataPlan:
     """The plan for the batches of a sampler. Nodes of a graph, which need pools of their own, take them in turn."""
     sampler = data.sampler
     assert sampler is not None
@@ -205,8 +225,8 @@ def _plan_sampler(job: Job, data: DatasetData, index: SampleIndex, sample: Probe
         epoch_batches=pools,
         batches_per_assignment=whole.batches,
         sample=sample,
-        make_loader=partial(DatasetLoader, data, order, stride=stride, locator=locator),
-        accuracy_batches=BatchRange(partial(DatasetLoader, data, whole), *share),
+        make_loader=partial(DatasetLoader, data, order, stride=stride, locator=locator, reading=reading),
+        accuracy_batches=BatchRange(partial(DatasetLoader, data, whole, reading=reading), *share),
         files_digest=index.digest,
         order=f"{DATASET_ORDER}{stride}",
         locator=locator,
@@ -236,9 +256,10 @@ def _require_full_batch(data: Data, batches: int, flag: str) -> None:
 def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) -> ValidationDataPlan:
     order = make_evaluation_order(data, index, derive_seed(job.split_seed, SeedPurpose.SPLIT))
     _require_full_batch(data, order.batches, "--val-data")
-    sample = read_first_rows(data, index)
+    reading = choose_reading(data, index, job.config.ranks.micro_batch)
+    sample = read_first_rows(data, index, reading=reading)
     may_draw = has_random_draws(partial(data.read_batch, order.rows(0, 0)))
-    make_loader = partial(DatasetLoader, data, order, may_draw=may_draw)
+    make_loader = partial(DatasetLoader, data, order, may_draw=may_draw, reading=reading)
     return ValidationDataPlan(order.samples, make_loader, sample, order.batches)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from itertools import islice
 from typing import Any
@@ -15,10 +15,12 @@ import torch
 
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
+from nnlo.data.datasets.micro_batches import CollatedMicroBatches, cut_micro_batches
+from nnlo.data.datasets.micro_reading import MicroBatchKeys, MicroBatchReading
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
-from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, make_batch, mix_seed
+from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, join_sides, make_batch, mix_seed
 from nnlo.data.scheduler import BatchLocator, BatchSpan, interleave_shares
 from nnlo.data.shuffle import count_training_batches
 from nnlo.observer import Observer
@@ -129,6 +131,7 @@ class DatasetLoader(BatchLoader):
             the order in such a way that the workers take consecutive batches in each step.
         may_draw: Whether the dataset may draw random numbers.
         locator: Places the batches in the training; None if they are for something else.
+        reading: How to read micro-batch by micro-batch; None if the batches are read at once.
     """
 
     data: DatasetData
@@ -137,6 +140,7 @@ class DatasetLoader(BatchLoader):
     stride: int = 1
     may_draw: bool = True
     locator: BatchLocator | None = None
+    reading: MicroBatchReading | None = None
 
     def __post_init__(self) -> None:
         self._requests: dict[tuple[int, int], Future[Any]] = {}
@@ -146,15 +150,23 @@ class DatasetLoader(BatchLoader):
         return interleave_shares(k, self.order.count_batches(epoch), self.stride)
 
     def _rows(self, epoch: int, k: int) -> Any:
-        rows = self.order.rows(epoch, self._position(epoch, k))
+        position = self._position(epoch, k)
+        rows = self.order.rows(epoch, position)
         own = self._own_rows(epoch, k, len(rows))
+        if self.reading:
+            return MicroBatchKeys(rows[own], self.reading, self.order.seed(epoch, position), own.start)
         return Observer.current.take_keys(rows, own) if Observer.current else rows[own]
+
+    def _first_row(self, epoch: int, k: int) -> int:
+        if self.cut is None:
+            return 0
+        return int(self.cut.rows(epoch, k, len(self.order.rows(epoch, self._position(epoch, k)))).start)
 
     def _seed(self, epoch: int, k: int) -> int:
         """The seed of the dataset's random draws, which differs between the parts of a batch."""
-        position = self._position(epoch, k)
-        first_row: int = self._own_rows(epoch, k, len(self.order.rows(epoch, position))).start
-        return self.order.seed(epoch, position) + first_row
+        if self.reading and self.reading.is_seeded:  # only `set_epoch` draws from it, before whichever batch is first
+            return self.order.seed(epoch, -1)
+        return self.order.seed(epoch, self._position(epoch, k)) + self._first_row(epoch, k)
 
     def batch_size(self, k: int) -> int | None:
         return self.order.batch_size(self._position(0, k)) if isinstance(self.order, DatasetOrder) else None
@@ -166,21 +178,29 @@ class DatasetLoader(BatchLoader):
         if not len(rows):
             return EMPTY_PART
         if self.data.processes.count:
-            return self._receive(rows, self._take_request(epoch, k))
+            return self._receive(rows, self._first_row(epoch, k), self._take_request(epoch, k))
         seed = self._seed(epoch, k) if self.draws_random_numbers else None
         with self._worker_context(epoch, k):
-            return self._make_batch(self.data.read_batch(rows, seed, epoch if self.locator else None), len(rows))
+            collated = self.data.read_batch(rows, seed, epoch if self.locator else None)
+            return self._make_batch(collated, len(rows), self._first_row(epoch, k))
 
     def count_samples(self, epoch: int, k: int) -> int:
         return len(self._rows(epoch, k))
 
-    def _make_batch(self, collated: Any, samples: int) -> Batch:
-        return make_batch(self.data, *split_batch(collated), self.dtype, samples)
+    def _make_batch(self, collated: Any, samples: int, first_row: int = 0) -> Batch:
+        if self.reading and isinstance(collated, CollatedMicroBatches):
+            sizes = (rows.stop - rows.start for rows in cut_micro_batches(samples, self.reading.size))
+            batches = [join_sides(batch.x, batch.y) for batch in map(self._make_batch, collated.batches, sizes)]
+            return Batch(CollatedMicroBatches(batches), None, samples, first_row=first_row)
+        batch = make_batch(self.data, *split_batch(collated), self.dtype, samples)
+        return replace(batch, first_row=first_row) if first_row else batch
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch:
         if not (self.data.processes.count and self.count_samples(epoch, k)):
             return PendingBatch([], partial(self.read, epoch, k))
-        task = submit(partial(self._receive, self._rows(epoch, k), self._take_request(epoch, k)))
+        task = submit(
+            partial(self._receive, self._rows(epoch, k), self._first_row(epoch, k), self._take_request(epoch, k))
+        )
         self.preload(upcoming)
         return PendingBatch([task], task.result)
 
@@ -200,5 +220,5 @@ class DatasetLoader(BatchLoader):
         seed = self._seed(epoch, k)
         return self.data.request_batch(k, self._rows(epoch, k), seed, self.locator(epoch, k) if self.locator else None)
 
-    def _receive(self, rows: Any, request: Future[Any]) -> Batch:
-        return self._make_batch(self.data.finish_batch(request.result(), rows), len(rows))
+    def _receive(self, rows: Any, first_row: int, request: Future[Any]) -> Batch:
+        return self._make_batch(self.data.finish_batch(request.result(), rows), len(rows), first_row)

@@ -23,6 +23,8 @@ from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, split_batch
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.micro_batches import CollatedMicroBatches
+from nnlo.data.datasets.micro_reading import MicroBatchKeys
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.samplers import SampledEpochs
@@ -205,6 +207,7 @@ class DatasetData(Data):
         self.stacks_samples = loader is None or loader.collate_fn is default_collate
         #: Whether batches are cut from arrays, so that no code of the user's runs.
         self.indexes_arrays = self._reader.indexes_arrays
+        self.takes_batches = self._reader.takes_batches
         self.subset_rows = self._reader.subset_rows
         self.keeps_types = all(isinstance(array, Tensor) for array in list_leaves(self._reader.arrays))
         self.marks_numpy_floats = is_marking(self._reader.collate_fn) and not self.indexes_arrays
@@ -237,6 +240,9 @@ class DatasetData(Data):
 
     def finish_batch(self, batch: Any, rows: Any) -> Any:
         """The chosen parts of a batch that has been read, without masks and with any weights of its samples."""
+        if isinstance(batch, CollatedMicroBatches) and isinstance(rows, MicroBatchKeys):
+            keys = (rows[part] for part in rows.cut)
+            return CollatedMicroBatches(list(map(self.finish_batch, batch.batches, keys)))
         if not isinstance(self.dataset, ArrayDataset):
             batch = self.sample_keys.select(batch) if self.sample_keys else batch
         elif not self.keeps_types:
@@ -287,7 +293,7 @@ class DatasetData(Data):
     def collate_parts(self, most: int, cut: Callable[[int], list[slice]]) -> list[tuple[Any, int]]:
         """The batch and the size of each part that `cut` makes of up to `most` samples, by a user's `collate_fn`."""
         rows = self.sampler.batches(0)[0][:most] if self.sampler else _spread(len(self.dataset), most)
-        if self.indexes_arrays or is_marking(self.collate_fn) or self._reader.takes_batches or len(rows) < 2:
+        if self.indexes_arrays or is_marking(self.collate_fn) or self.takes_batches or len(rows) < 2:
             return []
         parts = cut(len(rows))
         if self.processes.count:

@@ -41,7 +41,8 @@ class FetchedBatch:
         identity: The `id` of the object that the loader has yielded.
         storages: The memory of its tensors, for `guess_prefetch_depth`.
         rows: Its rows in the global batch, with split batches; those of a padding batch too.
-        collate: Makes its micro-batches, for a batch whose rows cannot be cut or must not be; else None.
+        collate: Makes its micro-batches, for a batch whose rows cannot be cut or must not be; else None. It
+            holds memory, so it is dropped once the script has gone on to another batch.
     """
 
     queue: BatchQueue
@@ -98,10 +99,20 @@ class BatchQueue:
 
     def take(self, batch: FetchedBatch) -> None:
         """Remove a batch that the script has trained on or skipped, and all older batches."""
+        if self.taken is not batch:
+            self.taken.collate = None
         while self.waiting and self.waiting[0].index <= batch.index:
             self._removed.append(self.waiting.popleft())
+            if self._removed[-1] is not batch:
+                self._removed[-1].collate = None
         self.taken = batch
         self.is_advanced = False
+
+    def drop_micro_batches(self, trains: bool) -> None:
+        """Before a fetch, free the micro-batches of the taken batch. An evaluation takes none, and keeps a few."""
+        self.taken.collate = None
+        if not trains and len(self.waiting) >= WATCHED_BATCHES:
+            self.waiting[-WATCHED_BATCHES].collate = None
 
     def put_back(self, count: int) -> None:
         """Let the last `count` batches that `take` has removed wait again."""

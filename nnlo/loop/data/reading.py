@@ -19,7 +19,9 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from nnlo.compatibility import OWN_ITERATOR, refuse
+from nnlo.data.cut import ALL_ROWS
 from nnlo.data.datasets.collate import choose_collate, is_marking
+from nnlo.data.datasets.micro_reading import Collations, MicroBatchKeys, MicroBatchReading
 from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
 from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
@@ -44,6 +46,7 @@ class BatchMetadata(NamedTuple):
         rows: The part of the batch that this worker gets; None for all of it.
         order: Has its keys; None in a stream.
         global_samples: With `rows`, the samples of the whole batch.
+        micro_batches: Once the batch is read, its micro-batches if they were collated apart.
     """
 
     number: int
@@ -52,6 +55,7 @@ class BatchMetadata(NamedTuple):
     rows: slice | None = None
     order: PassOrder | None = None
     global_samples: int = 0
+    micro_batches: list[Any] | None = None
 
     @property
     def keys(self) -> Any:
@@ -175,6 +179,7 @@ class BatchReader:
         info: What `get_worker_info` tells the dataset for the first batch.
         isolates: Whether the dataset draws random numbers of its own for each batch, also in this process.
         collates_whole: Whether the samples of a whole batch are read also where the plan has some of its rows.
+        reading: How the loader, which then has a `CollatingDataset`, reads fixed micro-batches; None without them.
     """
 
     loader: DataLoader[Any]
@@ -183,6 +188,7 @@ class BatchReader:
     info: WorkerInfo
     isolates: bool
     collates_whole: bool = False
+    reading: MicroBatchReading | None = None
 
     def __post_init__(self) -> None:
         self._batches: Iterator[Any] = iter(())
@@ -195,11 +201,14 @@ class BatchReader:
         """The batches that are requested before they are needed."""
         return 0 if self._arrays else self.loader.num_workers * (self.loader.prefetch_factor or 0)
 
-    def read(self, plan: list[BatchMetadata], position: int) -> Any:
-        """The batch at `position` of the plan; the following batches are likely to be read next."""
+    def read(self, plan: list[BatchMetadata], position: int) -> tuple[Any, list[Any] | None]:
+        """The batch at `position` of the plan, and its micro-batches if they are collated apart.
+
+        The following batches are likely to be read next.
+        """
         metadata = self._widen(plan[position])
         if self._arrays is not None:
-            return self._arrays.read_batch(metadata.keys)
+            return self._arrays.read_batch(metadata.keys), None
         coming = self._requested[0] if self._requested else metadata
         with ExitStack() as contexts:
             if coming is None or not coming.has_same_samples(metadata) or self._start != self.feed.starts:
@@ -211,7 +220,7 @@ class BatchReader:
             batch = next(self._batches, _END)
         if batch is _END or not self._requested or self._requested.popleft() is None:
             refuse(OWN_ITERATOR, loader=type(self.loader).__name__)
-        return batch
+        return batch if isinstance(batch, Collations) else (batch, None)
 
     def finish(self) -> None:
         """Let the loader's iterator come to its end, after the last batch."""
@@ -227,6 +236,16 @@ class BatchReader:
     def _widen(self, metadata: BatchMetadata) -> BatchMetadata:
         """The samples to read for a batch of the plan."""
         return metadata._replace(rows=None) if self.collates_whole else metadata
+
+    def _list_keys(self, metadata: BatchMetadata) -> Any:
+        """What the loader's sampler yields for a batch of the plan."""
+        order = metadata.order
+        if self.reading and order and isinstance(order.batches[metadata.number], list | np.ndarray):
+            rows = metadata.rows or ALL_ROWS
+            seed = order.batch_seed(metadata.number)
+            return MicroBatchKeys(order.batches[metadata.number][rows], self.reading, seed, rows.start)
+        keys = metadata.keys
+        return keys.tolist() if isinstance(keys, np.ndarray) else keys
 
     def _restart(self, plan: list[BatchMetadata], position: int) -> None:
         self.close()
@@ -247,7 +266,7 @@ class BatchReader:
         while position < len(plan):
             metadata = self._widen(plan[position])
             requested.append(metadata)
-            keys = metadata.keys.tolist() if isinstance(metadata.keys, np.ndarray) else metadata.keys
+            keys = self._list_keys(metadata)
             if processes:
                 has_old_epoch = self.isolates and self._start > 1 and position < start + processes
                 new_epoch = self.info.epoch if has_old_epoch and self.loader.persistent_workers else None

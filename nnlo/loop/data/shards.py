@@ -153,8 +153,10 @@ class MapShard(Shard):
         return self._read_next()
 
     def _read_next(self) -> tuple[Any, BatchMetadata]:
-        batch = self._reader.read(self._plan, self.position)
+        batch, micro_batches = self._reader.read(self._plan, self.position)
         metadata = self._plan[self.position]
+        if micro_batches:
+            metadata = metadata._replace(micro_batches=micro_batches)
         self.position += 1
         if metadata.samples == 1 and metadata.rows is None and self._reader.original.batch_sampler is None:
             metadata = metadata._replace(samples=count_samples(batch))

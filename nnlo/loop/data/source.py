@@ -17,6 +17,7 @@ from nnlo.compatibility import OWN_SHARDS, UNKNOWN_SIZE, refuse
 from nnlo.data.cut import LEAST_PART
 from nnlo.data.datasets.generators import GatherStates, GeneratorPass, SharedGenerator, find_generator
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
+from nnlo.data.datasets.micro_reading import MicroBatchReading, has_getitems
 from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards, set_sampler_epoch
 from nnlo.data.datasets.self_sharding import FirstBatches
 from nnlo.data.datasets.wrappers import set_dataset_epoch
@@ -24,7 +25,15 @@ from nnlo.data.loader import mix_seed
 from nnlo.data.partition import DataSplit
 from nnlo.logs import warn_once
 from nnlo.loop.data.groups import Groups
-from nnlo.loop.data.orders import LoaderOrders, PassOrder, count_graph_batches, find_batch_sampler, find_rows
+from nnlo.loop.data.micro_batches import CollatingDataset, MicroBatchCollator, keep_batch
+from nnlo.loop.data.orders import (
+    LoaderOrders,
+    PassOrder,
+    count_graph_batches,
+    count_keys,
+    find_batch_sampler,
+    find_rows,
+)
 from nnlo.loop.data.queue import FetchedBatch
 from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, find_arrays, is_plain
 from nnlo.loop.data.shards import EndlessShard, GraphShard, PartitionShard, RoundRobinShard, Shard, WorkerRank
@@ -48,12 +57,14 @@ class ShardingOptions:
         worker: This worker's part, which stays the same when others are lost.
         graph_batches: On a graph, the batches of a round; else 0.
         splitter: Cuts every batch, with `split_batches`; else None.
+        micro_batch: The option `micro_batch`.
     """
 
     split: DataSplit | None
     worker: WorkerRank
     graph_batches: int
     splitter: Splitter | None
+    micro_batch: int | None = None
 
 
 @dataclass
@@ -146,8 +157,12 @@ class LoaderSource:
     @property
     def splitter(self) -> Splitter | None:
         """What cuts this loader's batches. An evaluation takes whole batches in turn, unless they are easy to cut."""
-        has_parts = not self.is_stream and self.batch_size >= self.options.worker.world_size
-        return self.options.splitter if self.trains or self.is_zipped or has_parts else None
+        splitter = self.options.splitter
+        if splitter is None or self.trains or self.is_zipped:
+            return splitter
+        workers = self.options.worker.world_size
+        has_parts = not self.is_stream and self.batch_size >= workers
+        return splitter.for_evaluation(self.batch_size, workers) if has_parts else None
 
     @property
     def drops_last_step(self) -> bool:
@@ -325,8 +340,12 @@ class LoaderSource:
             isolates = may_seed and bool(self.key == FIRST or (splitter and self.trains)) and is_plain(self.loader)
             collates_whole = bool(splitter and self._collates_whole)
             isolates |= collates_whole and may_seed and not self.loader.num_workers  # processes get seeds anyway
-            read = partial(self._open_reader, numpy_dtype, isolates, collates_whole)
+            read = partial(self._open_reader, numpy_dtype, isolates, collates_whole, self._choose_reading(may_seed))
             if splitter and all(isinstance(keys, list | np.ndarray) for keys in order.batches[:1]):
+                if splitter.fixed_size and self.trains:
+                    splitter.warn_of_uneven_parts(
+                        self.batch_size or max(map(count_keys, order.batches), default=0), worker
+                    )
                 if collates_whole:
                     return CollatedShard(order, read(alone), worker, splitter, self.batch_size, layout=self._layout)
                 return SplitShard(order, read(info), worker, splitter, self.batch_size)
@@ -334,6 +353,7 @@ class LoaderSource:
         if splitter is None:
             return open_shard(info)
         full = self.batch_size or splitter.ready_size or refuse(UNKNOWN_SIZE)
+        splitter.warn_of_uneven_parts(full, worker)
         return RowsShard(partial(open_shard, alone), worker, splitter, full, self._layout, is_first=not self.passes)
 
     def _warn_of_collation(self, splitter: Splitter, worker: WorkerRank, may_seed: bool) -> None:
@@ -346,6 +366,31 @@ class LoaderSource:
                 "if it draws any, give it num_workers=1 or more"
             )
 
+    def _choose_reading(self, may_seed: bool) -> MicroBatchReading | None:
+        """How to read fixed micro-batches; None without them, or if every worker reads the same or plain arrays."""
+        loader = self.loader
+        size = self.options.splitter and self.options.splitter.fixed_size
+        if not size or self._collates_whole or find_arrays(loader) is not None:
+            return None
+        is_seeded = may_seed or loader.num_workers > 0
+        takes_batches = loader.batch_sampler is None
+        has_own_collation = takes_batches or loader.collate_fn is not default_collate
+        if self.trains and not self.options.worker.rank:
+            if not is_seeded:
+                warn_once(
+                    "fixed_micro_batches=True cannot seed the samples of a loader that a thread reads: if it draws "
+                    "random numbers, give it num_workers=1 or more"
+                )
+            if has_own_collation and not is_plain(loader):
+                warn_once(
+                    f"fixed_micro_batches=True cannot collate the micro-batches of a {type(loader).__name__}, which "
+                    "has an __iter__ of its own: if its collate_fn pads or draws, give collate_whole=True"
+                )
+        collates_apart = has_own_collation and is_plain(loader)
+        return MicroBatchReading(
+            size, is_seeded, collates_apart, takes_batches, has_getitems(loader.dataset), keeps_whole=True
+        )
+
     def _draw_order(self, seeds: PassSeeds, seed: int, noise: int) -> PassOrder:
         generator = None
         if self.generator and self.first_generator and seeds.draws:
@@ -356,15 +401,30 @@ class LoaderSource:
         return replace(order, noise=noise)
 
     def _open_reader(
-        self, dtype: torch.dtype | None, isolates: bool, collates_whole: bool, info: WorkerInfo
+        self,
+        dtype: torch.dtype | None,
+        isolates: bool,
+        collates_whole: bool,
+        reading: MicroBatchReading | None,
+        info: WorkerInfo,
     ) -> BatchReader:
         if self._copy is None or not self.loader.persistent_workers:
             feed = Feed(self.loader)
             name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
             self._copy = copy_loader(self.loader, dtype, generator=feed.generator, **{name: feed}), feed
-            if Observer.current:
-                Observer.current.adapt_loader(self._copy[0])
-        return BatchReader(*self._copy, self.loader, info, isolates, collates_whole)
+            self._adapt_copy(self._copy[0], reading)
+        return BatchReader(*self._copy, self.loader, info, isolates, collates_whole, reading)
+
+    def _adapt_copy(self, loader: DataLoader[Any], reading: MicroBatchReading | None) -> None:
+        """Let the copy of the user's loader read `PartKeys`, and make micro-batches, as far as that is needed."""
+        if reading:
+            vars(loader).update(dataset=CollatingDataset(loader.dataset, loader.collate_fn), collate_fn=keep_batch)
+            return
+        has_own_collation = loader.batch_sampler is not None and self.loader.collate_fn is not default_collate
+        if self.options.micro_batch and has_own_collation and is_plain(loader) and not self._collates_whole:
+            loader.collate_fn = MicroBatchCollator(loader.collate_fn, self.options.micro_batch)
+        if Observer.current:
+            Observer.current.adapt_loader(loader)
 
     def _open_map_shard(
         self, order: PassOrder, read: Callable[[WorkerInfo], BatchReader], seed: int, info: WorkerInfo

@@ -8,9 +8,10 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from nnlo.data.cut import ALL_ROWS, LEAST_PART, Shares, ShareSchedule, choose_least_part, cut_batch
+from nnlo.data.cut import ALL_ROWS, LEAST_PART, Shares, ShareSchedule, cut_parts, warn_of_uneven_parts
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
+from nnlo.data.datasets.micro_batches import cut_micro_batches
 from nnlo.data.loader import mix_seed
 from nnlo.errors import DataError
 from nnlo.loop.data.orders import PassOrder, count_keys
@@ -19,7 +20,7 @@ from nnlo.loop.data.shards import MapShard, Shard, WorkerRank
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import count_samples, list_arrays
 
-_cut_batch = lru_cache(maxsize=1024)(cut_batch)
+_cut_parts = lru_cache(maxsize=1024)(cut_parts)
 _DONE = BatchMetadata(0, 0)
 
 
@@ -31,17 +32,31 @@ class Splitter:
         ready_size: The option `batch`, which states the size of batches that a loader does not collate itself.
         schedule: The shares of the workers.
         collates_whole: The option `collate_whole`.
+        fixed_size: The size of fixed micro-batches; None without them.
         has_collation: Whether code of the user's makes the batches of some prepared loader.
     """
 
     ready_size: int | None
     schedule: ShareSchedule
     collates_whole: bool = False
+    fixed_size: int | None = None
     has_collation: bool = False
 
     def with_shares(self, shares: Shares) -> Splitter:
         """A splitter that always cuts by these shares."""
         return replace(self, schedule=ShareSchedule(shares))
+
+    def for_evaluation(self, full: int, workers: int) -> Splitter:
+        """A splitter that gives each worker a part of a full batch, also if it has too few fixed micro-batches."""
+        if self.fixed_size and len(cut_micro_batches(full, self.fixed_size)) < workers:
+            return replace(self, fixed_size=None)
+        return self
+
+    def warn_of_uneven_parts(self, full: int, worker: WorkerRank) -> None:
+        """On the first worker, say once what it costs if fixed micro-batches do not divide among the workers."""
+        if self.fixed_size and full and not worker.rank:
+            shares = (1,) * worker.world_size if self.schedule.is_automatic else self.schedule.current
+            warn_of_uneven_parts(full, shares, self.fixed_size)
 
     def choose_full_size(self, samples: int, largest: int, workers: int) -> int:
         """The `full` by which to cut a batch of `Run.split`, given the `largest` batch before it.
@@ -58,14 +73,15 @@ class Splitter:
         shares = self.schedule.current
         if len(shares) != worker.world_size:  # a pass and the training may learn of a lost worker at different times
             shares = (1,) * worker.world_size
-        return _cut_batch(samples, shares, choose_least_part(full, worker.world_size))
+        return _cut_parts(samples, shares, full, self.fixed_size)
 
     def describe_part(self, samples: int, full: int, worker: WorkerRank) -> BatchMetadata:
         """This worker's part of a batch. An empty part has the first rows, for a padding batch."""
         rows = self.cut(samples, full, worker)[worker.rank]
         size = rows.stop - rows.start
         share = size * worker.world_size / max(1, samples)
-        return BatchMetadata(0, size, share, rows if size else slice(0, LEAST_PART), global_samples=samples)
+        padding = slice(0, min(LEAST_PART, self.fixed_size or LEAST_PART))
+        return BatchMetadata(0, size, share, rows if size else padding, global_samples=samples)
 
 
 def count_rows(batch: Any, layout: BatchLayout) -> int:

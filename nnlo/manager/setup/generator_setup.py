@@ -20,6 +20,7 @@ from nnlo.data.base import Data, count_batch, count_epoch_samples
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import FIRST_BATCHES, UNPREPARED, BatchLayout, fits
+from nnlo.data.datasets.micro_reading import has_rows
 from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
@@ -303,6 +304,19 @@ def _find_full_batch(data: Data, probe: _GeneratorProbe) -> None:
             return
 
 
+def _require_rows(job: Job, data: Data, sample: ProbeBatch) -> None:
+    """Raises OptionsError if a generator's batch is larger than a micro-batch, and cannot be cut."""
+    size = job.config.ranks.micro_batch
+    samples = count_batch(sample.x, sample.y)
+    layout = BatchLayout(stacks=data.stacks_samples, warns=False)
+    if size and samples > size and not has_rows(join_sides(sample.x, sample.y), samples, layout):
+        raise OptionsError(
+            "--micro-batch cannot cut the batches of a stream or a generator unless each array has a row for each "
+            "sample: give a dataset with __len__ and __getitem__, whose micro-batches are collated one by one, or "
+            "drop --micro-batch and accumulate smaller batches with --sync-every"
+        )
+
+
 def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
     context = _as_worker(data)
     data.reads_files = False
@@ -329,6 +343,8 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
 
     if job.splits_batches and probe.sample:
         _find_full_batch(data, probe)
+    elif probe.sample:
+        _require_rows(job, data, probe.sample)
 
     def measure_batches() -> Iterator[int]:
         for x, y in data.checked_batches():
@@ -353,8 +369,10 @@ async def plan_generator_validation(transport: Transport, job: Job, data: Data) 
     """
 
     def require_batch() -> None:
-        if read_first_batch(data) is None:
+        sample = read_first_batch(data)
+        if sample is None:
             raise DataError(f"generate_data() of {type(data).__name__} yields no sample to validate on")
+        _require_rows(job, data, sample)
 
     draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
