@@ -54,7 +54,12 @@ def cut_parts(samples: int, shares: Shares, full: int, fixed_size: int | None) -
     if fixed_size is None:
         return cut_batch(samples, shares, choose_least_part(full, len(shares)))
     bounds = [0, *(rows.stop for rows in cut_micro_batches(samples, fixed_size))]
-    return [slice(bounds[part.start], bounds[part.stop]) for part in cut_batch(len(bounds) - 1, shares, least=1)]
+    count = len(bounds) - 1
+    if count <= len(shares):
+        parts = cut_batch(count, shares, least=1)
+    else:  # cut from the end, so that rounding up falls to the worker with the last micro-batch, which may be short
+        parts = [slice(count - part.stop, count - part.start) for part in reversed(cut_batch(count, shares[::-1], 1))]
+    return [slice(bounds[part.start], bounds[part.stop]) for part in parts]
 
 
 def warn_of_uneven_parts(full: int, shares: Shares, fixed_size: int) -> None:

@@ -49,6 +49,7 @@ def test_workers_take_whole_micro_batches_in_order(shares, size):
 
 def test_micro_batches_follow_the_shares():
     assert cut_parts(32, (3, 1), 32, 4) == [slice(0, 24), slice(24, 32)]
+    assert cut_parts(14, (1, 1, 1), 14, 4) == [slice(0, 4), slice(4, 8), slice(8, 14)]
 
 
 def test_the_log_says_what_an_uneven_cut_costs():
