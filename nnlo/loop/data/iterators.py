@@ -292,7 +292,7 @@ class Iterators:
             Observer.current.see_batch(batch, metadata.rows, metadata.global_samples)
         arrays = list_arrays(batch)
         entry = queue.append(batch, arrays, metadata.samples, metadata.share)
-        entry.rows = metadata.rows or slice(0, metadata.samples)
+        entry.rows = metadata.rows or slice(0, metadata.samples or metadata.count_padding())
         for array in arrays:
             self._batches[array] = entry
         return entry

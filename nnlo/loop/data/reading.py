@@ -70,6 +70,11 @@ class BatchMetadata(NamedTuple):
         assert self.order is not None
         return self.order.batch_seed(self.number) + (self.rows.start if self.rows else 0)
 
+    def count_padding(self) -> int:
+        """The samples in a padding batch that is a whole batch; 0 unless its keys tell."""
+        keys = self.order.batches[self.number] if self.order else None
+        return len(keys) if isinstance(keys, list | np.ndarray) else 0
+
     def has_same_samples(self, other: BatchMetadata) -> bool:
         return self.order is other.order and (self.number, self.rows) == (other.number, other.rows)
 

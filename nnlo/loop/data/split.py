@@ -80,7 +80,7 @@ class Splitter:
         rows = self.cut(samples, full, worker)[worker.rank]
         size = rows.stop - rows.start
         share = size * worker.world_size / max(1, samples)
-        padding = slice(0, min(LEAST_PART, self.fixed_size or LEAST_PART))
+        padding = slice(0, min(LEAST_PART, samples, self.fixed_size or LEAST_PART))
         return BatchMetadata(0, size, share, rows if size else padding, global_samples=samples)
 
 
