@@ -45,7 +45,7 @@ def train_fixed(comm, form, **options):
         return accumulate(run, build_random_model(), RANDOM_LOADERS[form]())
 
 
-@pytest.mark.parametrize("form", list(RANDOM_LOADERS))
+@pytest.mark.parametrize("form", ["samples", "processes", "batches", "stream"])
 def body_fixed_micro_batches_train_as_on_one_rank(comm, form):
     expected = train_fixed(comm.Split(comm.rank), "collate_fn" if form == "processes" else form)
     assert_same_weights(train_fixed(comm, form), expected)

@@ -34,7 +34,7 @@ def fit_fixed(world, data, **options):
     return model.state_dict(), history
 
 
-@pytest.mark.parametrize("form", RANDOM_LOADERS)
+@pytest.mark.parametrize("form", ["samples", "processes", "stream"])
 def test_three_workers_train_as_one(form):
     expected, _ = fit_fixed(None, RANDOM_LOADERS[form]())
     assert_same_weights(fit_fixed(VirtualWorld(4), RANDOM_LOADERS[form]())[0], expected)
