@@ -27,7 +27,7 @@ from nnlo.tensors.structure import count_samples, list_arrays
 _WAY = "give run.accumulate() the very object that a prepared loader has yielded, or the indices of the samples"
 
 
-class _Outcome(NamedTuple):
+class _MicroResult(NamedTuple):
     """What the script's function has returned for a micro-batch, and what it has logged or returned to be logged."""
 
     loss: Tensor
@@ -84,13 +84,11 @@ class Accumulator:
         layout = BatchLayout(_WAY, stacks, warns=not self._collectives.driver.worker.rank)
         layout = self._layouts.setdefault(describe_batch(batch), layout)
         samples = current.rows.stop - current.rows.start
-        is_yielded = current.identity == id(batch) and current.samples
-        if not (is_yielded or (samples and fits(batch, samples))):
+        is_yielded = current.identity == id(batch)
+        if is_yielded and current.collate:
+            batch = current.collate()
+        elif not (samples and (is_yielded or fits(batch, samples))):
             samples = layout.count(batch, count_samples(batch))
-        if current.collate and current.identity == id(batch):
-            collates_whole = self._collectives.options.get("collate_whole")
-            if (self._is_fixed and not collates_whole) or (samples > most and not fits(batch, samples)):
-                batch = current.collate()
         parts = take_micro_batches(batch, samples, most, layout)
         return number_micro_batches([(part, rows.stop - rows.start) for part, rows in parts], current.rows.start)
 
@@ -104,11 +102,11 @@ class Accumulator:
         fillers = [micro_batches[-1]._replace(samples=0) for _ in range(count - len(micro_batches))]
         return [*fillers, *micro_batches], largest
 
-    def _call(self, function: Callable[[Any], Any], batch: Any) -> _Outcome:
+    def _call(self, function: Callable[[Any], Any], batch: Any) -> _MicroResult:
         with self._collectives.within_accumulation() as logged:
             result: StepResult = read_result(function(batch), "the function of run.accumulate()")
         assert result.loss is not None
-        return _Outcome(result.loss, result.weight, {**logged, **result.numbers})
+        return _MicroResult(result.loss, result.weight, {**logged, **result.numbers})
 
     def _log(self, numbers: list[tuple[dict[str, Any], float]]) -> None:
         """Record the weighted mean of each number over the micro-batches that have it."""
@@ -137,7 +135,7 @@ class _Accumulation:
         self,
         collectives: Collectives,
         stepping: Stepping,
-        current: MicroBatchPass[_Outcome],
+        current: MicroBatchPass[_MicroResult],
         is_padding: bool,
         unit: float,
     ) -> None:
@@ -178,7 +176,7 @@ class _Accumulation:
         if micro_batch is self._last:
             self._unsynced.close()
 
-    def _note(self, outcome: _Outcome, weight: float) -> None:
+    def _note(self, outcome: _MicroResult, weight: float) -> None:
         self.numbers.append((outcome.numbers, weight))
         self._losses.append(outcome.loss.detach())
 
