@@ -33,6 +33,10 @@ class Observer(ABC):
         """A model has moved to its device."""
 
     @abstractmethod
+    def measure_growth(self, model: Any) -> float:
+        """By which factor the model's outputs take more bytes than they would without this observer."""
+
+    @abstractmethod
     def take_keys(self, keys: Any, rows: slice) -> PartKeys:
         """Stands for `keys[rows]`, where `keys` are those of a global batch."""
 
@@ -51,6 +55,21 @@ class Observer(ABC):
     @abstractmethod
     def see_numbered_batch(self, batch: Any, number: tuple[int, int]) -> None:
         """`fit` gets the rows that `see_cut` has described."""
+
+    @abstractmethod
+    def see_gather(self, value: Any, gathered: Any) -> None:
+        """The script has called a gather with `value`, and gets `gathered`."""
+
+    @abstractmethod
+    def see_loss(self, loss: Any, samples: Any, is_summed: bool = False, is_of_fit: bool = False) -> None:
+        """The backward pass of a loss is about to begin.
+
+        Args:
+            loss: The loss.
+            samples: Its weight among the workers' losses; None for the samples of the part.
+            is_summed: Whether the workers' losses are added instead.
+            is_of_fit: Whether `fit` has computed it, from the outputs and labels of the part.
+        """
 
     @abstractmethod
     def see_step(

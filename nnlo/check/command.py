@@ -21,7 +21,8 @@ _DESCRIPTION = (
     "Tell whether a script with split_batches trains the same on several ranks as in one process. Start it as you "
     f"would start the training, with '{PROG}' in the place of 'python': {_EXAMPLE}. SCRIPT is a Python file, "
     "-m MODULE or TrainingDriver. It runs in one process and then on all ranks, each time for a few steps, in float64 "
-    "and with unequal parts. If the gradients differ, the answer names the place and the cure."
+    "and with unequal parts. Dropout and each sample's noise are taken out, but not draws for the whole batch. If the "
+    "gradients differ, the answer names the place, and the cure or what was ruled out."
 )
 _NOTES = (
     "Exit codes: 0 the same, 1 differs, 2 wrong use, 3 cannot tell. nnlo restores and writes no file, but the script's "

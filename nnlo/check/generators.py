@@ -5,23 +5,68 @@ from __future__ import annotations
 import gc
 import json
 import random
+import tempfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache, wraps
 from typing import Any
 
 import numpy as np
 
+from nnlo.check.calls import FunctionCall
+from nnlo.check.draws import Draws
 from nnlo.runtime.rng import RNG_LOCK, isolated_rng
 
-_own: set[Any] = set()
+_NO_DRAWS = ("seed", "get_state", "set_state", "getstate", "setstate")
+
+#: The script's generators, each with the digest of the state in which it was found.
+_own: dict[Any, int] = {}
+
+
+class _WatchedState(np.random.RandomState):
+    """Stands for NumPy's global generator, which SciPy and scikit-learn call directly."""
+
+
+@cache
+def watch_global() -> None:
+    """From now on, `Draws` makes the draws of the global generators."""
+    modules: tuple[Any, ...] = (random, np.random)
+    state: Any = np.random.mtrand._rand
+    watched = _WatchedState(np.random.get_bit_generator())  # type: ignore[attr-defined]
+    for module, generator in zip(modules, (vars(random)["_inst"], state), strict=True):
+        for name in filter(lambda name: hasattr(generator, name), module.__all__):
+            if name not in _NO_DRAWS:
+                setattr(module, name, _watch(getattr(generator, name), module.__name__))
+            if generator is state:
+                setattr(watched, name, getattr(state if name in _NO_DRAWS else module, name))
+    np.random.mtrand._rand = watched
+
+
+def _watch(method: Any, module: str) -> Callable[..., Any]:
+    @wraps(method)
+    def draw(*args: Any, **kwargs: Any) -> Any:
+        draws = Draws.current()
+        return draws.draw(FunctionCall(method, (args, kwargs))) if draws else method(*args, **kwargs)
+
+    draw.__module__ = module  # pickle finds a function by these names
+    draw.__qualname__ = method.__name__
+    return draw
 
 
 def find_own() -> None:
-    """Look for the generators that the script or its libraries have made so far."""
-    found = (item for item in gc.get_objects() if _is_generator(type(item)))
+    """Look for the generators that the script or its libraries have made so far.
+
+    Those of `tempfile` are left out: they name the locks and sockets of loader processes, and never a sample.
+    """
+    objects = gc.get_objects()
+    namers = (item for item in objects if type(item).__module__ == tempfile.__name__)
+    foreign = [np.random.get_bit_generator(), vars(random)["_inst"]]  # type: ignore[attr-defined]
+    foreign += [value for namer in namers for value in getattr(namer, "__dict__", {}).values()]
     with RNG_LOCK:
-        _own.update(set(found) - {np.random.get_bit_generator(), vars(random)["_inst"]})  # type: ignore[attr-defined]
+        for item in objects:
+            if _is_generator(type(item)) and not any(item is other for other in foreign):
+                _own.setdefault(item, _digest(_get_state(item)))
 
 
 def _is_generator(kind: type) -> bool:
@@ -43,16 +88,10 @@ def _digest(state: Any) -> int:
     return zlib.crc32(json.dumps(state, default=np.ndarray.tolist).encode())
 
 
-def digest_global() -> int:
-    """A number that changes with each draw from the global generators."""
-    with RNG_LOCK:
-        return _digest([np.random.get_state(legacy=False), random.getstate()])
-
-
 def digest_own() -> set[int]:
-    """Such a number for each of the script's generators."""
+    """For each of the script's generators that has drawn, a number that changes with each draw."""
     with RNG_LOCK:
-        return {_digest(_get_state(generator)) for generator in _own}
+        return {_digest(_get_state(generator)) for generator in _own} - set(_own.values())
 
 
 @contextmanager

@@ -16,6 +16,7 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cache
 from multiprocessing.connection import Connection
 from typing import NoReturn
 
@@ -23,7 +24,15 @@ import nnlo.runtime.fast_import  # noqa: F401
 from nnlo.check.record import Record
 from nnlo.check.recorder import Recorder
 from nnlo.check.script import POLL_SECONDS, end_children, exit_on, poll_record, run_script
-from nnlo.check.verdict import CANNOT_TELL, WRONG_USE, Judgement, judge, judge_failure
+from nnlo.check.verdict import (
+    CANNOT_TELL,
+    DISTURBED_RUNS,
+    WRONG_USE,
+    Judgement,
+    find_draws_before_failure,
+    judge,
+    judge_failure,
+)
 from nnlo.comm import world_comm
 from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES, launched_rank
 
@@ -51,9 +60,9 @@ class _OneProcess:
         self._process.start()
         other_end.close()
 
-    def run(self) -> Record:
-        """Start the run, and wait for its record."""
-        self._connection.send(True)
+    def run(self, disturbance: int = 0) -> Record:
+        """Start the run, and wait for its record. See `Recorder` for the disturbance."""
+        self._connection.send(disturbance)
         deadline = time.monotonic() + self._timeout + _END_SECONDS
         while time.monotonic() < deadline:
             with suppress(EOFError):
@@ -73,8 +82,7 @@ class _OneProcess:
             del os.environ[name]
         multiprocessing.set_start_method(None, force=True)  # the script may choose one
         with suppress(EOFError, KeyboardInterrupt):
-            connection.recv()
-            recorder = Recorder(self._steps, ranks=1)
+            recorder = Recorder(self._steps, disturbance=connection.recv())
             _handle_signals(lambda: 0)
             threading.Thread(target=self._report, args=[recorder, connection], daemon=True).start()
             run_script(self._script, recorder, rank=0)
@@ -120,14 +128,15 @@ class CheckJob:
         self._script = script
         self._timeout = timeout
         self._answers = os.fdopen(os.dup(1), "w")  # the script's standard output is hidden
-        self._alone = [_OneProcess(script, steps, timeout) for _ in range(2 if launched_rank() == 0 else 0)]
+        runs = 2 + DISTURBED_RUNS if launched_rank() == 0 else 0
+        self._alone = [_OneProcess(script, steps, timeout) for _ in range(runs)]
         os.environ["MPI4PY_RC_THREAD_LEVEL"] = "multiple"
         try:
             self._comm = world_comm().Dup()
         except BaseException:
             end_children()
             raise
-        self._recorder = Recorder(steps, self._comm.size)
+        self._recorder = Recorder(steps, self._comm.size, self._comm.rank)
         self._may_start = threading.Event()
         self._code = 0
 
@@ -152,61 +161,76 @@ class CheckJob:
         end_children()
         abort_with_code(code)
 
-    def _start_script(self) -> None:
+    def _start_script(self, expected: Record) -> None:
+        self._recorder.expected = expected
         self._recorder.last_step = time.monotonic()
         self._may_start.set()
 
-    def _tell_all(self, code: int | None) -> None:
-        """Send the other ranks the exit code, or None to start the script."""
+    def _tell_all(self, message: Record | int | None) -> None:
+        """Send the other ranks the record of one process to start the script, None to end it, or the exit code."""
         for rank in range(1, self._comm.size):
-            self._comm.send(code, rank)
+            self._comm.send(message, rank)
 
     def _lead(self) -> int:
-        first, second = self._alone
-        alone = first.run()
+        alone = self._alone.pop().run()
         if alone.failure:
             verdict = judge_failure(alone, "in one process")
         else:
-            self._tell_all(None)
-            self._start_script()
+            self._tell_all(alone.strip())
+            self._start_script(alone.strip())
             records = self._collect()
-            verdict = self._judge(alone, records, second)
+            verdict = self._judge(alone, records)
         print(verdict.text, file=sys.__stderr__ if verdict.code == WRONG_USE else self._answers, flush=True)
         self._tell_all(verdict.code)
         return verdict.code
 
     def _collect(self) -> dict[int, Record]:
-        """The records by rank: all, or at least one with a failure."""
+        """The records by rank. After a failure, those of the other ranks end where these have got to."""
         records: dict[int, Record] = {}
         deadline = math.inf
         while len(records) < self._comm.size and time.monotonic() < deadline:
-            if own := poll_record(self._recorder, self._timeout):
-                records[0] = own
+            self._receive(records)
+            if 0 in records:
                 deadline = min(deadline, time.monotonic() + self._timeout + _END_SECONDS)
-            while self._comm.iprobe():
-                rank, records[rank] = self._comm.recv()
             if any(record.failure for record in records.values()):
                 deadline = min(deadline, time.monotonic() + _FAILURE_SECONDS)
-            time.sleep(POLL_SECONDS)
+        if any(record.failure for record in records.values()):
+            self._tell_all(None)
+            self._recorder.complete()
+            deadline = time.monotonic() + _END_SECONDS
+            while len(records) < self._comm.size and time.monotonic() < deadline:
+                self._receive(records)
         return dict(sorted(records.items()))
 
-    def _judge(self, alone: Record, records: dict[int, Record], second: _OneProcess) -> Judgement:
+    def _receive(self, records: dict[int, Record]) -> None:
+        """Add the records that have been completed, and rest for a moment."""
+        if own := poll_record(self._recorder, self._timeout):
+            records[0] = own
+        while self._comm.iprobe():
+            rank, records[rank] = self._comm.recv()
+        time.sleep(POLL_SECONDS)
+
+    def _judge(self, alone: Record, records: dict[int, Record]) -> Judgement:
         for rank, record in records.items():
             if record.failure:
-                return judge_failure(record, f"on rank {rank} of {self._comm.size}, but not in one process")
+                where = f"on rank {rank} of {self._comm.size}, but not in one process"
+                return judge_failure(record, where, find_draws_before_failure(alone, list(records.values())))
         if len(records) < self._comm.size:
             return judge_failure(Record(failure=_NATIVE_HANG), "on one of the ranks")
-        return judge(alone, list(records.values()), second.run)
+        return judge(alone, list(records.values()), cache(lambda disturbance: self._alone.pop().run(disturbance)))
 
     def _follow(self) -> int:
         sending = None
         deadline = math.inf
         while time.monotonic() < deadline:
             if self._comm.iprobe(0):
-                code: int | None = self._comm.recv(source=0)
-                if code is not None:
-                    return code
-                self._start_script()
+                message: Record | int | None = self._comm.recv(source=0)
+                if isinstance(message, int):
+                    return message
+                if message is None:
+                    self._recorder.complete()
+                else:
+                    self._start_script(message)
             if sending is not None:
                 sending.Test()
             elif self._may_start.is_set() and (record := poll_record(self._recorder, self._timeout)):

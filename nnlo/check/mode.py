@@ -10,15 +10,14 @@ import os
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator
-from types import FrameType
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from nnlo.check.draws import Draws, map_arguments
-from nnlo.torch_compat import DISPATCH_MODULES, REBUILDING_MODULE, find_dispatch_mode, operator_schema
+from nnlo.check.calls import OperatorCall, map_arguments
+from nnlo.check.draws import Draws, list_callers
+from nnlo.torch_compat import REBUILDING_MODULE, find_dispatch_mode, operator_schema
 
 _WIDER = {
     **dict.fromkeys((torch.float16, torch.bfloat16, torch.float32), torch.float64),
@@ -41,14 +40,13 @@ class CheckMode(find_dispatch_mode()):  # type: ignore[misc]
         arguments = (args, kwargs or {})
         schema = operator_schema(operator)
         is_view = any(result.alias_info for result in schema.returns) and schema.name != "aten::lift_fresh"
-        caller = next(_list_callers(), None)  # there is none on the threads of autograd
+        caller = next(list_callers(), None)  # there is none on the threads of autograd
         keeps_types = caller is not None and caller.f_globals["__name__"].startswith(_KEEP_TYPES)
         widens = not (is_view or schema.is_mutable or keeps_types)
         if widens:
             arguments = map_arguments(arguments, _widen)
-        draws = Draws.current()
-        if draws and caller and torch.Tag.nondeterministic_seeded in operator.tags:
-            result = draws.draw(operator, arguments, list(_list_callers()))
+        if torch.Tag.nondeterministic_seeded in operator.tags and (draws := Draws.current()):
+            result = draws.draw(OperatorCall(operator, arguments))
         else:
             result = operator(*arguments[0], **arguments[1])
         return _widen(result) if widens else result
@@ -58,15 +56,6 @@ def _widen(value: Any) -> Any:
     if isinstance(value, Tensor) and value.dtype in _WIDER:
         return value.to(_WIDER[value.dtype])
     return _WIDER.get(value, value) if isinstance(value, torch.dtype) else value
-
-
-def _list_callers() -> Iterator[FrameType]:
-    """The frames of Python that have led to the present operator, the innermost first."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if not frame.f_globals.get("__name__", __name__).startswith((__name__, *DISPATCH_MODULES)):
-            yield frame
-        frame = frame.f_back
 
 
 def enter_everywhere() -> None:

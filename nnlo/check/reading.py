@@ -2,46 +2,82 @@
 
 from __future__ import annotations
 
+import os
+import pickle
+import tempfile
 from collections.abc import Callable
-from contextlib import nullcontext
-from typing import Any, ClassVar
+from contextlib import nullcontext, suppress
+from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
+from nnlo.check.arrays import digest_samples
 from nnlo.check.draws import Draws, make_seed
-from nnlo.check.generators import digest_global, digest_own, isolate_all
+from nnlo.check.generators import digest_own, isolate_all, watch_global
 from nnlo.check.mode import CheckMode
+from nnlo.check.record import Randomness
 from nnlo.observer import Observer, PartKeys
+from nnlo.runtime.rng import fingerprint_rng, isolated_rng
+
+
+class ReadingLog:
+    """What the reading of each batch has drawn, in a file without a name, to which loader processes write too."""
+
+    def __init__(self) -> None:
+        with tempfile.TemporaryFile("a+b") as file:
+            self._file = os.dup(file.fileno())
+        self._owner = os.getpid()
+
+    def write(self, scope: str, randomness: Randomness) -> None:
+        entry = pickle.dumps((scope, randomness)).hex().encode() + b"\n"
+        if Observer.current:
+            os.write(self._file, entry)
+            return
+        with suppress(OSError), open(f"/proc/{self._owner}/fd/{self._file}", "ab", 0) as file:  # this is no fork
+            file.write(entry)
+
+    def read(self) -> dict[str, Randomness]:
+        """The first entry of each batch."""
+        lines = os.pread(self._file, os.fstat(self._file).st_size, 0).decode().split("\n")[:-1]
+        return dict(pickle.loads(bytes.fromhex(line)) for line in reversed(lines))
 
 
 class SeededKeys(PartKeys):
-    """Reads all samples of the global batch under one seed, and collates only the worker's."""
+    """Reads all samples of the global batch under one seed, and collates the worker's under a seed of its part.
 
-    #: Is called after `collate_fn`, with what that has drawn. A loader process that is no fork lacks it.
-    on_collated: ClassVar[Callable[[Draws], None] | None] = None
+    Args:
+        keys: The keys of the global batch.
+        rows: The worker's part.
+        make_draws: Makes the `Draws` of collating, from the name of the batch.
+        log: Gets what was drawn.
+    """
 
-    def __init__(self, keys: Any, rows: slice) -> None:
+    def __init__(self, keys: Any, rows: slice, make_draws: Callable[[str], Draws], log: ReadingLog) -> None:
         self._keys = keys.tolist() if isinstance(keys, np.ndarray) else list(keys)
         self._rows = slice(*rows.indices(len(self._keys)))
+        numbers = [key for key in self._keys if isinstance(key, int | str)]  # others may show their addresses
+        self._scope = f"batch {make_seed(str(numbers))}"
+        self._draws = make_draws(self._scope)
+        self._draws.parts.append((self._rows, len(self._keys)))
+        self._log = log
         super().__init__(self._keys[rows])
 
     def read(self, get_samples: Callable[[Any], Any], collate: Callable[[Any], Any]) -> Any:
-        numbers = [key for key in self._keys if isinstance(key, int | str)]  # others may show their addresses
-        draws = Draws(f"batch {make_seed(str(numbers))}")
-        draws.parts.append((self._rows, len(self._keys)))
-        with nullcontext() if Observer.current else CheckMode(), isolate_all(make_seed(draws.scope)):
+        if not Observer.current:
+            watch_global()
+        with nullcontext() if Observer.current else CheckMode(), isolate_all(make_seed(self._scope)):
             with Draws.use(None):
+                before = (fingerprint_rng(), digest_own())
                 samples = get_samples(self._keys)
-            before = {digest_global(), *digest_own()}
-            with Draws.use(draws):
+                states = digest_own()
+                is_augmented = (fingerprint_rng(), states) != before
+                digest = digest_samples(samples)
+            with isolated_rng(make_seed(f"{self._scope} from {self._rows.start}")), Draws.use(self._draws):
                 is_collated = not isinstance(samples, list) or len(samples) != len(self._keys)
                 batch = collate(get_samples(list(self)) if is_collated else samples[self._rows])
-            states = sorted({digest_global(), *digest_own()} - before)
-        draws.notes.add(f"collate_fn draws from NumPy's or Python's generators for each part\t{states}")
-        if SeededKeys.on_collated:
-            SeededKeys.on_collated(draws)
+            self._log.write(self._scope, Randomness(self._draws.made, digest_own() - states, is_augmented, digest))
         return batch
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import os
-import tempfile
 import threading
 import time
 import warnings
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, NoReturn
 from weakref import WeakKeyDictionary
 
@@ -18,20 +17,30 @@ from torch import nn
 from torch.nn.modules import module as hooks
 
 from nnlo.check import generators
-from nnlo.check.draws import Draws, make_seed
-from nnlo.check.reading import SeededKeys, adapt_loader
-from nnlo.check.record import ObservedStep, Place, Record, RowSums, sketch, sum_rows
-from nnlo.errors import OptionsError, describe_with_location
+from nnlo.check.arrays import Summary, are_close, list_summarised, read_values, sketch, summarise
+from nnlo.check.draws import Draws, describe_line, list_callers
+from nnlo.check.precision import DeclaredTypes
+from nnlo.check.reading import ReadingLog, SeededKeys, adapt_loader
+from nnlo.check.record import (
+    DrawsByLine,
+    Event,
+    GatherCall,
+    LayerCall,
+    LossCall,
+    ObservedStep,
+    Place,
+    Randomness,
+    Record,
+)
+from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.observer import Observer
 from nnlo.reporting.callback_options import CallbackArguments
-from nnlo.runtime.rng import RNG_LOCK
 from nnlo.torch_compat import BATCH_NORMS, COMPILED_MODULE
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments, option_names
 from nnlo.training.config.monitoring import MonitoringArguments
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.replay import ReplayArguments
-from nnlo.training.seeds import seed_everything
 
 _SECTIONS = (CallbackArguments, CheckpointArguments, MonitoringArguments, OutputArguments, ReplayArguments)
 #: The options that read or write files, or change the arithmetic.
@@ -41,6 +50,7 @@ _DROPPED = {
 }
 #: An optimizer that steps seldom, as a GAN's generator may, is awaited for so many times the steps.
 _PATIENCE = 10
+_MIXED_PRECISION = "mixed precision"
 
 
 class Recorder(Observer):
@@ -49,34 +59,44 @@ class Recorder(Observer):
     Args:
         steps: The steps of each optimizer to record.
         ranks: The number of ranks in this run.
+        rank: This process's rank among them.
+        disturbance: A number from 1 that chooses a disturbance of the weights by 1e-15, or 0 for none.
 
     Attributes:
         record: What has been seen so far.
+        expected: On a rank, the record of one process, which has to be set before the script starts.
         has_ended: Is set once the record is complete. The thread that has completed it then waits for ever.
         last_step: The time of the last step, or of the start.
     """
 
-    def __init__(self, steps: int, ranks: int) -> None:
+    def __init__(self, steps: int, ranks: int = 1, rank: int = 0, disturbance: int = 0) -> None:
         self.record = Record()
+        self.expected: Record | None = None
         self.has_ended = threading.Event()
         self.last_step = time.monotonic()
         self._wanted = steps
         self._ranks = ranks
+        self._rank = rank
+        self._disturbance = disturbance
         self._process = os.getpid()
         self._steps: Counter[int] = Counter()
         self._optimizers = 1
         self._names: WeakKeyDictionary[nn.Module, str] = WeakKeyDictionary()
-        self._arrays: list[tuple[Place, list[RowSums]]] = []
+        self._events: list[Event] = []
         self._cuts: dict[tuple[int, int], tuple[slice, int]] = {}
-        self._draws = Draws("step 0")
+        self._draws = Draws(turn=rank)
         self._first_states: set[int] = set()  # of the script's own generators
-        self._seeded_state = 0
-        self._notes = tempfile.TemporaryFile("a+b", buffering=0)  # noqa: SIM115  # loader processes write to it too
+        self._types = DeclaredTypes()
+        self._log = ReadingLog()
+        self._reads = 0
 
     def install(self) -> None:
         """Have nnlo and torch call this recorder from now on."""
         Observer.current = self
-        SeededKeys.on_collated = self._write_notes
+        Draws.of_training = self._draws
+        self._draws.begin(self._expect_draws())
+        generators.watch_global()
+        self._types.install()
         warnings.filterwarnings("ignore", ".*when there are global hooks on modules")
         hooks.register_module_parameter_registration_hook(lambda _, name, weight: _widen_in_place(weight))
         hooks.register_module_forward_pre_hook(lambda layer, inputs: self._see_layer(layer, inputs, is_input=True))
@@ -85,7 +105,11 @@ class Recorder(Observer):
     # Options and models.
 
     def adapt_options(self, options: dict[str, Any]) -> dict[str, Any]:
+        if options.get("amp"):
+            self.record.taken_out.add(_MIXED_PRECISION)
         options = {name: value for name, value in options.items() if name not in _DROPPED}
+        if self._ranks == 1:  # which exchanges nothing
+            options.pop("collective_backend", None)
         if options.get("split_batches"):
             shares = range(2 * self._ranks, self._ranks, -1)  # falling, so that the last workers get any padding
             options |= {"batch_shares": ",".join(map(str, shares)), "stall_timeout": 0.0}
@@ -97,20 +121,27 @@ class Recorder(Observer):
         if not options.get("split_batches"):
             fix = "give split_batches=True or --split-batches"
             self.end(f"trains without split batches, so more ranks take other steps: {fix}", is_wrong_use=True)
-        self.record.is_lossy = bool(options.get("compress"))
+        self.record.options = {name for name in ("collate_whole", "compress", "sync_batchnorm") if options.get(name)}
         generators.find_own()
         return self.adapt_options(options) | {"output": None}
 
     def see_model(self, model: nn.Module) -> None:
         for tensor in (*model.parameters(), *model.buffers()):
             _widen_in_place(tensor)
+        if self._disturbance and not any(layer in self._names for layer in model.modules()):
+            _disturb(model, self._disturbance)
         for name, layer in getattr(model, COMPILED_MODULE, model).named_modules():
             self._names.setdefault(layer, name)  # a loop's models come once more, joined
         generators.find_own()
 
+    def measure_growth(self, model: nn.Module) -> float:
+        return self._types.measure_growth(model)
+
     def _see_layer(self, layer: nn.Module, arrays: Any, is_input: bool) -> None:
-        if Draws.current() is not self._draws or not (layer.training or torch.is_grad_enabled()):
+        if not (self._is_training() and (layer.training or torch.is_grad_enabled())):
             return
+        if torch.is_autocast_enabled() or torch.is_autocast_enabled("cpu"):
+            self.record.taken_out.add(_MIXED_PRECISION)
         kind = type(layer).__name__
         is_batch_norm = isinstance(layer, BATCH_NORMS) or kind == "BatchNormalization"
         is_wrapper = any(self._names.get(child) == "" for child in layer.children())  # as of torch.compile or DDP
@@ -118,13 +149,53 @@ class Recorder(Observer):
         if is_wrapper or not (has_weights or layer in self._names):
             return
         name = self._names.get(layer, vars(layer).get("name"))
-        place = Place(f"'{name}' ({kind})" if name else kind, is_input, name == "", is_batch_norm)
-        self._arrays.append((place, sum_rows(arrays)))
+        label = f"'{name}' ({kind})" if name else kind
+        is_time_first = vars(layer).get("batch_first") is False
+        is_prepared = layer in self._names or not isinstance(layer, BATCH_NORMS)  # Keras' layers have no such names
+        place = Place(label, is_input, name == "", is_batch_norm, is_prepared, is_time_first)
+        call = LayerCall(place, summarise(arrays))
+        self._events.append(call)
+        for array, summary in zip(list_summarised(arrays), call.arrays, strict=True):
+            if summary.is_scalar and not is_input and getattr(array, "grad_fn", None):
+                array.register_hook(partial(_mark_used, summary))
+
+    def _is_training(self) -> bool:
+        """Whether the training has had a batch, and this thread is not reading one."""
+        return bool(self._draws.parts) and Draws.current() is self._draws
+
+    # Gathers and losses.
+
+    def see_gather(self, value: Any, gathered: Any) -> None:
+        if not self._is_training():
+            return
+        callers = [frame for frame in list_callers() if not frame.f_globals["__name__"].startswith("nnlo.")]
+        call = GatherCall(describe_line(callers or list(list_callers())), summarise(value), summarise(gathered))
+        self._events.append(call)
+        for array, summary in zip(list_summarised(gathered), call.gathered, strict=True):
+            if getattr(array, "grad_fn", None):
+                array.register_hook(partial(_mark_used, summary))
+
+    def see_loss(self, loss: Any, samples: Any, is_summed: bool = False, is_of_fit: bool = False) -> None:
+        if not (self._is_training() and isinstance(loss, torch.Tensor)):
+            return
+        for event in reversed(self._events):  # since the loss before, no backward pass can have reached a gather
+            if isinstance(event, LossCall):
+                break
+            if isinstance(event, GatherCall):
+                event.has_derivative = any(rows.is_used and not rows.is_scalar for rows in event.gathered)
+        rows, _ = self._draws.parts[-1]
+        weight = rows.stop - rows.start if samples is None else float(samples)
+        self._events.append(LossCall(float(read_values(loss).sum()), weight, is_summed, is_of_fit))
 
     # Batches.
 
     def take_keys(self, keys: Any, rows: slice) -> SeededKeys:
-        return SeededKeys(keys, rows)
+        return SeededKeys(keys, rows, self._make_reading_draws, self._log)
+
+    def _make_reading_draws(self, scope: str) -> Draws:
+        self._reads += 1
+        expected = self.expected.reading.get(scope, Randomness()).draws if self.expected else None
+        return Draws(expected, self._rank + self._reads)
 
     def adapt_loader(self, loader: Any) -> None:
         adapt_loader(loader)
@@ -137,38 +208,23 @@ class Recorder(Observer):
 
     def see_batch(self, batch: Any, rows: slice, samples: int) -> None:
         if torch.is_grad_enabled():  # not every worker gets each batch of a validation
-            self.record.batches.append(sum_rows(batch))
-        self._draws.parts.append((rows, samples))
-        if Draws.of_training is None:
+            self.record.batches.append(summarise(batch, is_batch=True))
+        if not self._draws.parts:
             self._first_states = generators.digest_own()
-        if Draws.of_training is None or threading.current_thread() is threading.main_thread():
-            self._seed(f"{self._draws.scope}, batch {len(self.record.batches)}")
-        Draws.of_training = self._draws
-
-    # The generators of NumPy and Python, which no mode reaches.
-
-    def _seed(self, moment: str) -> None:
-        with RNG_LOCK:
-            seed_everything(make_seed(moment))
-            self._seeded_state = generators.digest_global()
-
-    def _write_notes(self, draws: Draws) -> None:
-        self._notes.write(f"{json.dumps([draws.scope, list(draws.notes)])}\n".encode())
+        self._draws.parts.append((rows, samples))
 
     # Steps.
 
     def see_step(
         self, weights: Sequence[Any], gradients: Sequence[Any], optimizer: int = 0, optimizers: int = 1
     ) -> None:
-        if Draws.of_training is None:  # a trial before the training
+        if not self._draws.parts:  # a trial before the training
             return
         steps = self.record.steps
-        has_drawn = generators.digest_global() != self._seeded_state
-        steps.append(ObservedStep(sketch(weights), sketch(gradients), self._arrays, has_drawn))
-        states = sorted(generators.digest_own() - self._first_states)
-        note = f"the script draws from a generator of NumPy or Python that it has made\t{states}"
-        self._draws.notes.add(note)
-        self._write_notes(self._draws)
+        randomness = Randomness(self._draws.made, generators.digest_own() - self._first_states)
+        steps.append(
+            ObservedStep(sketch(weights), sketch(gradients), self._events, randomness, len(self.record.batches))
+        )
         self.last_step = time.monotonic()
         self._steps[optimizer] += 1
         self._optimizers = optimizers
@@ -176,10 +232,22 @@ class Recorder(Observer):
             self.end()
         if len(steps) >= _PATIENCE * self._wanted * optimizers:
             self.end()
-        self._arrays = []
-        self._draws.begin(f"step {len(steps)}")
-        self._seed(self._draws.scope)
+        self._events = []
+        self._draws.begin(self._expect_draws())
+        self._draws.aligns_all |= self._has_other_gradient()
         _replace_gradients(weights, gradients, len(steps))
+
+    def _expect_draws(self) -> DrawsByLine | None:
+        """On a rank, the draws of one process in the step that begins."""
+        if self.expected is None:
+            return None
+        return next((step.randomness.draws for step in self.expected.steps[len(self.record.steps) :]), {})
+
+    def _has_other_gradient(self) -> bool:
+        """Whether the last step differs from that of one process. The next ones then show if draws are the cause."""
+        steps = self.record.steps
+        expected = self.expected.steps[len(steps) - 1 : len(steps)] if self.expected else []
+        return any(not are_close(step.gradient, steps[-1].gradient) for step in expected)
 
     # The end.
 
@@ -189,6 +257,7 @@ class Recorder(Observer):
 
     def see_error(self, error: BaseException) -> None:
         if os.getpid() == self._process:
+            self.record.is_found_by_nnlo = isinstance(error, NnloError)
             is_refusal = isinstance(error, OptionsError)
             self.end(f"{'is refused' if is_refusal else 'fails'}: {describe_with_location(error)}", is_refusal)
 
@@ -205,15 +274,25 @@ class Recorder(Observer):
             return
         record.failure = failure
         record.is_wrong_use = is_wrong_use
-        file = self._notes.fileno()
-        for line in os.pread(file, os.fstat(file).st_size, 0).split(b"\n")[:-1]:
-            scope, notes = json.loads(line)
-            record.notes.setdefault(scope, set(notes))
+        record.reading = self._log.read()
+        record.unfinished = Randomness({line: list(draws) for line, draws in list(self._draws.made.items())})
+        if self._draws.has_dropout:
+            record.taken_out.add("dropout")
         if len(self._steps) < self._optimizers:
             record.omissions.append("an optimizer that has taken no step")
-        if self._draws.constants:
-            record.omissions.append(f"the effect of the noise in {min(self._draws.constants)}")
         self.has_ended.set()
+
+
+def _mark_used(summary: Summary, _: object) -> None:
+    summary.is_used = True
+
+
+@torch.no_grad()
+def _disturb(model: nn.Module, number: int) -> None:
+    """Change the last digits of the weights. Equal weights stay equal, and zeros stay zeros."""
+    for weight in model.parameters():
+        if not nn.parameter.is_lazy(weight) and weight.is_floating_point():
+            weight.mul_(1 + 1e-15 * torch.cos(1e4 * weight + number))
 
 
 def _widen_in_place(tensor: torch.Tensor | None) -> None:

@@ -41,8 +41,8 @@ def run_script(script: Sequence[str], recorder: Recorder, rank: int) -> NoReturn
     torch.manual_seed(seed)  # which starts no device, as the script may still choose them
     np.random.seed(seed % 2**32)
     random.seed(seed)
-    recorder.install()
     enter_everywhere()
+    recorder.install()
     is_module = script[0] == "-m"
     sys.argv = list(script[is_module:])
     sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(script[0]))

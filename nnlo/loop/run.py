@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, cast, overload
+from typing import Any, Literal, Self, TypeVar, overload
 from weakref import WeakSet
 
 from torch import Tensor, nn
@@ -384,6 +384,8 @@ class Run:
             raise OptionsError("run.backward() is called within run.accumulate(): let the function return its loss")
         if "micro_batch" in self._options and "_accumulator" not in vars(self):
             self._progress.warnings.warn("micro_batch has no effect on run.backward(): call run.accumulate() instead")
+        if Observer.current:
+            Observer.current.see_loss(loss, samples, is_summed=reduction == "sum")
         self._stepping.backward(loss, None if samples is None else float(samples), batch, reduction, keywords)
 
     @outside_compiler
@@ -527,7 +529,10 @@ class Run:
         Example:
             >>> scores = run.gather(evaluate(model, files[run.worker :: run.num_workers]))
         """
-        return cast(T, self._all_gather(tensor))
+        gathered: T = self._all_gather(tensor)
+        if Observer.current:
+            Observer.current.see_gather(tensor, gathered)
+        return gathered
 
     def broadcast(self, value: T) -> T:
         """The first worker's value, which may be anything that can be pickled; all workers have to call this.

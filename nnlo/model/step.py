@@ -20,6 +20,7 @@ from nnlo.model.metric_sums import compute_means, weighted_sum_names
 from nnlo.model.metrics import Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.observer import Observer
 from nnlo.tensors.placement import HOST, host_values, read_on_host, sum_dtype
 from nnlo.tensors.structure import count_samples, map_tensors
 
@@ -125,6 +126,8 @@ class GradientStep:
 
     def _backward(self, result: StepResult, scale: float) -> Tensor:
         value = self.loss.of(result)
+        if Observer.current:
+            Observer.current.see_loss(value, result.weight, is_of_fit=result.loss is None)
         weighed = self.weigh(value) if self.weigh else value
         self._differentiate(weighed if scale == 1.0 else weighed * scale)
         return value

@@ -25,6 +25,7 @@ from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.model.global_batch.gathered_loss import LossRule
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.manual.trial import TrialStep
+from nnlo.observer import Observer
 from nnlo.roles.compute.loss_joiner import FOR_MEAN
 from nnlo.roles.plan import ExchangePlan
 from nnlo.text.formatting import format_size
@@ -58,13 +59,14 @@ async def choose_loss_rule(
     own = facts and [asdict(facts), asdict(_try_loss(job, module, data, facts))]
     gathered = [entry for entry in await all_gather_object(transport, own) if entry]
     steps = [StepFacts(**step) for step, _ in gathered]
-    findings = [LossFindings(**found) for _, found in gathered]
+    growth = Observer.current.measure_growth(module) if Observer.current else 1.0
+    findings = [LossFindings(**found).shrink(growth) for _, found in gathered]
     rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
     if cutter := job.loss.step.micro_batching:
         is_mean = job.loss.reduction is LossReduction.MEAN or not all(_can_defer(job, step) for step in steps)
         cutter = replace(cutter, needs_whole=rule.calls_gather or not is_mean)  # type: ignore[type-var]
         job = replace(job, loss=job.loss.with_step(replace(job.loss.step, micro_batching=cutter)))
-    return replace(job, loss_rule=rule)
+    return replace(job, loss_rule=replace(rule, most_bytes=rule.most_bytes * growth))
 
 
 def count_global_batch(job: Job, data: TrainingDataPlan) -> int:

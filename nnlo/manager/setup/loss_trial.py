@@ -71,6 +71,10 @@ class LossFindings:
     output_bytes: float = 0
     adds_no_mean: bool = False
 
+    def shrink(self, factor: float) -> LossFindings:
+        """The findings with sizes that are smaller by this factor."""
+        return replace(self, input_bytes=self.input_bytes / factor, output_bytes=self.output_bytes / factor)
+
 
 class _BatchLoss(NamedTuple):
     """The step on some samples.

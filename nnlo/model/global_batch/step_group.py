@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
+from nnlo.observer import Observer
 from nnlo.tensors.rows import list_rows, replace_rows
 from nnlo.tensors.structure import list_non_tensors, map_leaves
 from nnlo.torch_compat import outside_compiler
@@ -104,6 +105,8 @@ def gather(value: T) -> T:
         ...     return dice_loss(output, y)
     """
     gathered: T = find_gather()(value)
+    if Observer.current:
+        Observer.current.see_gather(value, gathered)
     return gathered
 
 

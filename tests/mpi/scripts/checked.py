@@ -94,7 +94,7 @@ def train_in_loop(model, loader, options):
             if "scaled" in WORDS:
                 x = x / x.std()
             if "numpy" in WORDS:
-                x = x + torch.from_numpy(np.random.rand(*x.shape))
+                x = x + torch.from_numpy(loader.dataset.noise.random(x.shape))
             with torch.autocast("cpu"):
                 output = forward(x)
             if "gather" in WORDS:

@@ -8,8 +8,20 @@ from dataclasses import replace
 import pytest
 import torch
 
+from nnlo.check.arrays import sketch, summarise
 from nnlo.check.command import parse
-from nnlo.check.record import ObservedStep, Place, Record, sketch, sum_rows
+from nnlo.check.record import (
+    Draw,
+    DrawKind,
+    GatherCall,
+    LayerCall,
+    LossCall,
+    ObservedStep,
+    Place,
+    Randomness,
+    Record,
+    Source,
+)
 from nnlo.check.verdict import CANNOT_TELL, DIFFERS, SAME, judge
 from nnlo.errors import OptionsError
 from nnlo.main import main
@@ -17,6 +29,7 @@ from nnlo.main import main
 X = torch.arange(24.0, dtype=torch.float64).view(6, 4).cos()
 PARTS = (slice(0, 4), slice(4, 6))
 MODEL_INPUT = Place("Net", is_input=True, is_model=True)
+MODEL_OUTPUT = MODEL_INPUT._replace(is_input=False)
 NORM = Place("'norm' (BatchNorm1d)", is_input=False, is_batch_norm=True)
 
 
@@ -68,14 +81,22 @@ def test_a_sketch_keeps_a_relative_distance_roughly():
     assert 0.5e-7 < (after - before).norm() / before.norm() < 2e-7
 
 
-def record(gradient=1.0, weights=1.0, batch=X, arrays=(), has_drawn=False, **fields):
-    calls = [(place, sum_rows(array)) for place, array in dict(arrays).items()]
-    step = ObservedStep(sketch([X * weights]), sketch([X * gradient]), calls, has_drawn)
-    return Record([step], [sum_rows(batch)], **fields)
+def record(gradient=1.0, weights=1.0, batch=X, arrays=(), events=(), randomness=None, **fields):
+    calls = [LayerCall(place, summarise(array)) for place, array in dict(arrays).items()]
+    step = ObservedStep(sketch([X * weights]), sketch([X * gradient]), [*calls, *events], randomness or Randomness())
+    return Record([step], [summarise(batch, is_batch=True)], **fields)
 
 
 def answer(alone, rank, again=None):
-    return judge(alone, [rank(rows) for rows in PARTS], lambda: again or alone)
+    return judge(alone, [rank(rows) for rows in PARTS], lambda _: again or alone)
+
+
+def drawn(kind, count=1, source=Source.WORKER):
+    return Randomness({"line 3": count * [Draw(0, (), kind, source)]})
+
+
+def used(arrays):
+    return [replace(summary, is_used=True) for summary in summarise(arrays)]
 
 
 def test_rounding_is_the_same():
@@ -109,7 +130,7 @@ def test_a_difference_is_placed(rank, place):
 
 def test_a_model_that_is_called_again_is_not_blamed_for_an_earlier_layer():
     def with_second_call(first, factor, rows):
-        first.steps[0].arrays.append((MODEL_INPUT, sum_rows(factor * X[rows])))
+        first.steps[0].events.append(LayerCall(MODEL_INPUT, summarise(factor * X[rows])))
         return first
 
     def rank(rows):
@@ -130,8 +151,9 @@ def test_arrays_with_time_first_are_joined_along_their_samples():
         (record(0), record(0), None, "zero"),
         (record(math.inf), record(math.inf), None, "not finite"),
         (record(), record(1 + 1e-7), None, "float32"),
-        (record(), record(2, has_drawn=True), None, "NumPy's or Python's"),
-        (record(notes={"step 0": {"line 3\t12"}}), record(2, notes={"step 0": {"line 3\t5"}}), None, "but line 3\n"),
+        (record(), record(2, randomness=Randomness(states={1})), None, "a generator of NumPy or Python"),
+        (record(), record(2, randomness=drawn(DrawKind.UNALIGNED)), None, "in line 3 depend on the parts"),
+        (record(randomness=drawn(DrawKind.ALIKE, 6)), record(2, randomness=drawn(DrawKind.OWN, 3)), None, "line 3"),
         (record(), record(2), record(3), "two runs in one process differ too"),
         (record(), record(2), Record(failure="fails"), "again, the script fails"),
     ],
@@ -140,3 +162,149 @@ def test_it_says_why_it_cannot_tell(alone, rank, again, reason):
     code, text = answer(alone, lambda _: rank, again)
     assert code == CANNOT_TELL
     assert reason in text
+
+
+@pytest.mark.parametrize(("disturbed", "code"), [(1.5, CANNOT_TELL), (1.001, DIFFERS)])
+def test_a_difference_that_a_disturbance_makes_too_is_rounding(disturbed, code):
+    ranks = [record(2, batch=X[rows]) for rows in PARTS]
+    found, text = judge(record(), ranks, lambda disturbance: record(disturbed if disturbance == 2 else 1))
+    assert found == code
+    assert text.startswith("cannot tell: rounding") == (code == CANNOT_TELL)
+
+
+def test_rounding_does_not_excuse_a_layer_whose_values_differ():
+    ranks = [record(2, batch=X[rows], arrays={NORM: 2 * X[rows]}) for rows in PARTS]
+    code, text = judge(record(arrays={NORM: X}), ranks, lambda number: record(1 + bool(number), arrays={NORM: X}))
+    assert (code, "sync_batchnorm=True" in text) == (DIFFERS, True)
+
+
+def two_steps(first, second):
+    return replace(first, steps=first.steps + second.steps)
+
+
+@pytest.mark.parametrize(("aligned_gradient", "names_draw"), [(1, True), (2, False)])
+def test_a_draw_is_the_cause_only_if_an_aligned_step_agrees(aligned_gradient, names_draw):
+    def rank(rows):
+        own = record(2, batch=X[rows], randomness=drawn(DrawKind.OWN if rows.start else DrawKind.ALIKE))
+        return two_steps(own, record(aligned_gradient, randomness=drawn(DrawKind.ALIKE)))
+
+    alone = record(randomness=drawn(DrawKind.ALIKE))
+    code, text = answer(two_steps(alone, alone), rank)
+    assert code == DIFFERS
+    assert ("in line 3" in text, "same_random" in text) == (names_draw, names_draw)
+
+
+def test_a_draw_within_same_random_is_not_sent_there():
+    alone = record(randomness=drawn(DrawKind.ALIKE, source=Source.SCRIPT))
+    text = answer(
+        alone, lambda rows: record(2, batch=X[rows], randomness=drawn(DrawKind.OWN, source=Source.SCRIPT))
+    ).text
+    assert "in line 3" in text and "same_random" not in text
+
+
+def test_the_same_says_what_was_taken_out():
+    alone = record(randomness=drawn(DrawKind.ALIKE), taken_out={"dropout"})
+    code, text = answer(alone, lambda rows: record(batch=X[rows], randomness=drawn(DrawKind.ROWS)))
+    assert code == SAME
+    assert "taken out: dropout; each sample's noise in line 3; real runs differ" in text
+
+
+def judge_events(make_events, **fields):
+    """The answer for gradients that differ. `make_events` gets a run's rows, and their number."""
+    alone = record(events=make_events(slice(0, 6), 6), **fields)
+    code, text = answer(alone, lambda rows: record(2, batch=X[rows], events=make_events(rows, len(X[rows]))))
+    assert code == DIFFERS
+    return text
+
+
+def gather(given, gathered=X, has_derivative=False):
+    return GatherCall("line 7", summarise(given), used(gathered), has_derivative)
+
+
+def gather_views(rows, count):
+    parts = [slice(None)] if count == len(X) else PARTS
+    return gather(torch.cat([X[rows], -X[rows]]), torch.cat([view[part] for part in parts for view in (X, -X)]))
+
+
+def output(*arrays):
+    return LayerCall(MODEL_OUTPUT, used(arrays))
+
+
+@pytest.mark.parametrize(
+    ("make_events", "place", "cure"),
+    [
+        (lambda rows, n: [LossCall(n, n)], "a sum", "reduction='sum'"),
+        (lambda rows, n: [LossCall(n**2, n)], "no mean", "nnlo.gather((model(x), y))"),
+        (lambda rows, n: [LossCall(n**2, n), output(X[rows] / n)], "no mean", "nnlo.gather((model(x), y))"),
+        (lambda rows, n: [LossCall(n**2, n, is_of_fit=True)], "no mean", "gather_loss=True"),
+        (lambda rows, n: [gather(X[rows]), LossCall(1, n, is_summed=True)], "added up", "drop reduction"),
+        (lambda rows, n: [gather_views(rows, n), LossCall(1 + (n == 6), n)], "another order", "views"),
+        (lambda rows, n: [output(X[rows], X[rows].max()), gather(X[rows]), LossCall(n, n)], "scalar", "that scalar"),
+        (lambda rows, n: [gather(X[rows], has_derivative=n < 6), LossCall(n, n)], "derivative", "derivative"),
+        (lambda rows, n: [gather(X[rows] / n), LossCall(n, n)], "before the gather in line 7", "move that line"),
+        (lambda rows, n: [gather(X, X.repeat(1 + (n < 6), 1)), LossCall(n, n)], "copies", "leave that tensor out"),
+        (
+            lambda rows, n: [LayerCall(MODEL_INPUT, []), gather(X[rows]), output(X[rows]), LossCall(n**2, n)],
+            "no mean",
+            "nnlo.gather((model(x), y))",
+        ),
+    ],
+)
+def test_a_cause_that_was_seen_gets_its_cure(make_events, place, cure):
+    _, found_place, found_cure, _ = judge_events(make_events).splitlines()
+    assert place in found_place
+    assert found_cure.startswith("cure: ") and cure in found_cure
+
+
+@pytest.mark.parametrize(
+    ("make_events", "options", "place"),
+    [
+        (lambda rows, n: [output(X[rows], X[rows].mean()), gather(X[rows]), LossCall(n, n)], set(), "after the rows"),
+        (lambda rows, n: [LossCall(X[rows].mean().item(), n)], set(), "in the backward pass"),
+        (lambda rows, n: [LayerCall(NORM, summarise(X[rows] / n))], {"sync_batchnorm"}, "in the layer 'norm'"),
+        (lambda rows, n: [LayerCall(MODEL_INPUT, []), gather(X[rows]), output(X[rows] / n)], set(), "in the model"),
+    ],
+)
+def test_without_a_cause_it_says_what_was_ruled_out(make_events, options, place):
+    _, found_place, ruled_out, _ = judge_events(make_events, options=options).splitlines()
+    assert place in found_place
+    assert ruled_out.startswith("ruled out: ")
+
+
+def collate_graphs(rows):
+    """Two nodes and one edge for each sample: the nodes' graphs, the edges, the graphs' borders, and boxes."""
+    graphs = torch.arange(len(X[rows]))
+    boxes = torch.cat([graphs[:, None], X[rows]], 1)
+    return [
+        graphs.repeat_interleave(2),
+        torch.stack([2 * graphs, 2 * graphs + 1]),
+        2 * torch.arange(len(graphs) + 1),
+        boxes,
+    ]
+
+
+def test_indices_that_a_batch_numbers_anew_are_no_difference():
+    def run(rows, gradient):
+        batch = collate_graphs(rows)
+        return record(gradient, batch=batch, arrays={MODEL_INPUT: batch[:3]}, events=[LossCall(gradient, 1)])
+
+    text = answer(run(slice(0, 6), 1), lambda rows: run(rows, 2)).text
+    assert "it begins in the loss" in text and "collate_whole" not in text
+
+
+@pytest.mark.parametrize(("samples", "cure"), [(1.0, "collate_whole=True"), (2.0, "one seed")])
+def test_other_samples_are_told_from_other_collating(samples, cure):
+    def rank(rows):
+        return record(2, batch=X[rows] + rows.start, reading={"batch": Randomness(samples=samples)})
+
+    assert cure in answer(record(reading={"batch": Randomness(samples=1.0)}), rank).text
+
+
+def test_a_draw_that_has_left_the_ranks_at_different_batches_is_the_cause():
+    def rank(rows):
+        own = record(2, randomness=drawn(DrawKind.OWN if rows.start else DrawKind.ALIKE))
+        own.steps[0].batches = rows.start
+        return two_steps(own, record(2, randomness=drawn(DrawKind.ALIKE)))
+
+    alone = record(randomness=drawn(DrawKind.ALIKE))
+    assert "same_random" in answer(two_steps(alone, alone), rank).text

@@ -2,6 +2,7 @@
 
 import io
 import random
+import warnings
 
 import numpy as np
 import pytest
@@ -10,10 +11,16 @@ import torch.nn.functional as F
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, Dataset, default_collate
 
+from nnlo.check import draws as draws_module
 from nnlo.check import generators
+from nnlo.check.calls import FunctionCall
 from nnlo.check.draws import Draws
 from nnlo.check.mode import CheckMode
-from nnlo.check.reading import SeededKeys, adapt_loader
+from nnlo.check.precision import DeclaredTypes
+from nnlo.check.reading import ReadingLog, SeededKeys, adapt_loader
+from nnlo.check.record import DrawKind
+from nnlo.observer import Observer
+from nnlo.runtime.rng import isolated_rng
 
 pytestmark = pytest.mark.slow  # a dispatch mode imports torch's compiler
 SAMPLES = 12
@@ -54,11 +61,25 @@ def test_a_forward_pass_that_is_repeated_within_the_backward_pass_is_in_float64(
     assert x.grad.item() == 2 / 3
 
 
-def draw(function, rows):
-    draws = Draws("step")
+def draw(function, rows, expected=None, seed=None):
+    """The result on a worker with these rows, whose numbers follow from its first row or from `seed`; and its draws."""
+    draws = Draws(expected)
     draws.parts.append((rows, SAMPLES))
-    with CheckMode(), Draws.use(draws):
-        return function(torch.linspace(0.1, 0.9, SAMPLES * 3).view(SAMPLES, 3)[rows]), draws
+    x = torch.linspace(0.1, 0.9, SAMPLES * 3, dtype=torch.float64).view(SAMPLES, 3)[rows]
+    with isolated_rng(rows.start if seed is None else seed), CheckMode(), Draws.use(draws):
+        return function(x), draws
+
+
+def draw_on_all(function, seed=None):
+    """The result in one process, those of the parts, and the kinds of the second part's draws."""
+    whole, alone = draw(function, WHOLE, seed=seed)
+    parts = [draw(function, rows, alone.made, seed) for rows in PARTS]
+    return whole, [part for part, _ in parts], [one.kind for line in parts[1][1].made.values() for one in line]
+
+
+def call(method, *args, **kwargs):
+    """A draw of NumPy or Python, as the check's wrappers make it."""
+    return torch.as_tensor(Draws.current().draw(FunctionCall(method, (args, kwargs))))
 
 
 @pytest.mark.parametrize(
@@ -73,35 +94,92 @@ def draw(function, rows):
         lambda x: torch.normal(x, 1.0),
         lambda x: torch.randn(len(x), 2, generator=torch.Generator().manual_seed(len(x))),
         lambda x: torch.randn(4, len(x)).T,
+        lambda x: call(np.random.rand, *x.shape),
+        lambda x: call(np.random.normal, 0, 1, tuple(x.shape)),
+        lambda x: call(np.random.randint, 1000, size=len(x)),
+        lambda x: call(random.choices, range(1000), k=len(x)),
     ],
 )
 def test_a_part_gets_its_rows_of_real_random_numbers(function):
-    whole, alone = draw(function, WHOLE)
-    parts = [draw(function, rows) for rows in PARTS]
-    assert torch.equal(torch.cat([part for part, _ in parts]), whole)
+    whole, parts, kinds = draw_on_all(function)
+    assert torch.equal(torch.cat(parts), whole)
     assert len(whole.unique(dim=0)) > 1
-    assert all(draws.notes == alone.notes for _, draws in parts)
+    assert kinds == [DrawKind.ROWS]
+
+
+DRAWS_FOR_THE_BATCH = [
+    lambda _: torch.randint(1000, ()),
+    lambda _: torch.rand(5),  # as many as the second part has rows
+    lambda _: torch.rand(SAMPLES),
+    lambda _: torch.randint(1000, (64,)),
+    lambda _: torch.empty(64).bernoulli_(0.5),
+    lambda _: torch.randperm(SAMPLES),
+    lambda _: call(np.random.beta, 2, 2),
+    lambda _: call(np.random.rand, 5),
+    lambda _: call(random.random),
+]
+
+
+@pytest.mark.parametrize("function", DRAWS_FOR_THE_BATCH)
+def test_a_draw_for_the_whole_batch_differs_between_the_workers(function):
+    whole, (first, second), kinds = draw_on_all(function)
+    assert torch.equal(first, whole)
+    assert not torch.equal(second, whole)
+    assert kinds == [DrawKind.OWN]
+
+
+@pytest.mark.parametrize("function", DRAWS_FOR_THE_BATCH)
+def test_a_draw_from_the_same_numbers_is_alike(function):
+    whole, parts, kinds = draw_on_all(function, seed=1)
+    assert all(torch.equal(part, whole) for part in parts)
+    assert kinds == [DrawKind.ALIKE]
+
+
+def test_a_rare_decision_is_taken_at_once():
+    _, (_, second), _ = draw_on_all(lambda _: torch.stack([torch.rand(()) for _ in range(2)]))
+    assert second.min() < 0.03 and second.max() > 0.97
+
+
+def test_noise_of_the_parts_moves_shared_numbers_apart(monkeypatch):
+    monkeypatch.setattr(draws_module.Draws, "_find_source", lambda *_: draws_module.Source.SCRIPT)
+    *_, kinds = draw_on_all(lambda x: (torch.rand_like(x), torch.rand(())), seed=1)
+    assert kinds == [DrawKind.ROWS, DrawKind.OWN]
 
 
 def test_dropout_keeps_everything():
-    assert draw(lambda x: F.dropout(x, 0.5) / x, PARTS[0])[0].unique().tolist() == [2.0]
+    kept, draws = draw(lambda x: F.dropout(x, 0.5) / x, PARTS[0])
+    assert (kept.unique().tolist(), draws.has_dropout) == ([2.0], True)
 
 
-def test_noise_without_a_row_for_each_sample_is_constant_and_named():
-    results = [draw(lambda x: torch.randn(2 * len(x)), rows) for rows in (WHOLE, *PARTS)]
-    assert len(torch.cat([noise for noise, _ in results]).unique()) == 1
-    assert [line.partition(",")[0] for line in results[0][1].constants] == ["test_check_mode.py"]
+def test_the_kernel_of_a_gpus_dropout_is_not_run_for_training():
+    calls = []
+
+    def kernel(x, p, train):
+        calls.append(train)
+        return x.clone(), torch.ones_like(x, dtype=torch.bool)
+
+    with torch.library._scoped_library("aten", "IMPL") as kernels, warnings.catch_warnings(action="ignore"):
+        kernels.impl("native_dropout", kernel, "CPU")
+        draw(lambda x: torch.native_dropout(x, 0.5, True), WHOLE)
+    assert calls == [False]
 
 
-def test_indices_for_a_global_batch_are_real_and_alike():
-    whole, part = (draw(lambda _: torch.randint(1000, (64,)), rows)[0] for rows in (WHOLE, PARTS[1]))
-    assert torch.equal(whole, part)
-    assert len(whole.unique()) > 32
+def test_noise_without_a_row_for_each_sample_is_constant():
+    whole, parts, kinds = draw_on_all(lambda x: torch.randn(2 * len(x)))
+    assert len(torch.cat([whole, *parts]).unique()) == 1
+    assert kinds == [DrawKind.CONSTANT]
 
 
-def test_draws_that_cannot_be_aligned_have_other_notes():
-    alone, part = (draw(lambda x: torch.randint(9, (2 * len(x),)), rows)[1] for rows in (WHOLE, PARTS[1]))
-    assert alone.notes != part.notes
+@pytest.mark.parametrize(
+    ("function", "kind"),
+    [
+        (lambda x: torch.randint(9, (2 * len(x),)), DrawKind.UNALIGNED),
+        (lambda x: torch.randperm(len(x)), DrawKind.PERMUTATION),
+        (lambda x: call(np.random.permutation, len(x)), DrawKind.PERMUTATION),
+    ],
+)
+def test_other_draws_of_a_part_are_not_aligned(function, kind):
+    assert draw_on_all(function)[2] == [kind]
 
 
 class Augmented(Dataset):
@@ -113,18 +191,42 @@ class Augmented(Dataset):
 
 
 def test_the_samples_of_a_part_are_those_of_one_process(monkeypatch):
-    monkeypatch.setattr(generators, "_own", set())
+    monkeypatch.setattr(generators, "_own", {})
+    monkeypatch.setattr(Observer, "current", object())  # as in the process of the script
 
-    def read(rows):
-        keys = SeededKeys(np.arange(SAMPLES), rows)
+    def read(rows, expected=None):
+        log = ReadingLog()
+        keys = SeededKeys(np.arange(SAMPLES), rows, lambda _: Draws(expected), log)
         loader = DataLoader(
             Augmented(), batch_sampler=[keys], collate_fn=lambda samples: noisy(default_collate(samples))
         )
         generators.find_own()
         adapt_loader(loader)
-        return next(iter(loader))
+        with CheckMode():
+            return next(iter(loader)), *log.read().values()
 
     def noisy(batch):
         return batch + torch.randn_like(batch)
 
-    assert torch.equal(torch.cat([read(rows) for rows in PARTS]), read(WHOLE))
+    whole, randomness = read(WHOLE)
+    assert torch.equal(torch.cat([read(rows, randomness.draws)[0] for rows in PARTS]), whole)
+    assert randomness.is_augmented
+
+
+@pytest.mark.parametrize(
+    ("convert", "growth"),
+    [
+        (lambda model: model.to("cpu"), 2),
+        (lambda model: model.double(), 1),
+        (lambda model: model.to("cpu", dtype=torch.bfloat16), 4),
+    ],
+)
+def test_the_size_of_the_scripts_floats_is_known(convert, growth, monkeypatch):
+    monkeypatch.setattr(torch, "set_default_dtype", torch.set_default_dtype)  # to be restored
+    for name in ("to", "float", "double", "half", "bfloat16"):
+        monkeypatch.setattr(torch.nn.Module, name, getattr(torch.nn.Module, name))
+    types = DeclaredTypes()
+    types.install()
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Tanh())
+    convert(model)
+    assert types.measure_growth(model) == growth
