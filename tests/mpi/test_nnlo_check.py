@@ -1,14 +1,18 @@
 """`nnlo check` over real mpirun: its answers and exit codes, and that it leaves no file and no process."""
 
 import signal
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from tests.mpi.launch import Job, launch
+from tests.support.habits.cases import draw_case
 from tests.support.habits.conversions import compare_answers
+from tests.support.habits.draws import NoiseOfEachSample
 
 SCRIPT = Path(__file__).parent / "scripts" / "checked.py"
+CAUSES = SCRIPT.with_name("checked_causes.py")
 
 
 def check(folder, *words, mpi="mpich", **variables):
@@ -30,7 +34,7 @@ def check(folder, *words, mpi="mpich", **variables):
         ("mask", 1, "it begins in the loss"),
         ("time_first", 1, "if your batches have time first"),
         ("rate", 1, "it begins in the update"),
-        ("numpy", 3, "the loop draws from NumPy's or Python's generators"),
+        ("numpy", 3, "a generator of NumPy or Python that the script has made"),
     ],
     ids=lambda value: value.replace(" ", "-")[:24] if isinstance(value, str) else None,
 )
@@ -39,7 +43,49 @@ def test_the_answer(words, code, text, tmp_path):
     assert result.code == code, result
     assert text in result.stdout, result
     assert result.stdout.splitlines()[-1].startswith("not covered: "), result
-    assert len(result.stdout.splitlines()) == (4 if code else 2), result
+    assert len(result.stdout.splitlines()) == (4 if code == 1 else 3), result
+
+
+def find_line(text):
+    """How the check names the line of the script with causes that has this text."""
+    (number,) = (number for number, line in enumerate(CAUSES.read_text().splitlines(), 1) if text in line)
+    return f"{CAUSES.name}, line {number}"
+
+
+@pytest.mark.parametrize(
+    ("words", "place", "cure"),
+    [
+        ("fit features noise", f"in {find_line('torch.rand(WIDTH)')}, where each rank draws", "same_random"),
+        ("skip", f"in {find_line('is_skipped =')}, where each rank draws", "same_random"),
+        ("collate_scale fork", f"in {find_line('random.uniform')}, collate_fn draws", "collate_whole=True"),
+        ("split scalar", "in a scalar among the outputs of Net", "where that scalar is computed"),
+        ("fit views", "in another order", "views"),
+        ("width", f"in {find_line('np.random.randint')}, where each rank draws", "same_random"),
+    ],
+    ids=["features", "skip", "collate", "scalar", "views", "width"],
+)
+def test_the_cause_is_named(words, place, cure, tmp_path):
+    result = check(tmp_path, "--steps", "2", CAUSES, *words.split())
+    assert result.code == 1, result
+    _, found_place, found_cure, *_ = result.stdout.splitlines()
+    assert place in found_place, result
+    assert cure in found_cure, result
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["fit features noise skip width same_random collate_noise fork torch_backend", "split noise skip never"],
+    ids=["cured", "idle-draws"],
+)
+def test_draws_that_do_no_harm_are_the_same(words, tmp_path):
+    result = check(tmp_path, CAUSES, *words.split(), GLOO_SOCKET_IFNAME="lo")
+    assert result.code == 0, result
+    assert f"taken out: each sample's noise in {find_line('randn_like(hidden)')}" in result.stdout, result
+
+
+def test_float64_does_not_push_a_loss_over_the_limit_of_gathering(tmp_path):
+    result = check(tmp_path, "--steps", "1", CAUSES, "limit")
+    assert result.code == 0, result
 
 
 def test_the_driver_is_checked(mpi, tmp_path, tmp_path_factory):
@@ -79,7 +125,12 @@ def test_an_interrupt_leaves_nothing(tmp_path, tmp_path_factory):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_answers_agree_with_plain_torch():
-    outcomes = list(compare_answers([75]))
-    assert [outcome for outcome in outcomes if not outcome.agrees] == []
+def has_draws_and_loss(case):
+    return case.cures == {"same_random", "gather"} and NoiseOfEachSample in case.habits and len(case.habits) <= 4
+
+
+def test_the_answers_and_their_cures_agree_with_the_real_jobs():
+    seed = next(seed for seed in count() if has_draws_and_loss(draw_case(seed, splits=True)))
+    outcomes = list(compare_answers([seed]))
+    assert [(str(outcome), outcome.answer) for outcome in outcomes if not outcome.agrees] == []
     assert {outcome.is_right for outcome in outcomes} == {True, False}

@@ -3,13 +3,13 @@
 import random
 from dataclasses import dataclass
 
-from tests.support.habits import batches, datasets, loops, models, rates, saving, seeds, steps, validation, whole
+from tests.support.habits import batches, datasets, draws, loops, models, rates, saving, seeds, steps, validation, whole
 from tests.support.habits.script import Script
 
 #: The public classes of these modules. In a loop, a later habit wraps the methods of an earlier one.
 HABITS = [
     value
-    for module in (batches, datasets, loops, whole, steps, models, validation, rates, saving, seeds)
+    for module in (batches, datasets, loops, whole, steps, draws, models, validation, rates, saving, seeds)
     for name, value in vars(module).items()
     if isinstance(value, type) and value.__module__ == module.__name__ and not name.startswith("_")
 ]
@@ -45,6 +45,17 @@ class Case:
     stop: float
     #: With split_batches, `workers` is the most that take part.
     splits: bool = False
+    #: The cures that this conversion lacks.
+    left_out: frozenset = frozenset()
+
+    @property
+    def cures(self):
+        return frozenset(name for habit in self.habits for name in (*habit.switches, *habit.cures))
+
+    @property
+    def gathers_by_run(self):
+        """Whether the loss gets its rows from `run.gather` instead of `nnlo.gather`."""
+        return random.Random(f"{self.seed} gather").random() < 0.5
 
     @property
     def global_batch(self):
@@ -54,7 +65,7 @@ class Case:
     @property
     def options(self):
         options = {"split_batches": True} if self.splits else OTHER_MODES.get(self.mode, {"mode": self.mode})
-        return options | {name: True for habit in self.habits for name in habit.switches}
+        return options | {name: True for habit in self.habits for name in habit.switches if name not in self.left_out}
 
     def draw_shares(self, ranks):
         """With split_batches, unequal shares for half of the runs on several ranks; else None."""

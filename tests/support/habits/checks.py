@@ -13,6 +13,7 @@ import torch
 from nnlo.errors import NnloError, OptionsError, Preempted
 from tests.support.habits.cases import ASYNCHRONOUS, SPLIT_RANKS
 from tests.support.habits.plain import PlainRun
+from tests.support.habits.script import Drawn
 from tests.support.loops import running
 from tests.support.rank_files import shared_folder
 
@@ -26,6 +27,7 @@ class Outcome:
 
     figures: dict
     rows: list
+    drawn: Drawn
     result: dict | None = None
     error_ratio: float | None = None
     refusal: str | None = None
@@ -47,11 +49,11 @@ def judge(world, case):
     return _allgather(world, verdict)[0]
 
 
-def run_plainly(case, replayed=None):
+def run_plainly(case, replayed=None, drawn=None):
     with tempfile.TemporaryDirectory() as folder:
-        script = case.script(PlainRun(), case, Path(folder), replayed=replayed)
+        script = case.script(PlainRun(), case, Path(folder), replayed=replayed, drawn=drawn)
         result = script.main()
-    return Outcome(script.figures, script.rows, result, script.error_ratio)
+    return Outcome(script.figures, script.rows, script.drawn, result, script.error_ratio)
 
 
 def _check(comm, case, folder):
@@ -113,7 +115,8 @@ def _join_rows(outcomes):
 
 def _check_against_torch(case, outcomes):
     rows = _join_rows(outcomes)
-    plain = run_plainly(case, rows if case.script.has_random_order else None)
+    drawn = Drawn.join([outcome.drawn for outcome in outcomes])
+    plain = run_plainly(case, rows if case.script.has_random_order else None, drawn)
     for worker, outcome in enumerate(outcomes):
         what = f"worker {worker} against torch, with the rows {rows[:7]}... against {plain.rows[:7]}..."
         _assert_close(outcome.result, plain.result, case.script.tolerance, what)
@@ -146,7 +149,7 @@ def _start(comm, case, folder, stop_at=None, may_be_refused=False, **options):
     """Run the script under nnlo; returns the outcome of each worker."""
     with running(comm, **case.options, **options) as run:
         script = case.script(run, case, folder, stop_at)
-        own = Outcome(script.figures, script.rows)
+        own = Outcome(script.figures, script.rows, script.drawn)
         try:  # an exception that left the run would end the job
             own.result = script.main()
             own.error_ratio = script.error_ratio

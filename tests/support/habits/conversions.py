@@ -1,13 +1,16 @@
 """Compares the answers of `nnlo check` with plain torch: python -m tests.support.habits.conversions 0 100
 
-Each seed draws a loop with split batches. If its habits need cures, it also runs with each of these left out.
+Each seed draws a loop with split batches. If its habits need cures, it runs with each of these left out, and with all.
+A conversion is right if the real job, under its real generators, gets the weights of plain torch, which replays the
+samples' noise and the first worker's draws for the batch. A wrong one then gets the cure that the check has named.
 """
 
 import json
+import re
 import sys
 import tempfile
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, combinations
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,109 +18,129 @@ import torch
 
 from nnlo.comm import world_comm
 from nnlo.runtime.launcher import launched_size
-from nnlo.tensors.structure import list_arrays
 from tests.mpi.launch import launch
-from tests.support.habits import models, steps, whole
+from tests.support.habits import models
 from tests.support.habits.cases import draw_case
 from tests.support.habits.checks import run_plainly
+from tests.support.habits.script import Drawn
 from tests.support.loops import running
 from tests.support.rank_files import shared_folder
 
 ROOT = Path(__file__).parents[3]
 RANKS = 3
-NOTHING = "nothing"
+#: As under the check: with other parts, a wrong collate_fn may pad them alike by chance.
+SHARES = [6, 5, 4]
+MODULE = ["-m", "tests.support.habits.conversions"]
 #: Plain torch has other noise or rounding with these habits, which make no conversion wrong.
 _NOISY = (models.Dropout, models.Autocast)
+#: The words by which the check names each cure.
+_WORDS = {
+    "gather": "nnlo.gather((model(x), y))",
+    "scalar": "where that scalar is computed",
+    "reduction": "reduction='sum'",
+    "same_random": "same_random",
+    "collate_whole": "collate_whole=True",
+    "sync_batchnorm": "sync_batchnorm=True",
+}
 
 
-class _WithoutCure:
-    """A run whose script has forgotten to gather for its loss, or to say that the loss is a sum."""
-
-    def __init__(self, run, cure):
-        self._run = run
-        self._cure = cure
-
-    def __getattr__(self, name):
-        return getattr(self._run, name)
-
-    def gather(self, value):
-        is_for_loss = any(tensor.requires_grad for tensor in list_arrays(value))
-        return value if self._cure == "gather" and is_for_loss else self._run.gather(value)
-
-    def backward(self, loss, **keywords):
-        self._run.backward(loss, **{name: value for name, value in keywords.items() if name != self._cure})
+def _draw_conversion(seed, left_out):
+    return replace(draw_case(seed, splits=True), left_out=frozenset(left_out))
 
 
-def list_cures(case):
-    cures = {name for habit in case.habits for name in habit.switches}
-    if issubclass(case.script, whole._GatheredLoss | steps.GatheredLoss):
-        cures.add("gather")
-    if case.script.reduction == "sum":
-        cures.add("reduction")
-    return sorted(cures)
-
-
-def _train(case, left_out, folder):
+def _train(case, folder, **options):
     """Run the script on all ranks; returns it, and its result."""
-    options = {name: value for name, value in case.options.items() if name != left_out}
+    options |= case.options | dict.fromkeys((case.cures - case.left_out) & {"sync_batchnorm"}, True)
     with running(**options) as run:
-        script = case.script(_WithoutCure(run, left_out), case, folder)
+        script = case.script(run, case, folder)
         result = script.main()
     return script, result
 
 
-def _has_weights_of_torch(comm, seed, left_out):
-    case = draw_case(int(seed), splits=True)
+def _has_weights_of_torch(comm, case):
     case = replace(case, habits=tuple(habit for habit in case.habits if not issubclass(habit, _NOISY)))
     with shared_folder(comm) as folder:
-        script, result = _train(case, left_out, folder)
+        script, result = _train(case, folder, batch_shares=SHARES)
     rows = [[row for part in parts for row in part] for parts in zip(*comm.allgather(script.rows), strict=True)]
-    plain = run_plainly(case, rows if script.has_random_order else None).result["model"]
-    return all(torch.allclose(result["model"][name], plain[name], 0, script.tolerance) for name in plain)
+    drawn = Drawn.join(comm.allgather(script.drawn))
+    plain = run_plainly(case, rows if script.has_random_order else None, drawn).result["model"]
+    names = [name for name, _ in script.model.named_parameters()]  # the check does not cover buffers
+    return all(torch.allclose(result["model"][name], plain[name], 0, script.tolerance) for name in names)
 
 
 class Outcome(NamedTuple):
-    name: str
+    """A conversion, whether its real job is right, and the check's answer."""
+
+    case: object
     is_right: bool
     code: int
     answer: str
 
     @property
+    def named_cures(self):
+        line = "".join(re.findall("^cure: .*", self.answer, re.MULTILINE))
+        return {cure for cure, words in _WORDS.items() if words in line}
+
+    @property
     def agrees(self):
-        return self.code == (0 if self.is_right else 1)
+        """Whether the answer is true, and names a cure that the script lacks and none that it has."""
+        if self.is_right:
+            return self.code == 0
+        named = self.named_cures & self.case.cures
+        return self.code == 1 and bool(named) and named <= self.case.left_out
+
+    def __str__(self):
+        left_out = ", ".join(sorted(self.case.left_out)) or "nothing"
+        return f"{self.case}, with {left_out} left out: {'right' if self.is_right else 'wrong'}"
+
+
+def _list_subsets(cures):
+    return [subset for count in range(len(cures) + 1) for subset in combinations(sorted(cures), count)]
+
+
+def _ask_check(case):
+    with tempfile.TemporaryDirectory() as folder:
+        script = [*MODULE, "train", json.dumps([case.seed, sorted(case.left_out)]), folder]
+        result = launch(RANKS, ["nnlo", "check", "--steps", "100", *script], cwd=ROOT)  # as far as torch trains
+    return result.code, result.stdout or result.stderr
 
 
 def compare_answers(seeds):
-    """For each conversion of these seeds, whether its weights are those of plain torch, and what the check says."""
+    """The `Outcome` of each conversion of these seeds, and of each that the check's cures lead to."""
     cases = [draw_case(seed, splits=True) for seed in seeds]
-    conversions = [(case, cure) for case in cases for cure in (NOTHING, *list_cures(case))]
-    module = ["-m", "tests.support.habits.conversions"]
-    listed = json.dumps([(case.seed, cure) for case, cure in conversions])
-    truth = launch(RANKS, [sys.executable, *module, "truth", listed], cwd=ROOT, timeout=30 + len(conversions))
+    conversions = [(case.seed, subset) for case in cases for subset in _list_subsets(case.cures)]
+    program = [sys.executable, *MODULE, "truth", json.dumps(conversions)]
+    truth = launch(RANKS, program, cwd=ROOT, timeout=30 + len(conversions))
     assert truth.code == 0, truth
-    for (case, cure), is_right in zip(conversions, json.loads(truth.stdout), strict=True):
-        with tempfile.TemporaryDirectory() as folder:
-            script = [*module, "train", str(case.seed), cure, folder]
-            result = launch(RANKS, ["nnlo", "check", "--steps", "100", *script], cwd=ROOT)  # as far as torch trains
-        yield Outcome(f"{case}, with {cure} left out", is_right, result.code, result.stdout or result.stderr)
+    are_right = dict(zip((_draw_conversion(*one) for one in conversions), json.loads(truth.stdout), strict=True))
+    for case in cases:
+        waiting = [case.cures, *(frozenset([cure]) for cure in sorted(case.cures)), frozenset()]
+        seen = set()
+        for left_out in waiting:
+            if left_out not in seen:
+                seen.add(left_out)
+                conversion = replace(case, left_out=left_out)
+                outcome = Outcome(conversion, are_right[conversion], *_ask_check(conversion))
+                waiting.append(left_out - outcome.named_cures)
+                yield outcome
 
 
 def main(task, *words):
     if task == "train":
-        seed, left_out, folder = words
+        conversion, folder = words
         if launched_size() == 1:  # so that no run finds the script's own files of another
             folder = tempfile.mkdtemp(dir=folder)
-        _train(draw_case(int(seed), splits=True), left_out, Path(folder))
+        _train(_draw_conversion(*json.loads(conversion)), Path(folder))
     elif task == "truth":
         comm = world_comm()
-        truths = [_has_weights_of_torch(comm, *conversion) for conversion in json.loads(words[0])]
+        truths = [_has_weights_of_torch(comm, _draw_conversion(*conversion)) for conversion in json.loads(words[0])]
         if comm.rank == 0:
             print(json.dumps(truths))
     else:
         agreements = []
         seeds = range(int(task), int(words[0]))
         for outcome in chain.from_iterable(compare_answers(seeds[start:][:4]) for start in range(0, len(seeds), 4)):
-            print(f"{outcome.name}: {'right' if outcome.is_right else 'wrong'}", flush=True)
+            print(outcome, flush=True)
             if not outcome.agrees:
                 print(f"  FAILED: {outcome.answer}", flush=True)
             agreements.append(outcome.agrees)

@@ -120,6 +120,7 @@ class Dropout(Script):
 class BatchNorm(Script):
     replaces = ("types",)
     needs = ("update",)
+    cures = ("sync_batchnorm",)
     is_exact = False
 
     def make_model(self):

@@ -2,12 +2,14 @@
 
 import copy
 import signal
+from dataclasses import dataclass, field
 
 import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
+import nnlo
 from tests.support.habits.plain import PlainRun
 
 EPOCHS = 3
@@ -48,6 +50,22 @@ class Variables:
         vars(self).update(state)
 
 
+@dataclass
+class Drawn:
+    """What a worker has drawn, by the number of the batch: for the whole batch, and for its samples."""
+
+    scales: dict = field(default_factory=dict)
+    noise: dict = field(default_factory=dict)
+
+    @classmethod
+    def join(cls, of_workers):
+        """The first worker's decisions, and the noise of all samples."""
+        first = of_workers[0]
+        return cls(
+            first.scales, {number: torch.cat([own.noise[number] for own in of_workers]) for number in first.noise}
+        )
+
+
 def error_of(model, batch):
     return F.mse_loss(model(batch[0]), batch[1])
 
@@ -58,6 +76,7 @@ class Script:
     Args:
         stop_at: The number of batches after which the last worker gets SIGUSR1.
         replayed: The rows of each batch, for plain torch to repeat an order that nnlo has drawn.
+        drawn: The `Drawn` of the workers, for plain torch to repeat.
     """
 
     #: The parts of the script that a habit replaces. No other habit of the loop may replace or need them.
@@ -71,6 +90,8 @@ class Script:
     must_split = False
     #: The keywords of `nnlo.init` that a habit sets to True. A loop with any runs in allreduce.
     switches = ()
+    #: The other changes that a habit needs for split batches, and that a wrong conversion leaves out.
+    cures = ()
     #: False if the loop calls neither `run.epochs` nor `run.steps`, which divide the history.
     declares_epochs = True
     has_random_order = False
@@ -81,12 +102,13 @@ class Script:
     named_batch = None
     reduction = "mean"
 
-    def __init__(self, run, case, folder, stop_at=None, replayed=None):
+    def __init__(self, run, case, folder, stop_at=None, replayed=None, drawn=None):
         self.run = run
         self.case = case
         self.folder = folder
         self.stop_at = stop_at
         self.replayed = replayed
+        self.drawn = drawn or Drawn()
         self.is_plain = isinstance(run, PlainRun)
         self.batch_size = case.global_batch if self.is_plain or case.splits else case.batch_size
         self.rate = 0.03 if case.mode == "vote" else 0.1
@@ -205,7 +227,13 @@ class Script:
         return None
 
     def backward(self, loss, samples):
-        self.run.backward(loss, samples=samples, batch=self.named_batch, reduction=self.reduction)
+        reduction = "mean" if "reduction" in self.case.left_out else self.reduction
+        self.run.backward(loss, samples=samples, batch=self.named_batch, reduction=reduction)
+
+    def gather_for_loss(self, value):
+        if "gather" in self.case.left_out:
+            return value
+        return self.run.gather(value) if self.case.gathers_by_run else nnlo.gather(value)
 
     def step(self):
         self.apply_gradient()

@@ -90,10 +90,11 @@ class BatchLeftOutByAll(Script):
 class GatheredLoss(Script):
     replaces = ("weight",)
     needs = ("mean loss",)
+    cures = ("gather",)
     suits_all_modes = False
 
     def loss(self, batch):
-        outputs = self.run.gather(self.model(batch[0]))
+        outputs = self.gather_for_loss(self.model(batch[0]))
         return super().loss(batch) + 0.1 * (outputs @ outputs.T).mean()
 
 

@@ -2,9 +2,11 @@
 
 import torch
 import torch.nn.functional as F
+from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate
 
+import nnlo
 from tests.support.habits.script import Script
 
 
@@ -21,10 +23,11 @@ class _GatheredLoss(Script):
 
     replaces = ("loss",)
     needs = ("weight",)
+    cures = ("gather",)
     suits_all_modes = False
 
     def loss(self, batch):
-        output, y = self.run.gather((self.forward(batch[0]), batch[1]))
+        output, y = self.gather_for_loss((self.forward(batch[0]), batch[1]))
         loss = F.mse_loss(output, y) + 0.1 * self.term(output, y)
         if not any("mean loss" in habit.needs for habit in self.case.habits):  # which adds a term of its own rows
             self.report("loss and samples", [loss.item(), len(y)])
@@ -60,9 +63,63 @@ class GatheredClassWeights(_GatheredLoss):
         ).sum()
 
 
+class _Head(nn.Module):
+    """Returns the output, and a scalar beside it."""
+
+    def __init__(self, compute_scalar):
+        super().__init__()
+        self.log_temperature = nn.Parameter(torch.tensor(0.3, dtype=torch.float64))
+        self.compute_scalar = compute_scalar
+
+    def forward(self, output):
+        return output, self.compute_scalar(output, self.log_temperature.exp())
+
+
+class _ScalarOutput(DiceLoss):
+    """The model returns a scalar too, which passes through the line with `gather`."""
+
+    replaces = ("loss", "used parameters")
+
+    def make_model(self):
+        model = super().make_model()
+        model[4].head = _Head(self.make_scalar_function())
+        return model
+
+    def loss(self, batch):
+        (output, scalar), y = self.gather_for_loss((self.model[4].head(self.forward(batch[0])), batch[1]))
+        return F.mse_loss(output, y) + 0.1 * self.term_with_scalar(output, y, scalar)
+
+    def term_with_scalar(self, output, y, scalar):
+        return self.term(output, y) + scalar
+
+
+class LearntTemperature(_ScalarOutput):
+    def make_scalar_function(self):
+        return lambda output, temperature: temperature
+
+    def term_with_scalar(self, output, y, scalar):
+        return F.cross_entropy(output @ y.T / scalar, torch.arange(len(y)))
+
+
+class ScalarMeanOfThePart(_ScalarOutput):
+    def make_scalar_function(self):
+        return lambda output, temperature: (output / temperature).square().mean()
+
+
+class BalanceOfExperts(_ScalarOutput):
+    """The scalar is no mean over samples, so the model gathers for it."""
+
+    cures = ("gather", "scalar")
+
+    def make_scalar_function(self):
+        gather = (lambda rows: rows) if "scalar" in self.case.left_out else nnlo.gather
+        return lambda output, temperature: gather((output / temperature).softmax(1)).mean(0).square().sum()
+
+
 class SummedLoss(Script):
     replaces = ("loss", "mean loss")
     needs = ("weight",)
+    cures = ("reduction",)
     suits_all_modes = False
     reduction = "sum"
 
