@@ -90,12 +90,14 @@ class Draws:
         self.has_dropout = False
         self.aligns_all = False
         self._first_turn = turn
-        self._turns: Counter[str] = Counter()
-        self.begin(expected)
+        self._turns: Counter[str] = Counter()  # the earlier steps in which each line has drawn
+        self._expected = expected
+        self.made: DrawsByLine = {}
 
     def begin(self, expected: DrawsByLine | None) -> None:
         """Begin the next step."""
-        self.made: DrawsByLine = {}
+        self._turns.update(self.made.keys())
+        self.made = {}
         self._expected = expected
 
     @classmethod
@@ -148,17 +150,20 @@ class Draws:
             result = call.draw()
         if (shape := call.measure(result)) is None:
             return result
+        # Activation checkpointing and micro-batches repeat a draw, with the generator as it was.
+        index = next((index for index, draw in enumerate(made) if draw[:2] == (seed, shape)), len(made))
         of_line = (self._expected or {}).get(line, [])
         if self._expected is None:
             kind = DrawKind.CONSTANT if self._may_be_of_parts(call, shape, source) else DrawKind.ALIKE
             result = _repeat(call, result, Draw(seed, shape, kind, source)) if kind is DrawKind.CONSTANT else result
-        elif len(made) >= len(of_line):
+        elif index >= len(of_line):
             kind = DrawKind.UNALIGNED
         else:
-            kind, result = self._align(call, result, Draw(seed, shape, DrawKind.OWN, source), of_line[len(made)])
-            if kind is DrawKind.OWN and len(made) < _EXTREME_DRAWS:
-                result = self._choose_extreme(call, result, seed, line)
-        made.append(Draw(seed, shape, kind, source))
+            kind, result = self._align(call, result, Draw(seed, shape, DrawKind.OWN, source), of_line[index])
+            if kind is DrawKind.OWN and index < _EXTREME_DRAWS:
+                result = _choose_extreme(call, result, seed, self._first_turn + self._turns[line] + index)
+        if index == len(made):
+            made.append(Draw(seed, shape, kind, source))
         return result
 
     def _may_be_of_parts(self, call: RandomCall, shape: Shape, source: Source) -> bool:
@@ -187,16 +192,16 @@ class Draws:
                     return Rows(part, whole, axis, rows.start)
         return None
 
-    def _choose_extreme(self, call: RandomCall, result: Any, seed: int, line: str) -> Any:
-        """In turns the least and the largest of many single numbers, so that a rare decision differs at once."""
-        if not (isinstance(result, int | float) or prod(getattr(result, "shape", (0,))) == 1):
-            return result
-        self._turns[line] += 1
-        choose = max if (self._first_turn + self._turns[line]) % 2 else min
-        with isolated_rng(seed), suppress(TypeError, NotImplementedError):  # for results without an order
-            candidates = (call.draw() for _ in range(_CANDIDATES))
-            return call.overwrite(result, choose(one.clone() if isinstance(one, Tensor) else one for one in candidates))
+
+def _choose_extreme(call: RandomCall, result: Any, seed: int, turn: int) -> Any:
+    """In turns the least and the largest of many single numbers, so that a rare decision differs at once."""
+    if not (isinstance(result, int | float) or prod(getattr(result, "shape", (0,))) == 1):
         return result
+    choose = max if turn % 2 else min
+    with isolated_rng(seed), suppress(TypeError, NotImplementedError):  # for results without an order
+        candidates = (call.draw() for _ in range(_CANDIDATES))
+        return call.overwrite(result, choose(one.clone() if isinstance(one, Tensor) else one for one in candidates))
+    return result
 
 
 def _advance_generator(call: RandomCall, source: Source) -> None:

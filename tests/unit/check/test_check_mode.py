@@ -140,6 +140,20 @@ def test_a_rare_decision_is_taken_at_once():
     assert second.min() < 0.03 and second.max() > 0.97
 
 
+@pytest.mark.parametrize("make_noise", [torch.rand_like, lambda _: torch.rand(())])
+def test_a_draw_that_is_repeated_from_the_same_state_has_the_same_numbers(make_noise):
+    def draw_twice(x):
+        results = []
+        for _ in range(2):
+            with torch.random.fork_rng([]):
+                results.append(make_noise(x))
+        return results
+
+    _, parts, kinds = draw_on_all(draw_twice)
+    assert torch.equal(*parts[1])
+    assert len(kinds) == 1
+
+
 def test_noise_of_the_parts_moves_shared_numbers_apart(monkeypatch):
     monkeypatch.setattr(draws_module.Draws, "_find_source", lambda *_: draws_module.Source.SCRIPT)
     *_, kinds = draw_on_all(lambda x: (torch.rand_like(x), torch.rand(())), seed=1)
