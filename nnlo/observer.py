@@ -19,6 +19,8 @@ class Observer(ABC):
     """Is shown the options, models, batches and gradients of this process's training, and may end the process."""
 
     current: ClassVar[Observer | None] = None
+    #: By which factor tensors take more bytes than in the real run: float64 against float32.
+    growth: ClassVar[float] = 2.0
 
     @abstractmethod
     def adapt_options(self, options: dict[str, Any]) -> dict[str, Any]:
@@ -31,10 +33,6 @@ class Observer(ABC):
     @abstractmethod
     def see_model(self, model: Any) -> None:
         """A model has moved to its device."""
-
-    @abstractmethod
-    def measure_growth(self, model: Any) -> float:
-        """By which factor the model's outputs take more bytes than they would without this observer."""
 
     @abstractmethod
     def take_keys(self, keys: Any, rows: slice) -> PartKeys:

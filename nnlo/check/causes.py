@@ -73,8 +73,12 @@ def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
     in_batches = {match for whole, *parts in batches for match in compare_all(whole, parts)}
     meetings = list(_meet(alone.steps[step], [record.steps[step] for record in ranks]))
     first = next((index for index, meeting in enumerate(meetings) if _differs(meeting)), None)
+    if "fixed_micro_batches" in alone.options:
+        return _explain_fixed(is_in_batch=Match.VALUES in in_batches)
     if Match.VALUES in in_batches:
         return _explain_batch(alone, ranks, batches)
+    if "micro_batch" in alone.options and not any(isinstance(meeting.event, LayerCall) for meeting in meetings):
+        return Finding("in the step", ruled_out="the batch; for the layer and the cure, check without micro_batch")
     if finding := _find_loss_fault(meetings[:first]):  # whose gradient may change the layers after it
         first = None
     else:
@@ -87,6 +91,12 @@ def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
     if Match.SHAPES in in_batches and Match.RENUMBERED not in in_batches and "collate_whole" not in alone.options:
         finding = _add_padding(finding, meetings) if first is None else Finding(_IN_PADDING, _COLLATE_WHOLE)
     return _find_permutation(ranks[-1].steps[step]) or finding
+
+
+def _explain_fixed(is_in_batch: bool) -> Finding:
+    """With fixed micro-batches, all ranks compute what one process does, unless the script has a state of its own."""
+    ruled_out = "the parts and the global random numbers, but not a generator or a counter that the script holds"
+    return Finding("in the batch" if is_in_batch else "in the step, whose batch agrees", ruled_out=ruled_out)
 
 
 def _find_permutation(step: ObservedStep) -> Finding | None:

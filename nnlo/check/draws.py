@@ -79,6 +79,7 @@ class Draws:
         made: The draws of this step or batch.
         has_dropout: Whether a dropout has kept everything.
         aligns_all: Whether draws for the whole batch are those of one process too.
+        leaves_all: Whether all draws stay as in the real job, since they are meant not to depend on the ranks.
     """
 
     #: The draws of this process's training.
@@ -89,6 +90,7 @@ class Draws:
         self.parts: deque[tuple[slice, int]] = deque(maxlen=_HELD_BATCHES)
         self.has_dropout = False
         self.aligns_all = False
+        self.leaves_all = False
         self._first_turn = turn
         self._turns: Counter[str] = Counter()  # the earlier steps in which each line has drawn
         self._expected = expected
@@ -124,7 +126,7 @@ class Draws:
         is_of_nnlo = not modules or (modules[0].startswith("nnlo.") and not modules[0].startswith(_LIKE_USERS))
         is_left_alone = self is Draws.of_training and any(module.startswith(_LEFT_ALONE) for module in modules)
         with RNG_LOCK:
-            if is_left_alone or is_of_nnlo:
+            if is_left_alone or is_of_nnlo or self.leaves_all:
                 return call.run()
             source = self._find_source(call)
             if isinstance(call, OperatorCall) and call.is_dropout(modules[0]):

@@ -18,6 +18,7 @@ from nnlo.check.draws import Draws, make_seed
 from nnlo.check.generators import digest_own, isolate_all, watch_global
 from nnlo.check.mode import CheckMode
 from nnlo.check.record import Randomness
+from nnlo.loop.data.micro_batches import CollatingDataset, keep_batch
 from nnlo.observer import Observer, PartKeys
 from nnlo.runtime.rng import fingerprint_rng, isolated_rng
 
@@ -81,39 +82,7 @@ class SeededKeys(PartKeys):
         return batch
 
 
-class _BatchDataset:
-    """Stands for a loader's dataset, whose attributes it has, and returns collated batches."""
-
-    def __init__(self, dataset: Any, collate: Callable[[Any], Any]) -> None:
-        vars(self).update(_wrapped=dataset, _collate=collate)
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "_wrapped" or name.startswith("__"):  # while the object is being unpickled
-            raise AttributeError(name)
-        return getattr(self._wrapped, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._wrapped, name, value)
-
-    def __len__(self) -> int:
-        return len(self._wrapped)
-
-    def __getitem__(self, keys: Any) -> Any:
-        return self._read(keys, self._wrapped.__getitem__)
-
-    def __getitems__(self, keys: Any) -> Any:
-        get_items = getattr(self._wrapped, "__getitems__", None)
-        return self._read(keys, get_items or (lambda some: [self._wrapped[key] for key in some]))
-
-    def _read(self, keys: Any, get_samples: Callable[[Any], Any]) -> Any:
-        return keys.read(get_samples, self._collate) if isinstance(keys, PartKeys) else self._collate(get_samples(keys))
-
-
-def _keep(batch: Any) -> Any:
-    return batch
-
-
 def adapt_loader(loader: DataLoader[Any]) -> None:
     """See `Observer.adapt_loader`. The loader's processes get the same seeds on all ranks."""
-    dataset = _BatchDataset(loader.dataset, loader.collate_fn)
-    vars(loader).update(dataset=dataset, collate_fn=_keep, generator=torch.Generator().manual_seed(0))
+    dataset = CollatingDataset(loader.dataset, loader.collate_fn)
+    vars(loader).update(dataset=dataset, collate_fn=keep_batch, generator=torch.Generator().manual_seed(0))

@@ -19,7 +19,6 @@ from torch.nn.modules import module as hooks
 from nnlo.check import generators
 from nnlo.check.arrays import Summary, are_close, list_summarised, read_values, sketch, summarise
 from nnlo.check.draws import Draws, describe_line, list_callers
-from nnlo.check.precision import DeclaredTypes
 from nnlo.check.reading import ReadingLog, SeededKeys, adapt_loader
 from nnlo.check.record import (
     DrawsByLine,
@@ -48,6 +47,8 @@ _DROPPED = {
     *(name for section in (*_SECTIONS, TrackingArguments) for name in option_names(section)),
     *("export", "cache_data", "copy_command", "amp", "compile", "batch_shares"),
 }
+#: The options on which the answer depends.
+_RECORDED = ("collate_whole", "compress", "fixed_micro_batches", "micro_batch", "sync_batchnorm")
 #: An optimizer that steps seldom, as a GAN's generator may, is awaited for so many times the steps.
 _PATIENCE = 10
 _MIXED_PRECISION = "mixed precision"
@@ -86,7 +87,6 @@ class Recorder(Observer):
         self._cuts: dict[tuple[int, int], tuple[slice, int]] = {}
         self._draws = Draws(turn=rank)
         self._first_states: set[int] = set()  # of the script's own generators
-        self._types = DeclaredTypes()
         self._log = ReadingLog()
         self._reads = 0
 
@@ -96,7 +96,6 @@ class Recorder(Observer):
         Draws.of_training = self._draws
         self._draws.begin(self._expect_draws())
         generators.watch_global()
-        self._types.install()
         warnings.filterwarnings("ignore", ".*when there are global hooks on modules")
         hooks.register_module_parameter_registration_hook(lambda _, name, weight: _widen_in_place(weight))
         hooks.register_module_forward_pre_hook(lambda layer, inputs: self._see_layer(layer, inputs, is_input=True))
@@ -107,6 +106,7 @@ class Recorder(Observer):
     def adapt_options(self, options: dict[str, Any]) -> dict[str, Any]:
         if options.get("amp"):
             self.record.taken_out.add(_MIXED_PRECISION)
+        self._draws.leaves_all |= bool(options.get("fixed_micro_batches"))
         options = {name: value for name, value in options.items() if name not in _DROPPED}
         if self._ranks == 1:  # which exchanges nothing
             options.pop("collective_backend", None)
@@ -121,7 +121,7 @@ class Recorder(Observer):
         if not options.get("split_batches"):
             fix = "give split_batches=True or --split-batches"
             self.end(f"trains without split batches, so more ranks take other steps: {fix}", is_wrong_use=True)
-        self.record.options = {name for name in ("collate_whole", "compress", "sync_batchnorm") if options.get(name)}
+        self.record.options = {name for name in _RECORDED if options.get(name)}
         generators.find_own()
         return self.adapt_options(options) | {"output": None}
 
@@ -133,9 +133,6 @@ class Recorder(Observer):
         for name, layer in getattr(model, COMPILED_MODULE, model).named_modules():
             self._names.setdefault(layer, name)  # a loop's models come once more, joined
         generators.find_own()
-
-    def measure_growth(self, model: nn.Module) -> float:
-        return self._types.measure_growth(model)
 
     def _see_layer(self, layer: nn.Module, arrays: Any, is_input: bool) -> None:
         if not (self._is_training() and (layer.training or torch.is_grad_enabled())):

@@ -146,7 +146,9 @@ def _judge_difference(alone: Record, ranks: Sequence[Record], first: int, repeat
         finding = locate(alone, ranks, step)
     if draws and step == first and (aligned or not is_at_same_batch):
         return Judgement(DIFFERS, f"differs: {fact}\n{finding}")
-    if doubt := find_doubt([*scopes[aligned.start : step + 1], *list_reading_scopes(alone, ranks)]):
+    doubt = find_doubt([*scopes[aligned.start : step + 1], *list_reading_scopes(alone, ranks)])
+    if doubt and "fixed_micro_batches" not in alone.options:
+        doubt += "; the check aligns more without micro_batch" if "micro_batch" in alone.options else ""
         return Judgement(CANNOT_TELL, f"cannot tell: {fact}, but {doubt}\nit begins {finding.place}")
     return _judge_by_repeating(alone, _Difference(step, distance, fact, finding), repeat)
 

@@ -34,6 +34,11 @@ class Seeding:
         earlier = [EARLIER_FITS[model][0] for model in self._objects.list_trained() if model in EARLIER_FITS]
         return JobSeeds(base, base, max(earlier, default=0), is_from_script=True)
 
+    @property
+    def common_seed(self) -> int:
+        """A seed that all workers have. A loop over a plain range draws before they agree on the script's seed."""
+        return self._fixed.training if self._fixed else 0
+
     def agree(self, first_seed: int) -> None:
         """Take the first worker's seed, unless the script seeds torch again."""
         self._of_first_worker = {seeds.read_script_seed() or 0: first_seed}

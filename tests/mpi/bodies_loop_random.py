@@ -106,6 +106,18 @@ def body_only_a_part_has_numbers_of_its_own(comm, way):
     assert len(set(numbers)) == len(numbers)
 
 
+def body_the_first_step_of_a_plain_range_is_alike_after_a_seed_for_each_worker(comm):
+    with running(comm, split_batches=True) as run:
+        model = loops.network()
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), batches(8, SAMPLES))
+        seed(run.worker)
+        drawn = []
+        for batch in loader:
+            drawn.append(draw_same())
+            loops.take_step(run, model, optimizer, batch)
+    assert comm.allgather(drawn) == [drawn] * comm.size
+
+
 def body_a_plain_range_has_the_same_rule(comm):
     with running(comm, split_batches=True) as run:
         outside, own, same = script(run, epochs=range(EPOCHS))

@@ -83,6 +83,23 @@ def test_draws_that_do_no_harm_are_the_same(words, tmp_path):
     assert f"taken out: each sample's noise in {find_line('randn_like(hidden)')}" in result.stdout, result
 
 
+@pytest.mark.parametrize(
+    ("words", "code", "text"),
+    [
+        ("fixed noise features each collate_noise fork", 0, "the same"),
+        ("fixed fit noise collate_scale", 0, "the same"),
+        ("fixed collate_generator", 1, "a generator or a counter that the script holds"),
+        ("micro scalar", 1, "check without micro_batch"),
+    ],
+    ids=["fixed-loop", "fixed-fit", "own-generator", "micro"],
+)
+def test_only_fixed_micro_batches_keep_their_randomness(words, code, text, tmp_path):
+    result = check(tmp_path, "--steps", "2", CAUSES, *words.split())
+    assert result.code == code, result
+    assert text in result.stdout, result
+    assert "taken out" not in result.stdout, result
+
+
 def test_float64_does_not_push_a_loss_over_the_limit_of_gathering(tmp_path):
     result = check(tmp_path, "--steps", "1", CAUSES, "limit")
     assert result.code == 0, result

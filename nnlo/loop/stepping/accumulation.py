@@ -22,6 +22,7 @@ from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.model.micro_batches.buffers import list_buffers
 from nnlo.model.micro_batches.merged import number_micro_batches
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, is_checked
+from nnlo.observer import Observer
 from nnlo.tensors.structure import count_samples, list_arrays
 
 _WAY = "give run.accumulate() the very object that a prepared loader has yielded, or the indices of the samples"
@@ -72,6 +73,8 @@ class Accumulator:
 
     def _run_whole(self, function: Callable[[Any], Any], batch: Any, named: Any) -> Tensor:
         outcome = self._call(function, batch)
+        if Observer.current:
+            Observer.current.see_loss(outcome.loss, outcome.weight)
         self._stepping.backward(outcome.loss, outcome.weight, named, "mean", {})
         self._log([(outcome.numbers, 1.0)])
         return outcome.loss.detach()

@@ -42,7 +42,7 @@ class SplitStepping(AveragedStepping):
         progress = self._progress
         iterator = self._collectives.fetcher.find_reading() if state.generators.are_workers else None
         has_trained = progress.policy.counts_steps or (state.is_within_epoch and not progress.restoring)
-        step = (progress.seeding.seeds.training, state.epoch, state.step if has_trained else None)
+        step = (progress.seeding.common_seed, state.epoch, state.step if has_trained else None)
         batch = iterator and (iterator.source.key, iterator.current.index)
         return step, (batch, state.backward_passes)
 

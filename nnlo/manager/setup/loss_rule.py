@@ -59,7 +59,7 @@ async def choose_loss_rule(
     own = facts and [asdict(facts), asdict(_try_loss(job, module, data, facts))]
     gathered = [entry for entry in await all_gather_object(transport, own) if entry]
     steps = [StepFacts(**step) for step, _ in gathered]
-    growth = Observer.current.measure_growth(module) if Observer.current else 1.0
+    growth = Observer.growth if Observer.current else 1.0
     findings = [LossFindings(**found).shrink(growth) for _, found in gathered]
     rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
     if cutter := job.loss.step.micro_batching:

@@ -3,6 +3,7 @@
 import random
 import sys
 from contextlib import nullcontext
+from functools import partial
 
 import numpy as np
 import torch
@@ -16,6 +17,7 @@ from nnlo.manager.setup import loss_rule
 WORDS = set(sys.argv[1:])
 BATCH = 11  # whose parts have 4, 4 and 3 rows
 WIDTH = 4
+OWN_GENERATOR = np.random.default_rng(0)
 
 
 def for_whole_batch():
@@ -42,6 +44,8 @@ class Net(nn.Module):
 
 def collate(samples):
     x, y = default_collate(samples)
+    if "collate_generator" in WORDS:
+        x = x * OWN_GENERATOR.random()
     if "collate_scale" in WORDS:
         x = x * random.uniform(0.5, 2)
     return x + 0.1 * torch.randn_like(x) if "collate_noise" in WORDS else x, y
@@ -82,7 +86,7 @@ def train_in_loop(model, samples, loader, options):
         batches = run.prepare(loader)
     for batch in batches:
         optimizer.zero_grad()
-        run.backward(compute_loss(model, batch))
+        run.accumulate(partial(compute_loss, model), batch)
         optimizer.step()
 
 
@@ -92,6 +96,8 @@ def main():
     processes = {"num_workers": 1, "multiprocessing_context": "spawn" if "spawn" in WORDS else "fork"}
     loader = DataLoader(samples, BATCH, collate_fn=collate, **(processes if WORDS & {"fork", "spawn"} else {}))
     options = {"split_batches": True} | dict.fromkeys(WORDS & {"collate_whole"}, True)
+    if WORDS & {"micro", "fixed"}:
+        options |= {"micro_batch": 2, "fixed_micro_batches": "fixed" in WORDS}
     if "torch_backend" in WORDS:
         options["collective_backend"] = "torch"
     if "limit" in WORDS:  # of a gathered loss, which the outputs of a batch just keep in float32

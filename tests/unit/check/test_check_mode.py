@@ -16,7 +16,6 @@ from nnlo.check import generators
 from nnlo.check.calls import FunctionCall
 from nnlo.check.draws import Draws
 from nnlo.check.mode import CheckMode
-from nnlo.check.precision import DeclaredTypes
 from nnlo.check.reading import ReadingLog, SeededKeys, adapt_loader
 from nnlo.check.record import DrawKind
 from nnlo.observer import Observer
@@ -225,22 +224,3 @@ def test_the_samples_of_a_part_are_those_of_one_process(monkeypatch):
     whole, randomness = read(WHOLE)
     assert torch.equal(torch.cat([read(rows, randomness.draws)[0] for rows in PARTS]), whole)
     assert randomness.is_augmented
-
-
-@pytest.mark.parametrize(
-    ("convert", "growth"),
-    [
-        (lambda model: model.to("cpu"), 2),
-        (lambda model: model.double(), 1),
-        (lambda model: model.to("cpu", dtype=torch.bfloat16), 4),
-    ],
-)
-def test_the_size_of_the_scripts_floats_is_known(convert, growth, monkeypatch):
-    monkeypatch.setattr(torch, "set_default_dtype", torch.set_default_dtype)  # to be restored
-    for name in ("to", "float", "double", "half", "bfloat16"):
-        monkeypatch.setattr(torch.nn.Module, name, getattr(torch.nn.Module, name))
-    types = DeclaredTypes()
-    types.install()
-    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Tanh())
-    convert(model)
-    assert types.measure_growth(model) == growth
