@@ -3,13 +3,26 @@
 import random
 from dataclasses import dataclass
 
-from tests.support.habits import batches, datasets, draws, loops, models, rates, saving, seeds, steps, validation, whole
+from tests.support.habits import (
+    batches,
+    datasets,
+    draws,
+    loops,
+    micro,
+    models,
+    rates,
+    saving,
+    seeds,
+    steps,
+    validation,
+    whole,
+)
 from tests.support.habits.script import Script
 
 #: The public classes of these modules. In a loop, a later habit wraps the methods of an earlier one.
 HABITS = [
     value
-    for module in (batches, datasets, loops, whole, steps, draws, models, validation, rates, saving, seeds)
+    for module in (micro, batches, datasets, loops, whole, steps, draws, models, validation, rates, saving, seeds)
     for name, value in vars(module).items()
     if isinstance(value, type) and value.__module__ == module.__name__ and not name.startswith("_")
 ]
@@ -65,6 +78,8 @@ class Case:
     @property
     def options(self):
         options = {"split_batches": True} if self.splits else OTHER_MODES.get(self.mode, {"mode": self.mode})
+        if self.script.micro_batch:
+            options = options | {"micro_batch": self.script.micro_batch, "fixed_micro_batches": self.script.is_fixed}
         return options | {name: True for habit in self.habits for name in habit.switches if name not in self.left_out}
 
     def draw_shares(self, ranks):
@@ -75,6 +90,11 @@ class Case:
     @property
     def script(self):
         return type("Composed", (*sorted(self.habits, key=HABITS.index, reverse=True), Script), {})
+
+    @property
+    def is_exact_among_ranks(self):
+        """Whether several ranks get the result of one, with split batches."""
+        return self.script.is_exact or (self.script.is_fixed and self.script.is_exact_if_fixed)
 
     @property
     def may_be_refused(self):
@@ -143,6 +163,8 @@ def _shown_by(case):
         return {("one worker", case.ranks)}
     if case.mode != "allreduce":
         return {case.mode} if script.can_resume and not case.may_be_refused else set()
+    if script.is_fixed and not case.is_exact_among_ranks:
+        return set()
     return {
         habit for habit in case.habits if (habit.is_exact, habit.can_resume) == (script.is_exact, script.can_resume)
     }

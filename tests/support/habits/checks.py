@@ -99,6 +99,7 @@ def _check_split(comm, case, folder):
     assert rows == alone.rows, f"the batches are {rows}, and in one process {alone.rows}"
     if case.script.is_exact:
         _check_against_torch(case, [alone])
+    if case.is_exact_among_ranks:
         _assert_close(runs[0][0].figures | runs[-1][0].figures, alone.figures, case.script.tolerance, "the figures")
         for worker, outcome in enumerate(runs[-1]):
             figures = alone.figures | outcome.figures  # some are only the first worker's

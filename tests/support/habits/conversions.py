@@ -45,7 +45,10 @@ _WORDS = {
 
 
 def _draw_conversion(seed, left_out):
-    return replace(draw_case(seed, splits=True), left_out=frozenset(left_out))
+    """Without micro-batches, with which the check names no cure."""
+    case = draw_case(seed, splits=True)
+    habits = tuple(habit for habit in case.habits if not habit.micro_batch)
+    return replace(case, habits=habits, left_out=frozenset(left_out))
 
 
 def _train(case, folder, **options):
@@ -107,7 +110,7 @@ def _ask_check(case):
 
 def compare_answers(seeds):
     """The `Outcome` of each conversion of these seeds, and of each that the check's cures lead to."""
-    cases = [draw_case(seed, splits=True) for seed in seeds]
+    cases = [_draw_conversion(seed, ()) for seed in seeds]
     conversions = [(case.seed, subset) for case in cases for subset in _list_subsets(case.cures)]
     program = [sys.executable, *MODULE, "truth", json.dumps(conversions)]
     truth = launch(RANKS, program, cwd=ROOT, timeout=30 + len(conversions))

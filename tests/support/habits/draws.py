@@ -51,6 +51,7 @@ class CoinOfPython(ScaleOfEachBatch):
 class NoiseOfEachSample(Script):
     replaces = ("noise",)
     is_exact = False
+    is_exact_if_fixed = False  # it is drawn outside the function of run.accumulate
 
     def draw_noise(self, x):
         return torch.randn_like(x)

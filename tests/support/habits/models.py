@@ -154,7 +154,7 @@ class _FunctionalNorm(_StepNorm):
 
 class NormWithActivation(Script):
     replaces = ("types",)
-    needs = ("weight",)
+    needs = ("weight", "whole part")
     switches = ("sync_batchnorm",)
     norm = _ActivatedNorm
 

@@ -97,6 +97,11 @@ class Script:
     has_random_order = False
     #: False if noise or rounding depends on how a batch is divided.
     is_exact = True
+    #: False if it does so even with fixed micro-batches.
+    is_exact_if_fixed = True
+    #: The options `micro_batch` and `fixed_micro_batches`.
+    micro_batch = None
+    is_fixed = False
     tolerance = 1e-9
     #: What `run.backward` gets as `batch` and as `reduction`.
     named_batch = None

@@ -119,7 +119,7 @@ class AdamWithGroups(Script):
 
 class Closure(Script):
     replaces = ("optimizer", "update", "step", "weight")
-    needs = ("types", "mean loss")
+    needs = ("types", "mean loss", "whole part")
     suits_all_modes = False
 
     def make_optimizer(self):

@@ -118,7 +118,7 @@ class BalanceOfExperts(_ScalarOutput):
 
 class SummedLoss(Script):
     replaces = ("loss", "mean loss")
-    needs = ("weight",)
+    needs = ("weight", "whole part")
     cures = ("reduction",)
     suits_all_modes = False
     reduction = "sum"
