@@ -70,7 +70,7 @@ def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: boo
     if link == "sigmoid" and job.has_default_metrics and metrics:
         metrics = (replace(get_metrics(["binary_acc"], loss)[0], name="acc"),)
     moves_classes = link == "softmax" and loss.name != "kl_divergence"
-    averages_gradients = job.step_batches > 1 or job.batch_parts > 1 or bool(job.config.ranks.micro_batch)
+    averages_gradients = job.step_batches > 1 or job.batch_parts > 1
     counts_terms = step.is_compiled and averages_gradients and not _overrides(model, "compute_loss")
     step = replace(step, counts_terms=counts_terms, link=link, moves_classes=moves_classes, is_compiled=is_compiled)
     if step.is_compiled and model.loss is not None and not _overrides(model, "compute_loss"):

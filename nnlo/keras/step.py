@@ -40,6 +40,7 @@ class KerasStep(BatchStep):
         label_order: For each output, the position of its labels in a list; empty if that is its own.
         constrains: The forward pass applies the constraints, as no optimizer does; gradients pass through unchanged.
         counts_terms: Gradients of several batches are averaged, so each counts with what its loss is the mean over.
+        defers_validation: The compiled loss is returned as a `Criterion` in validation.
     """
 
     link: str = ""
@@ -49,6 +50,7 @@ class KerasStep(BatchStep):
     label_order: tuple[int, ...] = ()
     constrains: bool = False
     counts_terms: bool = False
+    defers_validation: bool = False
     tracker: KerasMetrics | None = None
 
     def __call__(self, module: nn.Module, x: Any, y: Any, validates: bool = False) -> StepResult:
@@ -82,8 +84,20 @@ class KerasStep(BatchStep):
             return result
         return result._replace(output=output, labels=y)
 
+    def run_in_micro_batches(
+        self, module: nn.Module, x: Any, y: Any, validates: bool = False, samples: int | None = None
+    ) -> StepResult:
+        """In validation, the compiled loss gets the rows of all micro-batches, as it may be masked or no mean."""
+        if self.micro_batching is None or not validates:
+            return super().run_in_micro_batches(module, x, y, validates, samples)
+        step = replace(self, defers_validation=True)
+        result = BatchStep.run_in_micro_batches(step, module, x, y, validates, samples)
+        if result.criterion is None:
+            return result
+        return result._replace(loss=result.criterion.function(*result.criterion.arguments), criterion=None)
+
     def _defers(self, validates: bool) -> bool:
-        return self.defers_loss and self.reduction is not None and not validates
+        return self.reduction is not None and (self.defers_validation if validates else self.defers_loss)
 
     def _compute_deferred(
         self, module: KerasModule, constrained: Any, state: Tensor | None, own_rows: int, *arguments: Any
@@ -93,7 +107,8 @@ class KerasStep(BatchStep):
         for tensor, mask in zip(_flatten(output), masks, strict=True):
             if mask is not None:
                 tensor._keras_mask = mask  # type: ignore[attr-defined]
-        recording: Any = self.tracker.record_batch() if self.tracker else nullcontext([])
+        tracker = None if self.defers_validation else self.tracker  # a validation adds to Keras' own variables
+        recording: Any = tracker.record_batch() if tracker else nullcontext([])
         with module.bound(constrained) as model, recording as added:
             loss: Tensor = model._compile_loss(y, output, weights)
         if state is not None:
@@ -147,6 +162,8 @@ class KerasStep(BatchStep):
             raise OptionsError("the batch has no labels to compute the loss from: give some, or a step(model, batch)")
         if self.counts_terms and not validates:
             result = result._replace(weight=_count_terms(model.loss, output, labels, weights))
+        elif self.micro_batching and self.reduction is not None and not validates:
+            result = result._replace(terms=_count_terms(model.loss, output, labels, weights))
         if self.tracker:
             with torch.no_grad():
                 model.compute_metrics(x, y, output, weights)

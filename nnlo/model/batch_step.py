@@ -60,6 +60,7 @@ class StepResult(NamedTuple):
         state: What a training batch adds to the metrics of the step's `tracker`.
         squeezed: The output as the model gave it, for a user's loss function, if `output` has got an axis back.
         criterion: Gives the loss, if the step has deferred a loss of its own.
+        terms: What the loss is the mean over, if micro-batches count by that although the batch has no `weight`.
     """
 
     output: Any
@@ -71,6 +72,7 @@ class StepResult(NamedTuple):
     state: Tensor | None = None
     squeezed: Any = None
     criterion: Criterion | None = None
+    terms: float | None = None
 
     @property
     def loss_input(self) -> Any:
@@ -80,6 +82,10 @@ class StepResult(NamedTuple):
 
 class MicroBatching(Protocol):
     """Cuts batches for `micro_batch`."""
+
+    @property
+    def most(self) -> int:
+        """The most samples in a micro-batch."""
 
     @property
     def needs_whole(self) -> bool:

@@ -135,6 +135,8 @@ class MicroBatchStep(GradientStep):
 
     def _score(self, micro_batch: MicroBatch, result: StepResult, sums: Tensor | None) -> Tensor:
         """Add a micro-batch to `sums`; returns its loss, which has not been differentiated."""
+        if result.criterion and not self.complete:  # it adds to the result's `state`, so it has to run first
+            result = result._replace(loss=result.criterion.function(*result.criterion.arguments))
         self._started = result
         x, y, samples = micro_batch.batch
         super().__call__(x, y, sums, 1.0, samples)
@@ -147,23 +149,28 @@ class MicroBatchStep(GradientStep):
         total = unit = 0.0
         done = 0
         weighted: list[Tensor] = []
+        is_weighted = self._accumulation.is_weighted
+        earlier_sum = 0.0 if sums is None else sums[0].clone()
         for micro_batch, result in current.results():
             with current.differentiating():
                 loss = self._score(micro_batch, result, sums)
-                given = super().batch_weight if self._accumulation.is_weighted else None
+                given = super().batch_weight if is_weighted else result.terms
                 weight = micro_batch.samples if given is None else given
                 total += weight
                 unit = unit or weight * current.samples / micro_batch.samples
                 done += micro_batch.samples
                 if done == current.samples:
-                    self._total = None if given is None else total
+                    self._total = total if is_weighted and given is not None else None
                     unit = self._rescale(unit, total, weigh)
                 if weight:
                     weighted.append(loss.detach() * weight)
                     self._gradients.backward(loss * (scale * weight / unit))
             value = loss.detach()
             del result, loss
-        return sum(weighted[1:], weighted[0]) / total if weighted else value
+        mean = sum(weighted[1:], weighted[0]) / total if weighted else value
+        if sums is not None and given is not None and not is_weighted:  # the batch counts by its samples, not its terms
+            sums[0] = mean.to(sums.dtype) * current.samples + earlier_sum
+        return mean
 
     def _rescale(self, unit: float, total: float, weigh: Callable[[Tensor], Tensor]) -> float:
         """Before the last backward pass, correct the gradient so far; returns the true divisor."""
