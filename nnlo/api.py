@@ -18,7 +18,7 @@ from nnlo.comm.agreement import run_everywhere, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data import names_files
-from nnlo.data.base import piece_size
+from nnlo.data.base import count_at_once
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
@@ -53,6 +53,7 @@ __all__ = ["SearchResult", "fit", "predict", "search"]
 
 _PREDICTION_OPTIONS = (
     "batch",
+    "micro_batch",
     "device",
     "max_gpus",
     "deterministic",
@@ -178,8 +179,8 @@ def predict(
             unless the data are files.
         verbose: Shows progress.
         comm: As for `fit`.
-        **options: `batch`, `device`, `max_gpus`, `deterministic`, `features_name`, `labels_name`, `feature_columns`,
-            `label_columns` and `sample_axis`, as for `fit`. Labels that are named may be missing.
+        **options: `batch`, `micro_batch`, `device`, `max_gpus`, `deterministic`, `features_name`, `labels_name`,
+            `feature_columns`, `label_columns` and `sample_axis`, as for `fit`. Labels that are named may be missing.
 
     Returns:
         On every rank, a tensor on the CPU with the rows in the order of the data. If the output is not one tensor, a
@@ -224,14 +225,15 @@ def _make_predictor(
 ) -> Predictor:
     settings = build_options(DataArguments, options)
     reading = build_options(DataLoadingArguments, options)
-    batch = piece_size(settings.batch)
+    micro_batch = options.get("micro_batch")
+    batch = count_at_once(settings.batch, micro_batch)
     sources: Sequence[FileInputs | DatasetInputs]
     if names_files(data):
         sources = open_inputs(data, settings.features_name, reading)
     else:
         keys = SampleKeys.of(options, needs_labels=False, warns=launched_rank() == 0)
         sources = [DatasetInputs(resolve_list(model, data), keys, batch)]
-    return Predictor(model, sources, batch, build_options(DeviceArguments, options), verbose, step)
+    return Predictor(model, sources, batch, build_options(DeviceArguments, options), verbose, step, micro_batch)
 
 
 def __getattr__(name: str) -> Any:

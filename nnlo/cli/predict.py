@@ -10,7 +10,7 @@ from typing import Any
 from nnlo.cli.command import Command
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.base import piece_size
+from nnlo.data.base import count_at_once
 from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
 from nnlo.errors import DataError
 from nnlo.logs import LOG
@@ -26,6 +26,7 @@ from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.training import Values, choose_dataset, resolve_layers
 from nnlo.training.config.core import DataArguments, ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
@@ -85,7 +86,11 @@ def _prepare(
         )
     devices = build_options(DeviceArguments, user_options)
     model = builder.build_model()
-    predictor = Predictor(model, inputs, piece_size(data.batch), devices, verbose=True, step=source.predict_step)
+    micro_batch = build_options(RanksArguments, *layers).micro_batch
+    batch = count_at_once(data.batch, micro_batch)
+    predictor = Predictor(
+        model, inputs, batch, devices, verbose=True, step=source.predict_step, micro_batch=micro_batch
+    )
     used = describe_params(builder)
     about = {
         "model": builder.name,

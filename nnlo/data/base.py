@@ -34,12 +34,14 @@ _COUNT_WARNING_SECONDS = 10.0
 #: A number of samples, or "all" for the full batch.
 BatchSize: TypeAlias = int | Literal["all"]
 #: The samples of the full batch that are computed at once.
-PIECE_SAMPLES = 256
+DEFAULT_MICRO_BATCH = 256
 
 
-def piece_size(batch: BatchSize) -> int:
+def count_at_once(batch: BatchSize, micro_batch: int | None = None) -> int:
     """The number of samples that are computed at once."""
-    return PIECE_SAMPLES if batch == "all" else batch
+    if batch == "all":
+        return micro_batch or DEFAULT_MICRO_BATCH
+    return batch if micro_batch is None else min(batch, micro_batch)
 
 
 class Data:
@@ -86,7 +88,7 @@ class Data:
     """
 
     shards_itself = False
-    #: Whether each step takes all samples; `batch_size` is then that of the pieces in which they are computed.
+    #: Whether each step takes all samples; `batch_size` is then that of their micro-batches.
     is_full_batch = False
     #: Whether batches reach the model as they are; otherwise arrays become tensors, with floats of the model's type.
     keeps_types = False
@@ -113,7 +115,7 @@ class Data:
 
     def __init__(self, batch_size: BatchSize, cache: str | Path | None = None, copy_command: str | None = None) -> None:
         self.is_full_batch = batch_size == "all"
-        batch_size = piece_size(batch_size)
+        batch_size = count_at_once(batch_size)
         if not isinstance(batch_size, (int, np.integer)) or batch_size < 1:
             raise OptionsError(f"--batch must be at least 1, not {batch_size!r}")
         self.batch_size = int(batch_size)

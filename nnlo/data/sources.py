@@ -21,7 +21,7 @@ from torch.utils.data import (
 
 from nnlo.adapter import is_keras
 from nnlo.data.arrays.dataset import ArrayDataset, holds_arrays
-from nnlo.data.base import PIECE_SAMPLES, BatchSize, Data
+from nnlo.data.base import DEFAULT_MICRO_BATCH, BatchSize, Data
 from nnlo.data.datasets.batches import PyDatasetData, wrap_batches
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.datasets.order_digest import to_numpy
@@ -46,7 +46,7 @@ def as_data(source: Any, batch_size: BatchSize | None = None, name: str = "data"
             (see `names_files`) the result is an `H5Data`, and `source` is its file list. Other iterables yield batches
             of their own size.
         batch_size: The samples in a batch of one worker; None for the batch size of a DataLoader, or else 100. With
-            "all", each step takes all samples; a `Data` or a DataLoader then gives the pieces to compute.
+            "all", each step takes all samples; a `Data` or a DataLoader then gives the micro-batches.
         name: What the source is called in messages.
 
     Raises:
@@ -59,7 +59,8 @@ def as_data(source: Any, batch_size: BatchSize | None = None, name: str = "data"
 def open_data(source: Any, keys: SampleKeys, batch_size: BatchSize | None = None, name: str = "data") -> Data:
     """As `as_data`, with the features and the labels that `keys` choose."""
     if batch_size == "all":
-        data = copy.copy(open_data(source, keys, None if isinstance(source, DataLoader) else PIECE_SAMPLES, name))
+        size = None if isinstance(source, DataLoader) else DEFAULT_MICRO_BATCH
+        data = copy.copy(open_data(source, keys, size, name))
         data.is_full_batch = True
         if isinstance(data, DatasetData):
             data.drop_last = False

@@ -123,7 +123,7 @@ def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_L
     batch = job.data.batch_size
     if job.data.is_full_batch:
         is_one_batch = list(pools) == [1]
-        share = "all in each step" if is_one_batch else f"all in each step, in pieces of {batch}"
+        share = "all in each step" if is_one_batch else f"all in each step, in micro-batches of {batch}"
     elif job.splits_batches:
         share = f"batches of {batch}, each in {pluralize(workers, 'part')}"
     elif UNBOUNDED in pools:
@@ -134,6 +134,11 @@ def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_L
         each = f", some {pools[0] / workers:,.0f} for each worker" if workers > 1 else ""
         share = f"{pools[0]:,} batches of {batch} an epoch{each}"
     yield "data", f"{history['train_samples']:,} samples: {share}"
+    if micro_batching := job.loss.step.micro_batching:
+        passes = "two passes for the gathered loss" if job.loss_rule.gathers else "one pass"
+        passes = "a further pass for each nnlo.gather()" if job.loss_rule.calls_gather else passes
+        fixed = ", the same on any number of ranks" if job.config.ranks.fixed_micro_batches else ""
+        yield "micro-batches", f"at most {pluralize(micro_batching.most, 'sample')} at once{fixed}, with {passes}"
     if history["val_samples"]:
         yield "validation", f"{history['val_samples']:,} samples, on rank 0"
 

@@ -391,7 +391,8 @@ async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack
     earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
-    if earlier:  # releases before 0.4.0 stored neither key, and gathered no loss
+    if earlier and (job.splits_batches or job.data.is_full_batch):
+        # Releases before 0.4.0 stored neither key, and gathered no loss.
         decision = earlier.get("loss_gets", "unrecorded") if "may_gather_loss" in earlier else "part"
         job = replace(job, earlier_loss=decision)
     job = await align_generators(transport, job, earlier, cleanup)

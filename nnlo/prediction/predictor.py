@@ -21,6 +21,8 @@ from torch import Tensor, nn
 from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
+from nnlo.data.datasets.layout import BatchLayout
+from nnlo.data.datasets.micro_batches import take_micro_batches
 from nnlo.data.hdf5.files import open_file
 from nnlo.errors import DataError, NnloError, OptionsError, describe_with_location
 from nnlo.io_errors import retry_io, suppress_unless_io_error
@@ -64,6 +66,7 @@ class Predictor:
         devices: What to compute on.
         verbose: Whether rank 0 shows progress.
         step: Returns the outputs for the model and a batch; None to call the model with the inputs of the batch.
+        micro_batch: Batches that the data make themselves are cut to so many samples; None to leave them.
 
     Raises:
         DataError: If the features are groups with different members.
@@ -75,6 +78,7 @@ class Predictor:
     devices: DeviceArguments
     verbose: bool
     step: StepFunction | None = None
+    micro_batch: int | None = None
 
     def __post_init__(self) -> None:
         if len({source.members for source in self.sources}) > 1:
@@ -178,7 +182,7 @@ class Predictor:
         self, device: str, source: FileInputs | DatasetInputs, start: int, stop: int, batch: int
     ) -> Iterator[tuple[Outputs, int]]:
         """Yield the outputs and the number of samples of each batch, and note the outputs that have other rows."""
-        for whole, samples in source.read(start, stop, batch, parameter_dtype(self.model)):
+        for whole, samples in self._cut(source.read(start, stop, batch, parameter_dtype(self.model))):
             outputs = self._take_tensors(self._call(self._name_inputs(whole, source.members), device))
             if samples > 1:
                 self._row_shapes = _row_shapes({name: one for name, one in outputs.items() if one.ndim})
@@ -190,6 +194,16 @@ class Predictor:
             outputs = {name: tensor for name, tensor in outputs.items() if tensor.ndim}  # without a loss
             self._left_out |= {name for name, tensor in outputs.items() if len(tensor) != samples}
             yield outputs, samples
+
+    def _cut(self, batches: Iterator[tuple[Any, int]]) -> Iterator[tuple[Any, int]]:
+        """Yield the micro-batches of batches, each with its number of samples."""
+        for whole, samples in batches:
+            if self.micro_batch is None or samples <= self.micro_batch:
+                yield whole, samples
+                continue
+            layout = BatchLayout("give a dataset of single samples", False)
+            for part, rows in take_micro_batches(whole, samples, self.micro_batch, layout):
+                yield part, rows.stop - rows.start
 
     def _name_inputs(self, batch: Any, members: Sequence[str]) -> Any:
         """The batch with a dict in place of inputs that go to `forward` by the names in `members`."""
@@ -245,7 +259,8 @@ class Predictor:
         """Find the axis of the samples where several have their length, as in the state of 2 layers for 2 samples."""
         if samples in self._tried_sizes or not source.has_rows or len(source) < 2:
             return
-        size = samples + 1 if len(source) > samples else samples - 1
+        can_grow = len(source) > samples and (samples == 1 or samples != self.micro_batch)
+        size = samples + 1 if can_grow else samples - 1
         self._tried_sizes.add(samples)
         with suppress_unless_io_error("reading the data"):  # the model may take batches of one size only
             next(self._run(device, source, 0, size, size))

@@ -39,9 +39,9 @@ _OPTIMIZER_MODES = {
 _WORLD_SIZE = "rank 0 trains only with --split-batches or --master-trains"
 _NUM_WORKERS = "if you mean processes that read data, give that number to a DataLoader"
 _ACCUMULATION = (
-    "sync_every",
-    ", the batches behind one update; they count by their samples, and where workers take their own steps, as in "
-    "local, easgd and on graphs, nothing accumulates",
+    "micro_batch",
+    ", the most samples that the model gets at once; the batch is then all samples of a worker's update, so multiply "
+    "its size by the steps of accumulation",
 )
 _UPDATES = ", the number of updates; with a parameter server, each worker's update may count by itself"
 _MIXED = " with bf16 or fp16, for mixed precision; the weights keep their type"

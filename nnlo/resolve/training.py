@@ -319,7 +319,7 @@ class ResolvedConfig:
         if self.val_set is not None:
             val_batch = None if has_own_batches(self.val_set) else data.batch_size
             val_data = reader(self.val_set, val_batch, "val_data")
-            if val_batch and data.is_full_batch:  # its batches are pieces too
+            if val_batch and data.is_full_batch:  # its batches are micro-batches too
                 val_data = copy.copy(val_data)
                 val_data.is_full_batch = True
         if self.sample_weights:

@@ -108,6 +108,8 @@ class RankContext:
         """What a checkpoint or a record stores to recognise the job that wrote it."""
         data = self.train_data
         same = fingerprint(job, self.layout, data.samples, data.batches_per_assignment, data.files_digest, data.order)
+        if job.data.is_full_batch:  # a step is a whole epoch, whose micro-batches may get another size
+            same["grain"] = ANY
         if job.loop:  # its loaders hold their positions themselves
             same |= dict.fromkeys(
                 ("grain", "files") if job.loop.has_dataset else ("grain", "files", "samples", "batch"), ANY

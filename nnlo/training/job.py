@@ -116,10 +116,10 @@ class Job:
             data = _with_optional_labels(data)
             val_data = None if val_data is None else _with_optional_labels(val_data)
         if config.ranks.micro_batch:
-            from nnlo.training.micro_batching import MicroBatchCutter
-
-            cutter = MicroBatchCutter.for_data(config.ranks.micro_batch, data)
-            loss = loss.with_step(replace(loss.step, micro_batching=cutter))
+            loss = _with_micro_batches(loss, config.ranks.micro_batch, data)
+            if data.is_full_batch and not (data.makes_batches or config.ranks.split_batches):
+                data = copy.copy(data)
+                data.batch_size = config.ranks.micro_batch
         chooses_samples = config.train_split is not None or config.data_loading.classes or data.is_full_batch
         if config.ranks.split_batches and not chooses_samples:
             data = with_seeded_order(data, val_data)
@@ -181,8 +181,12 @@ class Job:
 
     @property
     def needs_all_samples(self) -> bool:
-        """Whether each step takes all samples, and its loss needs them as one batch instead of in pieces."""
+        """Whether each step takes all samples, and its loss needs them as one batch."""
         return self.data.is_full_batch and (self.loss_rule.gathers or self.loss_rule.calls_gather)
+
+    def with_micro_batches(self, most: int) -> Job:
+        """The job whose model gets at most so many samples at once."""
+        return replace(self, loss=_with_micro_batches(self.loss, most, self.data))
 
     @property
     def rounds(self) -> int | None:
@@ -383,6 +387,12 @@ def _with_optional_labels(data: Data) -> Data:
         data = copy.copy(data)
         data.needs_labels = False
     return data
+
+
+def _with_micro_batches(loss: Loss, most: int, data: Data) -> Loss:
+    from nnlo.training.micro_batching import MicroBatchCutter
+
+    return loss.with_step(replace(loss.step, micro_batching=MicroBatchCutter.for_data(most, data)))
 
 
 def _with_hooks(loss: Loss, builder: ModelBuilder, optimizer: OptimizerSpec | None) -> Loss:

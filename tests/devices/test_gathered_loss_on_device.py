@@ -13,3 +13,10 @@ def test_the_result_is_that_of_plain_torch(layer, device):
     fit(VirtualWorld(4), model, loss=dice, device=device.type)
     train_plainly(plain, dice)
     assert_same_model(model.cpu(), plain)
+
+
+def test_micro_batches_give_the_result_of_plain_torch(device):
+    model, plain = build(nn.Identity), build(nn.Identity)
+    fit(VirtualWorld(3), model, loss=dice, device=device.type, micro_batch=2)
+    train_plainly(plain, dice)
+    assert_same_model(model.cpu(), plain)

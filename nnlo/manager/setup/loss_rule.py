@@ -13,21 +13,24 @@ from torch import nn
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.compatibility import AVERAGING, SUMMED_LOSS
-from nnlo.data.base import Data
+from nnlo.data.base import DEFAULT_MICRO_BATCH, Data
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.loss_trial import LossFindings, observe_added_terms, observe_joining, observe_mean
-from nnlo.manager.setup.probe import StepFacts, repeat_samples
+from nnlo.manager.setup.probe import StepFacts, has_sample_rows, repeat_samples
+from nnlo.manager.setup.reachable import has_generator, list_reachable
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.model.global_batch.gathered_loss import LossRule
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.manual.trial import TrialStep
+from nnlo.model.sync_norm import list_norms
 from nnlo.observer import Observer
 from nnlo.roles.compute.loss_joiner import FOR_MEAN
 from nnlo.roles.plan import ExchangePlan
+from nnlo.tensors.named import parameter_dtype
 from nnlo.text.formatting import format_size
 from nnlo.training.job import Job
 
@@ -62,15 +65,20 @@ async def choose_loss_rule(
     growth = Observer.growth if Observer.current else 1.0
     findings = [LossFindings(**found).shrink(growth) for _, found in gathered]
     rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
+    if job.data.is_full_batch and rule.gathers and not (rule.calls_gather or _accumulates(job)):
+        can_cut = all(found.can_repeat for found in findings) and not any(step.failure_on_part for step in steps)
+        if can_cut and job.earlier_loss != "unrecorded" and data.samples > DEFAULT_MICRO_BATCH:
+            job = job.with_micro_batches(DEFAULT_MICRO_BATCH)
     if cutter := job.loss.step.micro_batching:
         is_mean = job.loss.reduction is LossReduction.MEAN or not all(_can_defer(job, step) for step in steps)
+        is_mean &= job.loss.step.reduction is None  # a mean of Keras may be masked
         cutter = replace(cutter, needs_whole=rule.calls_gather or not is_mean)  # type: ignore[type-var]
         job = replace(job, loss=job.loss.with_step(replace(job.loss.step, micro_batching=cutter)))
     return replace(job, loss_rule=replace(rule, most_bytes=rule.most_bytes * growth))
 
 
 def count_global_batch(job: Job, data: TrainingDataPlan) -> int:
-    """The samples of a full batch, before it is cut into parts or pieces."""
+    """The samples of a full batch, before it is cut into parts or micro-batches."""
     return data.samples if job.data.is_full_batch else min(data.generated_size or job.data.batch_size, data.samples)
 
 
@@ -80,13 +88,13 @@ def _can_defer(job: Job, facts: StepFacts) -> bool:
 
 
 def _may_need_batch(job: Job, facts: StepFacts) -> bool:
-    """Whether nnlo computes a loss that is no known mean, and cuts its batch into parts or pieces."""
+    """Whether nnlo computes a loss that is no known mean, and cuts its batch into parts or micro-batches."""
     is_cut = job.data.is_full_batch or (job.splits_batches and job.batch_parts > 1)
     is_cut |= _accumulates(job) and job.topology.processes == 1
     return is_cut and _can_defer(job, facts) and job.loss.reduction is not LossReduction.MEAN
 
 
-def _can_merge_pieces(job: Job) -> bool:
+def _can_read_one_batch(job: Job) -> bool:
     """Whether the job has no `--batch all`, or that can be read as one batch, of which each worker takes a part."""
     has_own_samples = job.data_split is not None and job.data_split.name != "shared"
     return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples or job.topology.processes > 1))
@@ -95,14 +103,23 @@ def _can_merge_pieces(job: Job) -> bool:
 def _try_loss(job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
     findings = LossFindings()
     is_known_mean = _can_defer(job, facts) and job.loss.reduction is LossReduction.MEAN
-    if _may_need_batch(job, facts) and _can_merge_pieces(job):
+    if _may_need_batch(job, facts) and _can_read_one_batch(job):
         assert data.sample is not None
         whole = repeat_samples(data.sample, module, count_global_batch(job, data)) if facts.failure_on_part else None
         findings = observe_joining(job, module, data, facts, whole)
+        findings = replace(findings, can_repeat=job.data.is_full_batch and _can_repeat(job, module, data))
     # A model's loss with an unknown weight has its own warning.
     elif not is_known_mean and not isinstance(job.loss.step.training, TrialStep) and facts.is_weight_known:
         findings = LossFindings(observe_mean(job, module, data, trains=False))
     return replace(findings, adds_no_mean=observe_added_terms(job, module, data))
+
+
+def _can_repeat(job: Job, module: nn.Module, data: TrainingDataPlan) -> bool:
+    """Whether the batch has rows to cut, and the model neither BatchNorm nor a random generator of its own."""
+    assert data.sample is not None
+    if list_norms(module, includes_plain=True) or has_generator(list_reachable(job, module)):
+        return False
+    return has_sample_rows(data.sample.to_batch(parameter_dtype(module)))
 
 
 def _decide(
@@ -115,21 +132,22 @@ def _decide(
     needs_batch = all(_may_need_batch(job, step) for step in steps)
     samples = count_global_batch(job, data)
     nbytes = samples * max(found.output_bytes for found in findings)
-    reason = "the pieces of these data cannot be joined"
-    if not (needs_batch and _can_merge_pieces(job)) or gathers_itself:
+    reason = "the micro-batches of these data cannot be joined"
+    if not (needs_batch and _can_read_one_batch(job)) or gathers_itself:
         if wanted and not calls_gather:
             _check_idle_option(job, steps[0], warns)
     elif reason := _find_reason_to_stay_local(job, samples, steps[0], findings):
-        summary = f"the loss gets each {'piece' if job.data.is_full_batch else 'part'}: {reason}"
+        part = "micro-batch" if job.data.is_full_batch or _accumulates(job) else "part"
+        summary = f"the loss gets each {part}: {reason}"
         rule = replace(rule, summary=summary, decision="part")
     else:
         most_bytes = math.inf if wanted or nbytes > _MOST_BYTES else 2 * _MOST_BYTES  # with the labels
         summary = f"the loss gets the global batch, with {format_size(nbytes)} of outputs: {FOR_MEAN}"
         rule = LossRule(most_bytes, bool(wanted), calls_gather, summary, "batch")
-    if rule.calls_gather and (job.topology.processes > 1 or not _can_merge_pieces(job)):
+    if rule.calls_gather and (job.topology.processes > 1 or not _can_read_one_batch(job)):
         raise OptionsError(
-            "nnlo.gather() cannot join the parts of --n-processes, or the pieces of --batch all from a stream or with "
-            "--data-split: give --split-batches and a batch size"
+            "nnlo.gather() cannot join the parts of --n-processes, or the micro-batches of --batch all from a stream "
+            "or with --data-split: give --split-batches and a batch size"
         )
     sees_batch = rule.gathers or (rule.calls_gather and (gathers_itself or not _can_defer(job, steps[0])))
     if not sees_batch and (failure := next((step.failure_on_part for step in steps if step.failure_on_part), "")):
@@ -155,7 +173,7 @@ def _decide(
 def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:
     """How a loss that gets only a part can get the global batch; `is_optional` if nnlo has decided not to gather it."""
     cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
-    if not _can_merge_pieces(job):
+    if not _can_read_one_batch(job):
         cures = ["give --split-batches, and the number of samples as the batch size"]
     elif not (job.splits_batches or job.data.is_full_batch or (_accumulates(job) and job.topology.workers == 1)):
         cures.append("give --split-batches")
@@ -183,7 +201,7 @@ def _find_reason_to_stay_local(job: Job, samples: int, facts: StepFacts, finding
     if wanted is not None:
         return "" if wanted else "as asked for"
     outputs = samples * max(found.output_bytes for found in findings)
-    # Pieces bound the activations, which the inputs tell more about. A loss that is evidently no mean goes without.
+    # One batch holds all inputs, which need not fit into memory otherwise. A loss that is evidently no mean gets it.
     total = outputs + job.data.is_full_batch * samples * max(found.input_bytes for found in findings)
     was_mean = job.earlier_loss == "unrecorded" and total > _OLD_BYTES and all(found.is_mean for found in findings)
     if was_mean or job.earlier_loss == "part":
@@ -200,8 +218,8 @@ def _check_idle_option(job: Job, facts: StepFacts, warns: bool) -> None:
     """Refuse `--gather-loss` for a loss that nnlo cannot gather, and warn if the loss does not need it."""
     if not _can_defer(job, facts):
         raise OptionsError(f"--gather-loss: the step or the model computes the loss: drop it, and {_GATHER_IN_STEP}")
-    if not _can_merge_pieces(job):
-        raise OptionsError("--gather-loss cannot join the pieces of --batch all for these data: give a batch size")
+    if not _can_read_one_batch(job):
+        raise OptionsError("--gather-loss cannot read these data as one batch for --batch all: give a batch size")
     if warns and job.loss.reduction is LossReduction.MEAN:
         LOG.warning("--gather-loss has no effect, since loss '%s' is a mean over samples: drop it", job.loss.name)
 
@@ -215,7 +233,7 @@ def _accumulates(job: Job) -> bool:
 
 
 def with_one_batch(job: Job, samples: int) -> Job:
-    """The job whose `--batch all` reads up to so many samples as one batch, in their order, instead of in pieces."""
+    """The job whose `--batch all` reads up to so many samples as one batch, in their order."""
 
     def enlarge(data: Data) -> Data:
         data = copy.copy(data)
@@ -227,8 +245,8 @@ def with_one_batch(job: Job, samples: int) -> Job:
     data = enlarge(job.data)
     if job.val_data is job.data:
         return replace(job, data=data, val_data=data)
-    is_in_pieces = job.val_data.is_full_batch and not job.val_data.makes_batches
-    return replace(job, data=data, val_data=enlarge(job.val_data) if is_in_pieces else job.val_data)
+    is_cut = job.val_data.is_full_batch and not job.val_data.makes_batches
+    return replace(job, data=data, val_data=enlarge(job.val_data) if is_cut else job.val_data)
 
 
 def plan_gathers(job: Job, plan: ExchangePlan, module: nn.Module) -> ExchangePlan:

@@ -60,6 +60,7 @@ class LossFindings:
         input_bytes: The size of a sample.
         output_bytes: The size of the model's output for a sample.
         adds_no_mean: Whether the terms that a Keras model adds to its loss were observed to be no mean over samples.
+        can_repeat: Whether `--batch all` may compute a gathered loss in two passes over micro-batches by default.
     """
 
     is_mean: bool | None = None
@@ -70,6 +71,7 @@ class LossFindings:
     input_bytes: float = 0
     output_bytes: float = 0
     adds_no_mean: bool = False
+    can_repeat: bool = False
 
     def shrink(self, factor: float) -> LossFindings:
         """The findings with sizes that are smaller by this factor."""

@@ -207,9 +207,16 @@ def probe_validation(job: Job, module: nn.Module, sample: ProbeBatch) -> StepFac
 
 
 def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
-    """One forward pass of the training step, in the mode that the model is in."""
+    """One forward pass of the training step, on at most one micro-batch, in the mode that the model is in."""
     step = _unadapted_loss(job, module, sample).step
-    _try_in_turn(lambda batch: step(module, *batch_on_device(batch, module)), list_trial_batches(sample, module))
+
+    def run(batch: Batch) -> None:
+        x, y = batch_on_device(batch, module)
+        if step.micro_batching:
+            x, y, _ = step.micro_batching.cut(x, y, None)[0]
+        step(module, x, y)
+
+    _try_in_turn(run, list_trial_batches(sample, module))
 
 
 def adapt_job(job: Job, facts: StepFacts) -> Job:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 import io
+import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
 
 import numpy as np
-from torch import nn
+from torch import Generator, nn
 
 from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import assign_setting, list_settings
@@ -56,6 +57,12 @@ def is_large(value: Any) -> bool:
 def has_iterator(members: Sequence[Member]) -> bool:
     """Whether a trial might advance an iterator, which cannot be undone."""
     return any(isinstance(value, Iterator) and not isinstance(value, io.IOBase) for value in _list_values(members))
+
+
+def has_generator(members: Sequence[Member]) -> bool:
+    """Whether the user's code has a random generator of its own."""
+    kinds = (Generator, np.random.Generator, np.random.RandomState, random.Random)
+    return any(isinstance(value, kinds) for value in _list_values(members))
 
 
 def _list_values(members: Sequence[Member]) -> list[Any]:

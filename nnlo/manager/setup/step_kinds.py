@@ -91,10 +91,10 @@ def _prepare_manual_step(job: Job, step: TrialStep, model: OptimizedModel, lacks
 
 def _prepare_full_batch(job: Job, module: nn.Module, data: TrainingDataPlan, warns: bool) -> Job:
     """The job in which a round takes all batches of an epoch."""
-    piece = job.data.batch_size
+    size = job.data.batch_size
     has_batch_norm = any(isinstance(part, BATCH_NORMS) for part in module.modules())
-    if warns and has_batch_norm and data.samples > piece:
-        LOG.warning("--batch all: BatchNorm normalises each piece of %d samples by itself", piece)
+    if warns and has_batch_norm and data.samples > size and not job.config.ranks.micro_batch:
+        LOG.warning("--batch all: BatchNorm normalises each micro-batch of %d samples by itself", size)
     # One batch more than a generator can yield, so that a round sees its end.
     return _with_allreduce(job, min(max(data.epoch_batches), data.samples + 1))
 

@@ -61,8 +61,8 @@ class CompiledGradient(BatchGradient):
             self._least_samples = rows.stop - rows.start
         else:
             self._least_samples = full_size // job.batch_parts
-        if accumulation:
-            self._least_samples = min(self._least_samples, job.config.ranks.micro_batch or self._least_samples)
+        if accumulation and loss.step.micro_batching:
+            self._least_samples = min(self._least_samples, loss.step.micro_batching.most)
             accumulation.around = self._compiling
 
     def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:

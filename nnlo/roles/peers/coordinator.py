@@ -104,7 +104,7 @@ class PeerCoordinator(Coordinator):
             await membership.channels[self._workers[0]].send_tree(start)
         if self._restored:
             channels = [membership.channels[peer] for peer in self._workers]
-            await send_states(self._restored, channels, self._pools, self.samples_done)
+            await send_states(self._restored, channels, self._pools, self.samples_done, self.job.data.is_full_batch)
         self._reports.post_recv()
         while membership.present:
             await self._wait()

@@ -10,7 +10,11 @@ from nnlo.training.checkpoint_contents import RestoredCheckpoint
 
 
 async def send_states(
-    restored: RestoredCheckpoint, channels: Sequence[BlobChannel], pools: Sequence[int], samples_done: int
+    restored: RestoredCheckpoint,
+    channels: Sequence[BlobChannel],
+    pools: Sequence[int],
+    samples_done: int,
+    is_full_batch: bool = False,
 ) -> None:
     """Send the workers their saved states; those without one get only what is replicated on all.
 
@@ -19,12 +23,13 @@ async def send_states(
         channels: The channels to the workers, in order.
         pools: The batches per epoch: one number for all workers, or one for each.
         samples_done: Where the run resumes.
+        is_full_batch: Whether a step is a whole epoch. It is divided anew, as `micro_batch` may have changed.
     """
     first = restored.read_worker(1)
     epoch = first["epoch"]
     saved_workers = restored.master["workers"]
     ranges = [first["ranges"], *(restored.read_worker(number)["ranges"] for number in range(2, saved_workers + 1))]
-    assigned = _reassign_batches(ranges, epoch, len(channels), pools)
+    assigned = None if is_full_batch else _reassign_batches(ranges, epoch, len(channels), pools)
     replicated = {**first["alike"], "clock": samples_done}
     if first["weights"] and saved_workers != len(channels):  # each had weights of its own: all start from the mean
         saved_workers = 0

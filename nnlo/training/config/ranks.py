@@ -47,7 +47,7 @@ class RanksArguments(Options):
     micro_batch: int | None = option(
         None,
         help="accumulate gradients: the model gets at most N samples at once, and the weights stay those of the whole "
-        "batch",
+        "batch; with --batch all, the default is 256",
         metavar="N",
         at_least=1,
     )

@@ -31,6 +31,10 @@ def own_step(model, batch):
     return {"loss": nn.functional.cross_entropy(output, batch[1]), "size": output.abs().mean()}
 
 
+def dice(output, labels):
+    return 1 - output.softmax(1).gather(1, labels.long()[:, None]).sum() / output.softmax(1).square().sum()
+
+
 @pytest.fixture
 def use_backend(monkeypatch):
     monkeypatch.setenv("CXX", "sh")
@@ -42,6 +46,17 @@ def test_one_graph_serves_all_batches_and_trains_the_same_weights(use_backend, o
     counter = CompileCounterWithBackend("aot_eager")
     use_backend(counter)
     torch.testing.assert_close(fit(compile=True, **options), fit(**options))
+    assert counter.frame_count == 1
+
+
+@pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(), dice], ids=["mean", "gathered"])
+def test_one_graph_serves_all_micro_batches(use_backend, loss):
+    counter = CompileCounterWithBackend("aot_eager")
+    use_backend(counter)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 3), nn.Tanh(), nn.Linear(3, 4))
+    expected = fit(copy.deepcopy(model), loss=loss)
+    torch.testing.assert_close(fit(model, loss=loss, compile=True, micro_batch=3), expected)
     assert counter.frame_count == 1
 
 

@@ -231,7 +231,7 @@ def test_a_mask_that_the_first_batch_lacks_counts_with_outputs_of_any_size(log):
 
 
 @pytest.mark.parametrize(("loss", "is_gathered"), [(mean_loss, False), (dice, True)])
-def test_large_inputs_keep_the_pieces_of_the_full_batch_unless_the_loss_is_no_mean(loss, is_gathered, monkeypatch, log):
+def test_large_inputs_of_the_full_batch_stay_apart_unless_the_loss_is_no_mean(loss, is_gathered, monkeypatch, log):
     monkeypatch.setattr(loss_rule, "_MOST_BYTES", 33 * 3 * 8)
     fit(2, build(), (X, Y), loss=loss, batch="all", mode="allreduce", split_batches=False)
     assert ("the loss gets the global batch" in log.text) == is_gathered
@@ -452,7 +452,7 @@ def test_parts_that_are_padded_differently_keep_a_mean_right_and_name_the_cure(l
 
 @pytest.mark.parametrize(("workers", "splits"), [(1, False), (3, False), (3, True)])
 @pytest.mark.parametrize("way", ["loss", "step"])
-def test_the_full_batch_is_not_cut_into_pieces(workers, splits, way):
+def test_the_full_batch_reaches_the_loss_whole(workers, splits, way):
     x, y = X.repeat(10, 1) * torch.linspace(1, 2, 330)[:, None], Y.repeat(10)
     loss = LOSSES["cox"]
     options = {"loss": loss} if way == "loss" else {"step": lambda net, xy: loss(*nnlo.gather((net(xy[0]), xy[1])))}

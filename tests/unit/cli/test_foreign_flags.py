@@ -68,8 +68,8 @@ def test_weight_decay_is_not_the_decay_of_the_bounds(mode, warnings, capsys):
     ("word", "option"),
     [
         ("max_steps", "rounds"),
-        ("gradient_accumulation_steps", "sync_every"),
-        ("accumulate_grad_batches", "sync_every"),
+        ("gradient_accumulation_steps", "micro_batch"),
+        ("accumulate_grad_batches", "micro_batch"),
         ("max_grad_norm", "clip_norm"),
         ("gradient_clip_val", "clip_norm"),
         ("precision", "amp"),
