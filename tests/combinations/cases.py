@@ -107,6 +107,8 @@ CHANGING = {
     "gather_loss": [True, False],
     "sync_batchnorm": [True],
     "collate_whole": [True],
+    "micro_batch": [2, 3],
+    "fixed_micro_batches": [True],
 }
 
 #: Options that must leave the weights of a reproducible run as they are, but for rounding.
@@ -156,7 +158,7 @@ SOURCES = ["loader", "arrays", "dataset", "files", "stream", "generator", "sampl
 
 VALUES = CHANGING | NEUTRAL | TRAITS
 #: Options that give some code the global batch. They are for allreduce alone.
-WHOLE_BATCH = ("gather_loss", "sync_batchnorm", "collate_whole")
+WHOLE_BATCH = ("gather_loss", "sync_batchnorm", "collate_whole", "fixed_micro_batches")
 
 #: What an option needs beside it. Most cases get that, so that they are not refused.
 COMPANIONS = {
@@ -177,12 +179,13 @@ COMPANIONS = {
     "gather_loss": {"split_batches": True, "objective": "dice"},
     "sync_batchnorm": {"net": "norm"},
     "collate_whole": {"split_batches": True, "source": "loader", "collate": "mix"},
+    "fixed_micro_batches": {"split_batches": True, "micro_batch": 2, "net": "dropout"},
 }
 
 #: How much more often than others these are drawn: each opens a path, or an oracle, of its own.
 _WEIGHTS = {"checkpoint": 10, "net": 10, "objective": 8, "synchronous": 10, "callback": 4, "sync_every": 4}
 _WEIGHTS |= dict.fromkeys(("n_servers", "n_masters", "n_processes", "compress", "transport", "optimizer", "batch"), 3)
-_WEIGHTS |= dict.fromkeys(("master_trains", *WHOLE_BATCH), 3)
+_WEIGHTS |= dict.fromkeys(("master_trains", "micro_batch", *WHOLE_BATCH), 3)
 _FOR_LATE_UPDATES = ("aggregate", "staleness", "max_staleness", "delay_compensation", "hogwild")
 _MODES = [*MODES, *["downpour"] * 6, *["allreduce"] * 4, "local", "easgd"]
 #: The ranks of the job that runs cases on real ranks.
@@ -212,6 +215,7 @@ ON_A_DEVICE = [
     for case in ({"synchronous": True}, {"mode": "allreduce"}, {"mode": "allreduce", "bucket_mib": 0.0001})
     for objective in ("class weights", "samples")
 ]
+ON_A_DEVICE.append(ON_A_DEVICE[-2] | {"net": "experts", "batch": 5, "micro_batch": 2})
 
 
 def draw(seed):

@@ -30,6 +30,7 @@ _CIRCUMSTANCES = {
     "scale": {"ranks": 9, "batch": 2},
     "pipeline": {"batch": 2},
     "seed": {"net": "dropout"},
+    "micro_batch": {"net": "dropout"},
     "early_stopping": {"epochs": 4, "callback": "worsen"},
     "target_metric": {"epochs": 4},
     "rand_zero": {"net": "experts"},

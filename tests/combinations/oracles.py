@@ -133,10 +133,10 @@ def is_reproducible(case):
 
 def _equals_one_process(case):
     """Whether batches are split, and all code that needs the global batch gets it."""
-    if "split_batches" not in case or case.keys() & {"compress", "amp"} or case.get("net") == "dropout":
+    if "split_batches" not in case or case.keys() & {"compress", "amp"} or case.get("gather_loss") is False:
         return False
     has_local_norm = case.get("net") in WITH_BUFFERS and "sync_batchnorm" not in case
-    return not (has_local_norm or case.get("gather_loss") is False)
+    return "fixed_micro_batches" in case or not (has_local_norm or case.get("net") == "dropout")
 
 
 def _is_on_a_graph(case):
@@ -146,6 +146,7 @@ def _is_on_a_graph(case):
 def _takes_each_sample_once(case):
     stops = case.keys() & {"rounds", *_STOPPING} or case.get("callback") == "stop"
     repeats = case.get("optimizer") == "lbfgs" or case.get("amp") == "fp16"
+    repeats |= "micro_batch" in case and case.get("objective") == "dice"  # in two passes
     fills_up = case.get("objective") == "manual" and case["mode"] == "allreduce"  # with samples that do not count
     return not (stops or repeats or fills_up or _is_on_a_graph(case) or case.keys() & {"train_split", "classes"})
 

@@ -25,7 +25,7 @@ _KNOWN = {
     *("mode", "ranks", "source", "net", "objective", "scheduler", "callback", "validates", "output", "device"),
     *("batch", "epochs", "rounds", "seed", "shuffle_buffer", "sync_every", "synchronous", "n_masters", "n_processes"),
     *("optimizer", "lr", "momentum", "weight_decay", "clip_norm", "clip_value"),
-    *("schedule", "warmup", "scheduler_interval", "ema"),
+    *("schedule", "warmup", "scheduler_interval", "ema", "micro_batch"),
     *("features_name", "labels_name", "shuffle", *_WEIGHING),
 }
 
@@ -46,7 +46,7 @@ def has_plain_loop(case):
         and case.get("net") != "dropout"
         and case.get("callback") != "stop"
         and case.get("class_weights") != ["balanced"]
-        and not (case.get("net") in WITH_BUFFERS and "n_processes" in case)
+        and not (case.get("net") in WITH_BUFFERS and case.keys() & {"n_processes", "micro_batch"})
         and not ("rounds" in case and case.keys() & {"schedule", "warmup"})
         and not (case.get("objective") == "manual" and case.keys() & {"clip_norm", "optimizer"})
     )
@@ -65,7 +65,7 @@ def list_steps(case, trained):
     is_ordered = case["source"] in ("loader", "stream", "generator", "sampler") or "shuffle" in case
     if is_ordered or (per_step >= len(batches) and case.get("net") not in WITH_BUFFERS):
         by_epoch = [batches] * epochs
-    elif workers == 1 and "n_processes" not in case:
+    elif workers == 1 and not case.keys() & {"n_processes", "micro_batch"}:
         by_epoch = [trained[start : start + len(batches)] for start in range(0, len(trained), len(batches))]
     else:
         return None

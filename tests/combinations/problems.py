@@ -157,7 +157,9 @@ _CALLBACKS = {
 
 
 class Problem:
-    """A case with its rows; `folder` is where its files go."""
+    """A case with its rows; `folder` is where its files go, and `dtype` is that of the model and the features."""
+
+    dtype = torch.float32
 
     def __init__(self, case, folder):
         defaults = {"mode": "downpour", "source": "loader", "ranks": 3, "batch": 4, "epochs": 2}
@@ -229,7 +231,7 @@ class Problem:
         options |= objectives[case.get("objective")]
         train = self._data(self.train, "train*.h5", mix if "collate" in case else None)
         validation = self._data(self.validation, "val.h5") if case.get("validates", True) else None
-        model = Net(case.get("net"))
+        model = Net(case.get("net")).to(self.dtype)
         TRAINED.clear()
         return model, nnlo.fit(model, train, validation, comm=comm, verbose=False, **options)
 
@@ -238,6 +240,7 @@ class Problem:
 
     def _data(self, rows, files, collate=None):
         x, y, _ = rows
+        x = x.to(self.dtype)
         batch = self.case["batch"]
         match self.case["source"]:
             case "loader":

@@ -111,6 +111,29 @@ def test_code_that_gets_the_global_batch_is_that_of_one_process():
     assert (faults, counts["one process"], counts["resumed"]) == ([], 2, 1)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"objective": "dice"},
+        {"objective": "samples", "net": "experts"},
+        {"fixed_micro_batches": True, "net": "dropout", "source": "arrays"},
+        {"fixed_micro_batches": True, "net": "norm", "objective": "dice"},
+    ],
+    ids=["gathered", "masked", "dropout", "BatchNorm"],
+)
+def test_micro_batches_give_the_weights_of_one_rank_also_after_a_resume(case, tmp_path):
+    """Batches of 8 have unequal parts on three workers, and the last one leaves a worker nothing."""
+    problem = Problem({"mode": "allreduce", "split_batches": True, "batch": 8, "micro_batch": 2, **case}, tmp_path)
+    problem.dtype = torch.float64
+    size = 2 if "fixed_micro_batches" in case else None
+    expected = problem.fit(VirtualWorld(2), micro_batch=size)[0].state_dict()
+    whole = problem.fit(VirtualWorld(4), checkpoint="@/checkpoints")[0]
+    resumed = problem.fit(VirtualWorld(3), restore="@/checkpoints/000001", micro_batch=size or 3)[0]
+    assert_close("three workers", whole.state_dict(), expected, 1e-9)
+    assert_close("the resumed run", resumed.state_dict(), expected, 1e-9)
+
+
 def test_a_case_has_three_to_six_options_and_all_values_are_drawn():
     cases = [draw(seed) for seed in range(3000)]
     assert min(map(len, cases)) >= 3 + 3  # with the mode, the source and the ranks
