@@ -50,12 +50,20 @@ class Accumulation:
         return MicroBatchStep(gradients, self, *arguments)
 
 
+def _compute_criterion(result: StepResult) -> StepResult:
+    """Compute a deferred loss. It adds to the result's `state`, and so has to run before that is read."""
+    if result.loss is not None or result.criterion is None:
+        return result
+    return result._replace(loss=result.criterion.function(*result.criterion.arguments))
+
+
 class MicroBatchStep(GradientStep):
     """A `GradientStep` that gives the model one micro-batch at a time. The other arguments are those of that class."""
 
     def __init__(self, gradients: FlatGradients, accumulation: Accumulation, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._differentiate = gradients.backward
+        self.complete = _compute_criterion
         self._gradients = gradients
         self._accumulation = accumulation
         self._batches = 0
@@ -135,8 +143,6 @@ class MicroBatchStep(GradientStep):
 
     def _score(self, micro_batch: MicroBatch, result: StepResult, sums: Tensor | None) -> Tensor:
         """Add a micro-batch to `sums`; returns its loss, which has not been differentiated."""
-        if result.criterion and not self.complete:  # it adds to the result's `state`, so it has to run first
-            result = result._replace(loss=result.criterion.function(*result.criterion.arguments))
         self._started = result
         x, y, samples = micro_batch.batch
         super().__call__(x, y, sums, 1.0, samples)
