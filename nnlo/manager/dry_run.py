@@ -74,6 +74,7 @@ def format_report(
     lines = [
         *_rank_lines(job, history, rank_in_job),
         *_data_lines(job, history, result.epoch_batches),
+        *_micro_batch_lines(result.job),
         ("protocol", str(result.plan)),
         *([("scale", str(Scale(**history["scale"])))] if "scale" in history else []),
         *_exchange_lines(job, layout, worker_stats),
@@ -134,13 +135,17 @@ def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_L
         each = f", some {pools[0] / workers:,.0f} for each worker" if workers > 1 else ""
         share = f"{pools[0]:,} batches of {batch} an epoch{each}"
     yield "data", f"{history['train_samples']:,} samples: {share}"
+    if history["val_samples"]:
+        yield "validation", f"{history['val_samples']:,} samples, on rank 0"
+
+
+def _micro_batch_lines(job: Job) -> Iterator[_Line]:
+    """How many samples the model gets at once, and how often."""
     if micro_batching := job.loss.step.micro_batching:
         passes = "two passes for the gathered loss" if job.loss_rule.gathers else "one pass"
         passes = "a further pass for each nnlo.gather()" if job.loss_rule.calls_gather else passes
         fixed = ", the same on any number of ranks" if job.config.ranks.fixed_micro_batches else ""
         yield "micro-batches", f"at most {pluralize(micro_batching.most, 'sample')} at once{fixed}, with {passes}"
-    if history["val_samples"]:
-        yield "validation", f"{history['val_samples']:,} samples, on rank 0"
 
 
 def _exchange_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Iterator[_Line]:

@@ -73,12 +73,14 @@ class TrainingResult:
         plan: The exchange protocol that was used.
         epoch_batches: The batches of an epoch: one number for all workers, or one for each.
         layout: What the messages carried.
+        job: The job as the set-up has adapted it.
     """
 
     history: History
     plan: ExchangePlan
     epoch_batches: Sequence[int]
     layout: Layout
+    job: Job
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -206,7 +208,7 @@ class Session:
                 context.message_order.close()
                 CallbackList(self.reporting.callbacks).close()
             await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
-            return TrainingResult(history, context.plan, context.train_data.epoch_batches, context.layout)
+            return TrainingResult(history, context.plan, context.train_data.epoch_batches, context.layout, job)
 
     async def add_late_warnings(self, transport: Transport, result: TrainingResult | None) -> None:
         """Add the warnings of all ranks since `train` has returned `result` to its history and files."""

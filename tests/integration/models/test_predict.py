@@ -115,6 +115,15 @@ def test_each_file_gets_a_file_of_predictions(model):
         write("--predict", "a.h5")
 
 
+def test_the_driver_predicts_in_micro_batches(model):
+    write_h5("a.h5", features=X.numpy())
+    sizes = set()
+    with nn.modules.module.register_module_forward_pre_hook(lambda _, inputs: sizes.add(len(inputs[0]))):
+        paths = write("--predict", "a.h5", "--micro-batch", "2")
+    assert max(sizes) == 2
+    torch.testing.assert_close(read(paths[0]), model(X))
+
+
 def test_the_members_of_a_group_go_to_forward_by_name(model):
     write_h5("a.h5", **{"features/left": X.numpy(), "features/right": 3 * X.numpy()})
     [path] = write("--predict", "a.h5", "--model-params", "kind=difference")
