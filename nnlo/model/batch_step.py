@@ -91,6 +91,10 @@ class MicroBatching(Protocol):
     def needs_whole(self) -> bool:
         """Whether a loss needs the outputs of a whole batch, or that is not known yet."""
 
+    @property
+    def run_merged(self) -> Callable[..., StepResult]:
+        """Runs a step on the result of `cut`; see `nnlo.model.micro_batches.merged`."""
+
     def cut(self, x: Any, y: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
         """The x, the y and the size of each micro-batch. `samples` is None for a trial of the set-up."""
 
@@ -160,9 +164,7 @@ class BatchStep:
         parts = self.micro_batching.cut(x, y, samples)
         if len(parts) == 1:
             return self(module, *parts[0][:2], validates)
-        from nnlo.model.micro_batches.merged import run_merged
-
-        return run_merged(partial(self, module, validates=validates), module, parts)
+        return self.micro_batching.run_merged(partial(self, module, validates=validates), module, parts)
 
     def _run(self, module: nn.Module, x: Any, y: Any, validates: bool) -> StepResult:
         if self.input_names:

@@ -390,9 +390,10 @@ def _with_optional_labels(data: Data) -> Data:
 
 
 def _with_micro_batches(loss: Loss, most: int, data: Data) -> Loss:
-    from nnlo.training.micro_batching import MicroBatchCutter
+    from nnlo.data.datasets.micro_batch_cutter import MicroBatchCutter
+    from nnlo.model.micro_batches.merged import run_merged
 
-    return loss.with_step(replace(loss.step, micro_batching=MicroBatchCutter.for_data(most, data)))
+    return loss.with_step(replace(loss.step, micro_batching=MicroBatchCutter.for_data(most, data, run_merged)))
 
 
 def _with_hooks(loss: Loss, builder: ModelBuilder, optimizer: OptimizerSpec | None) -> Loss:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,18 +23,20 @@ class MicroBatchCutter:
     Attributes:
         most: The option `micro_batch`.
         stacks: Whether a list of arrays in a batch is known to hold fields, and not samples.
+        run_merged: Runs a step on micro-batches, and merges the results.
         needs_whole: Whether a loss needs the outputs of a whole batch, or that is not known yet.
     """
 
     most: int
     stacks: bool
+    run_merged: Callable[..., Any]
     needs_whole: bool = True
     _layouts: dict[Hashable, BatchLayout] = field(default_factory=dict, compare=False, repr=False)
 
     @classmethod
-    def for_data(cls, most: int, data: Data) -> MicroBatchCutter:
+    def for_data(cls, most: int, data: Data, run_merged: Callable[..., Any]) -> MicroBatchCutter:
         has_users_batches = isinstance(data, DatasetData) or data.makes_batches
-        return cls(most, data.stacks_samples or not has_users_batches)
+        return cls(most, data.stacks_samples or not has_users_batches, run_merged)
 
     def cut(self, x: Any, y: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
         """See `MicroBatching.cut`."""
