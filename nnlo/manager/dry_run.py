@@ -74,6 +74,7 @@ def format_report(
     lines = [
         *_rank_lines(job, history, rank_in_job),
         *_data_lines(job, history, result.epoch_batches),
+        *_micro_batch_lines(result.job),
         ("protocol", str(result.plan)),
         *([("scale", str(Scale(**history["scale"])))] if "scale" in history else []),
         *_exchange_lines(job, layout, worker_stats),
@@ -123,7 +124,7 @@ def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_L
     batch = job.data.batch_size
     if job.data.is_full_batch:
         is_one_batch = list(pools) == [1]
-        share = "all in each step" if is_one_batch else f"all in each step, in pieces of {batch}"
+        share = "all in each step" if is_one_batch else f"all in each step, in micro-batches of {batch}"
     elif job.splits_batches:
         share = f"batches of {batch}, each in {pluralize(workers, 'part')}"
     elif UNBOUNDED in pools:
@@ -136,6 +137,15 @@ def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_L
     yield "data", f"{history['train_samples']:,} samples: {share}"
     if history["val_samples"]:
         yield "validation", f"{history['val_samples']:,} samples, on rank 0"
+
+
+def _micro_batch_lines(job: Job) -> Iterator[_Line]:
+    """How many samples the model gets at once, and how often."""
+    if micro_batching := job.loss.step.micro_batching:
+        passes = "two passes for the gathered loss" if job.loss_rule.gathers else "one pass"
+        passes = "a further pass for each nnlo.gather()" if job.loss_rule.calls_gather else passes
+        fixed = ", the same on any number of ranks" if job.config.ranks.fixed_micro_batches else ""
+        yield "micro-batches", f"at most {pluralize(micro_batching.most, 'sample')} at once{fixed}, with {passes}"
 
 
 def _exchange_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Iterator[_Line]:

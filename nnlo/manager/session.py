@@ -73,12 +73,14 @@ class TrainingResult:
         plan: The exchange protocol that was used.
         epoch_batches: The batches of an epoch: one number for all workers, or one for each.
         layout: What the messages carried.
+        job: The job as the set-up has adapted it.
     """
 
     history: History
     plan: ExchangePlan
     epoch_batches: Sequence[int]
     layout: Layout
+    job: Job
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -206,7 +208,7 @@ class Session:
                 context.message_order.close()
                 CallbackList(self.reporting.callbacks).close()
             await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
-            return TrainingResult(history, context.plan, context.train_data.epoch_batches, context.layout)
+            return TrainingResult(history, context.plan, context.train_data.epoch_batches, context.layout, job)
 
     async def add_late_warnings(self, transport: Transport, result: TrainingResult | None) -> None:
         """Add the warnings of all ranks since `train` has returned `result` to its history and files."""
@@ -391,7 +393,8 @@ async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack
     earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
-    if earlier:  # releases before 0.4.0 stored neither key, and gathered no loss
+    if earlier and (job.splits_batches or job.data.is_full_batch):
+        # Releases before 0.4.0 stored neither key, and gathered no loss.
         decision = earlier.get("loss_gets", "unrecorded") if "may_gather_loss" in earlier else "part"
         job = replace(job, earlier_loss=decision)
     job = await align_generators(transport, job, earlier, cleanup)

@@ -60,6 +60,7 @@ class StepResult(NamedTuple):
         state: What a training batch adds to the metrics of the step's `tracker`.
         squeezed: The output as the model gave it, for a user's loss function, if `output` has got an axis back.
         criterion: Gives the loss, if the step has deferred a loss of its own.
+        terms: What the loss is the mean over, if micro-batches count by that although the batch has no `weight`.
     """
 
     output: Any
@@ -71,6 +72,7 @@ class StepResult(NamedTuple):
     state: Tensor | None = None
     squeezed: Any = None
     criterion: Criterion | None = None
+    terms: float | None = None
 
     @property
     def loss_input(self) -> Any:
@@ -82,8 +84,16 @@ class MicroBatching(Protocol):
     """Cuts batches for `micro_batch`."""
 
     @property
+    def most(self) -> int:
+        """The most samples in a micro-batch."""
+
+    @property
     def needs_whole(self) -> bool:
         """Whether a loss needs the outputs of a whole batch, or that is not known yet."""
+
+    @property
+    def run_merged(self) -> Callable[..., StepResult]:
+        """Runs a step on the result of `cut`; see `nnlo.model.micro_batches.merged`."""
 
     def cut(self, x: Any, y: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
         """The x, the y and the size of each micro-batch. `samples` is None for a trial of the set-up."""
@@ -154,9 +164,7 @@ class BatchStep:
         parts = self.micro_batching.cut(x, y, samples)
         if len(parts) == 1:
             return self(module, *parts[0][:2], validates)
-        from nnlo.model.micro_batches.merged import run_merged
-
-        return run_merged(partial(self, module, validates=validates), module, parts)
+        return self.micro_batching.run_merged(partial(self, module, validates=validates), module, parts)
 
     def _run(self, module: nn.Module, x: Any, y: Any, validates: bool) -> StepResult:
         if self.input_names:
