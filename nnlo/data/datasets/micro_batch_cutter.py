@@ -6,11 +6,11 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from nnlo.data.base import Data, split_batch
+from nnlo.data.base import Data
 from nnlo.data.datasets.layout import BatchLayout, describe_batch, fits
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches, take_micro_batches
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.loader import join_sides
+from nnlo.data.loader import adopt_batch, join_sides
 from nnlo.tensors.structure import count_samples
 
 _WAY = "give a map-style dataset, whose micro-batches nnlo can collate one by one"
@@ -51,6 +51,10 @@ class MicroBatchCutter:
         has_sides = y is not None
         parts = []
         for part, rows in take_micro_batches(batch, samples, self.most, layout):
-            sides = split_batch(part) if isinstance(x, CollatedMicroBatches) else part if has_sides else (part, None)
-            parts.append((sides[0], sides[1], rows.stop - rows.start))
+            size = rows.stop - rows.start
+            if isinstance(x, CollatedMicroBatches):
+                adopted = adopt_batch(part, size)
+                parts.append((adopted.x, adopted.y, size))
+            else:
+                parts.append((part[0], part[1], size) if has_sides else (part, None, size))
         return parts

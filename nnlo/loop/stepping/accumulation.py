@@ -226,6 +226,8 @@ class _Accumulation:
     def _finish_mean(self, last_loss: Tensor, last_weight: float, has_weights: bool, named: Any) -> Tensor:
         """The last backward pass, during which the buckets leave."""
         total = sum(weight for _, weight in self.numbers)
+        if not (total or self._is_distributed):  # then nothing is differentiated, and earlier batches are still summed
+            self._add_held(1.0)
 
         def differentiate(gradient: Tensor | float = 1.0) -> None:
             factor = gradient * (self._unit / (total or 1))

@@ -36,14 +36,15 @@ class SplitStepping(AveragedStepping):
         """Where the script is, for `same_random`.
 
         A resumed run repeats the first lines of its epoch in a later step. The last batch of an evaluation may leave a
-        worker out, so each batch is a place of its own.
+        worker out, so each batch is a place of its own. All training loaders are one place, since a resumed run
+        does not know yet which of them leads.
         """
         state = self.state
         progress = self._progress
         iterator = self._collectives.fetcher.find_reading() if state.generators.are_workers else None
         has_trained = progress.policy.counts_steps or (state.is_within_epoch and not progress.restoring)
         step = (progress.seeding.common_seed, state.epoch, state.step if has_trained else None)
-        batch = iterator and (iterator.source.key, iterator.current.index)
+        batch = iterator and (iterator.source.trains or (iterator.source.key, iterator.current.index))
         return step, (batch, state.backward_passes)
 
     def _follow_start(self, _: object) -> None:

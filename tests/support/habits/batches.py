@@ -122,7 +122,7 @@ class _TwoLoaders(Script):
         return len(batch[0]) if self.is_plain else self.loader.samples
 
     def weight(self, batch):
-        return None if self.is_plain else self.loader.samples
+        return None if self.is_plain or self.micro_batch else self.loader.samples
 
     def add_gradient(self, batch):
         super().add_gradient(batch)

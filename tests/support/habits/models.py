@@ -103,6 +103,7 @@ class MixedTypes(Script):
 
 class Autocast(MixedTypes):
     is_exact = False
+    is_exact_if_fixed = False
 
     def loss(self, batch):
         with torch.autocast("cpu"):
