@@ -95,7 +95,10 @@ def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
 
 def _explain_fixed(is_in_batch: bool) -> Finding:
     """With fixed micro-batches, all ranks compute what one process does, unless the script has a state of its own."""
-    ruled_out = "the parts and the global random numbers, but not a generator or a counter that the script holds"
+    ruled_out = (
+        "the parts, and global random numbers in the dataset and in a micro-batch; but not a draw in the loop outside "
+        "run.accumulate(), nor a generator or a counter that the script holds"
+    )
     return Finding("in the batch" if is_in_batch else "in the step, whose batch agrees", ruled_out=ruled_out)
 
 

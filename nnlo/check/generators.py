@@ -22,6 +22,8 @@ _NO_DRAWS = ("seed", "get_state", "set_state", "getstate", "setstate")
 
 #: The script's generators, each with the digest of the state in which it was found.
 _own: dict[Any, int] = {}
+#: NumPy's global generator, which virtual ranks replace for a time.
+_GLOBAL_BITS = np.random.get_bit_generator()  # type: ignore[attr-defined]
 
 
 class _WatchedState(np.random.RandomState):
@@ -61,7 +63,7 @@ def find_own() -> None:
     """
     objects = gc.get_objects()
     namers = (item for item in objects if type(item).__module__ == tempfile.__name__)
-    foreign = [np.random.get_bit_generator(), vars(random)["_inst"]]  # type: ignore[attr-defined]
+    foreign = [_GLOBAL_BITS, np.random.get_bit_generator(), vars(random)["_inst"]]  # type: ignore[attr-defined]
     foreign += [value for namer in namers for value in getattr(namer, "__dict__", {}).values()]
     with RNG_LOCK:
         for item in objects:

@@ -111,8 +111,10 @@ class Recorder(Observer):
         if self._ranks == 1:  # which exchanges nothing
             options.pop("collective_backend", None)
         if options.get("split_batches"):
+            options["stall_timeout"] = 0.0
+        if options.get("split_batches") and not self._draws.leaves_all:
             shares = range(2 * self._ranks, self._ranks, -1)  # falling, so that the last workers get any padding
-            options |= {"batch_shares": ",".join(map(str, shares)), "stall_timeout": 0.0}
+            options["batch_shares"] = ",".join(map(str, shares))
         return options
 
     def begin_training(self, options: dict[str, Any]) -> dict[str, Any]:
@@ -275,6 +277,8 @@ class Recorder(Observer):
         record.unfinished = Randomness({line: list(draws) for line, draws in list(self._draws.made.items())})
         if self._draws.has_dropout:
             record.taken_out.add("dropout")
+        if "fixed_micro_batches" in record.options:
+            record.omissions.append("a loss that needs a count or a gather (check without fixed_micro_batches too)")
         if len(self._steps) < self._optimizers:
             record.omissions.append("an optimizer that has taken no step")
         self.has_ended.set()

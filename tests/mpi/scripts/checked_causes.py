@@ -83,7 +83,8 @@ def train_in_loop(model, samples, loader, options):
         drawn = (run.split(torch.randint(len(x), (BATCH,))) for _ in run.steps(5))
         batches = ((x[rows], y[rows]) for rows in drawn)
     else:
-        batches = run.prepare(loader)
+        prepared = run.prepare(loader)
+        batches = (batch for _ in (run.epochs(1) if "micro" in WORDS else range(1)) for batch in prepared)
     for batch in batches:
         optimizer.zero_grad()
         run.accumulate(partial(compute_loss, model), batch)
