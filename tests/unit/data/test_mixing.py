@@ -154,8 +154,8 @@ def seen(monkeypatch):
     batches = []
     assemble = IndexedLoader._assemble
 
-    def spy(loader, pieces):
-        batch = assemble(loader, pieces)
+    def spy(loader, *arguments):
+        batch = assemble(loader, *arguments)
         if isinstance(loader._order, WindowShuffle):
             batches.append(batch.x[:, 0].long().numpy())
         return batch
