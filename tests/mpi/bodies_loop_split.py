@@ -3,6 +3,7 @@
 import itertools
 import random
 import signal
+from dataclasses import replace
 
 import pytest
 import torch
@@ -13,8 +14,13 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from nnlo.errors import OptionsError
 from tests.support import loops, sharded
 from tests.support.groups import train_on_groups
+from tests.support.habits.batches import ZippedLoaders
 from tests.support.habits.cases import covering_seeds, draw_case
 from tests.support.habits.checks import judge
+from tests.support.habits.datasets import Squeeze
+from tests.support.habits.draws import ScaleOfEachBatch
+from tests.support.habits.loops import SeveralBatchesInAStep
+from tests.support.habits.micro import FixedMicroBatches
 from tests.support.loops import Alone, assert_close, batches, network, running, take_step, train
 from tests.support.rank_files import shared_folder
 
@@ -22,6 +28,19 @@ from tests.support.rank_files import shared_folder
 @pytest.mark.parametrize("seed", covering_seeds(splits=True))
 def body_a_composed_loop(comm, seed):
     case = draw_case(seed, splits=True)
+    verdict, reason = judge(comm, case)
+    assert verdict == "passed", f"{case}\n{reason}"
+
+
+AWKWARD = {
+    "a draw for the batch in a resumed zip": (ScaleOfEachBatch, ZippedLoaders),
+    "a padding batch after accumulated ones": (FixedMicroBatches, SeveralBatchesInAStep, Squeeze),
+}
+
+
+@pytest.mark.parametrize("name", AWKWARD)
+def body_an_awkward_pair_of_habits(comm, name):
+    case = replace(draw_case(2, splits=True), habits=AWKWARD[name])
     verdict, reason = judge(comm, case)
     assert verdict == "passed", f"{case}\n{reason}"
 
