@@ -42,6 +42,9 @@ class TimedLoss:
 
 
 def make_optimizer(model: nn.Module) -> torch.optim.Optimizer:
+    """AdamW, unless the model has a `make_optimizer` for its parameters."""
+    if own := getattr(getattr(model, "module", model), "make_optimizer", None):
+        return own(model.parameters())
     return torch.optim.AdamW(model.parameters(), LR, fused=True)
 
 

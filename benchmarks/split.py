@@ -3,43 +3,56 @@
 python benchmarks/split.py                                # all rows; those with hosts need root
 python benchmarks/split.py --rows two four                # one host
 python benchmarks/split.py --rows 3 6 3x2 --mpis openmpi  # some hosts, with one MPI
+python benchmarks/split.py --rows 24-layers 96-layers     # sums that have to travel during the backward pass
 
-A perceptron of 4 MB trains on 32 samples for each rank, and each batch sleeps, as if an accelerator computed it. The
-programs take turns within one job. A figure is the median step on the slowest rank, without the first steps, and then
-the median of the rounds. The hosts are network namespaces (`hosts.py`). One host uses the environment's own MPI.
+A perceptron of 4 MB trains on 32 samples for each rank, and each batch sleeps, as if an accelerator computed it. In the
+rows of layers, one of 96 MB trains with SGD on 2 samples for each rank, and the time lies in its layers: together they
+sleep for 1.44 s forwards and 2.88 s backwards. These rows time a fifth of the steps.
+
+The programs take turns within one job. A figure is the median step on the slowest rank, without the first steps, and
+then the median of the rounds. The hosts are network namespaces (`hosts.py`). One host uses the environment's own MPI.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import tempfile
+import time
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from hosts import BURST, MPIS, Hosts, missing
 from launch import PYTHON, figures, ranks_of
-from links import make_perceptron
+from links import Workload, make_perceptron
 from paired import medians, repeated
 from programs import UNTIMED_STEPS, TimedLoss, train_by_ddp, train_by_fit, train_by_loop
 from quick import parse_with_quick
 from scaling_report import table
+from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.utils.data import TensorDataset
 
 from nnlo.comm import world_comm
 from nnlo.runtime.memory import keep_freed_memory
 
 PART = 32
 LAYERS = 6
+SLEEPING_PARAMETERS = 24_000_000
 #: The loss is a mean of torch's, which `fit` keeps local, but cannot recognise within `TimedLoss`.
 PROGRAMS = {"fit": partial(train_by_fit, gather_loss=False), "own loop": train_by_loop}
 
 
 class Row(NamedTuple):
-    """`rate` is that of each host's link. With `in_turn`, consecutive ranks lie on different hosts."""
+    """`rate` is that of each host's link. With `in_turn`, consecutive ranks lie on different hosts.
+
+    With `sleeping_layers`, the model has that many layers, which share `sleep` forwards and twice that backwards.
+    """
 
     title: str
     ranks: int
@@ -48,6 +61,12 @@ class Row(NamedTuple):
     sleep: float = 0.1
     in_turn: bool = False
     fp16: bool = False
+    sleeping_layers: int = 0
+
+    @property
+    def part(self) -> int:
+        """The samples of a rank in a batch."""
+        return 2 if self.sleeping_layers else PART
 
 
 ROWS = {
@@ -59,22 +78,59 @@ ROWS = {
     "8-fp16": Row("8 hosts at 100 Mbit/s, fp16", 8, 8, fp16=True),
     "3-fast": Row("3 hosts at 1 Gbit/s", 3, 3, "1gbit"),
     "8-fast": Row("8 hosts at 1 Gbit/s, sleep of 0.4 s", 8, 8, "1gbit", 0.4),
+    "24-layers": Row("4 hosts at 500 Mbit/s, 96 MB in 24 layers", 4, 4, "500mbit", 1.44, sleeping_layers=24),
+    "96-layers": Row("4 hosts at 500 Mbit/s, 96 MB in 96 layers", 4, 4, "500mbit", 1.44, sleeping_layers=96),
 }
 
 
-def run_rank(names: list[str], sleep: float, fp16: bool, steps: int, folder: str) -> None:
+class Sleep(torch.autograd.Function):
+    """Passes values and gradients on, after a sleep that is twice as long backwards."""
+
+    @staticmethod
+    def forward(context: Any, x: Tensor, seconds: float) -> Tensor:
+        context.seconds = seconds
+        time.sleep(seconds)
+        return x.clone()
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        time.sleep(2 * context.seconds)
+        return gradient, None
+
+
+class SleepingLayer(nn.Linear):
+    def __init__(self, width: int, seconds: float) -> None:
+        super().__init__(width, width)
+        self.seconds = seconds
+
+    def forward(self, x: Tensor) -> Tensor:
+        return Sleep.apply(super().forward(x), self.seconds).tanh()
+
+
+def make_workload(row: Row, samples: int) -> Workload:
+    if not row.sleeping_layers:
+        model, data, _ = make_perceptron(LAYERS, samples)
+        return model, data, TimedLoss(F.mse_loss, row.sleep)
+    torch.manual_seed(0)
+    width = math.isqrt(SLEEPING_PARAMETERS // row.sleeping_layers)
+    model = nn.Sequential(*(SleepingLayer(width, row.sleep / row.sleeping_layers) for _ in range(row.sleeping_layers)))
+    model.make_optimizer = partial(torch.optim.SGD, lr=0.01)
+    return model, TensorDataset(*torch.randn(2, samples, width)), TimedLoss(F.mse_loss)
+
+
+def run_rank(names: list[str], fields: list[Any], steps: int, folder: str) -> None:
     """One process of a job; the first prints the seconds of each program's step."""
     comm = world_comm()
     keep_freed_memory()  # which nnlo would do only for the programs after its first
-    batch = PART * comm.size
-    codec = {"compress": "fp16"} if fp16 else {}
+    row = Row(*fields)
+    batch = row.part * comm.size
+    codec = {"compress": "fp16"} if row.fp16 else {}
     results = {}
     for name in ("DDP", *names):
-        model, data, _ = make_perceptron(LAYERS, (UNTIMED_STEPS + steps + 1) * batch)
-        loss = TimedLoss(F.mse_loss, sleep)
+        model, data, loss = make_workload(row, (UNTIMED_STEPS + steps + 1) * batch)
         if name == "DDP":
             dist.init_process_group("gloo", f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
-            train_by_ddp(model, data, PART, loss, fp16_compress_hook if fp16 else None)
+            train_by_ddp(model, data, row.part, loss, fp16_compress_hook if row.fp16 else None)
             dist.destroy_process_group()
         else:
             PROGRAMS[name](model, data, batch, loss, split_batches=True, **codec)
@@ -85,7 +141,8 @@ def run_rank(names: list[str], sleep: float, fp16: bool, steps: int, folder: str
 
 def run_job(row: Row, mpi: str, arguments: argparse.Namespace) -> list[tuple[str, dict[str, float]]]:
     with tempfile.TemporaryDirectory() as folder:
-        task = json.dumps([arguments.programs, row.sleep, row.fp16, arguments.steps, folder])
+        steps = math.ceil(arguments.steps / 5) if row.sleeping_layers else arguments.steps
+        task = json.dumps([arguments.programs, row, steps, folder])
         if row.hosts == 1:
             return list(ranks_of(__file__, row.ranks, task).items())
         with Hosts(row.hosts, row.ranks // row.hosts, row.in_turn) as hosts:
@@ -117,10 +174,10 @@ def main() -> None:
         for mpi in arguments.mpis if row.hosts > 1 else [""]:
             title = f"{row.title}, {mpi}" if mpi else row.title
             results[title] = repeated(partial(run_job, row, mpi, arguments), arguments.rounds)
-            speeds = {name: PART * row.ranks / middle["seconds"] for name, middle in medians(results[title]).items()}
-            ratios = [f"{speeds[name] / speeds['DDP']:.2f}" for name in arguments.programs]
-            lines.append([title, f"{speeds['DDP']:.0f}", *ratios])
-    print(table(["ranks", "DDP, samples/s", *arguments.programs], lines))
+            seconds = {name: middle["seconds"] for name, middle in medians(results[title]).items()}
+            ratios = [f"{seconds['DDP'] / seconds[name]:.2f}" for name in arguments.programs]
+            lines.append([title, f"{seconds['DDP']:.3f}", *ratios])
+    print(table(["ranks", "DDP, seconds a step", *arguments.programs], lines))
     if arguments.out:
         arguments.out.write_text(json.dumps(results, indent=1))
 

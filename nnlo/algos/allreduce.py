@@ -22,7 +22,7 @@ from nnlo.compress.options import CompressOptions
 from nnlo.options import option
 
 MIB = 2**20
-#: The default size of a bucket for workers that share no memory.
+#: The least size of a bucket by default.
 BUCKET_MIB = 1.0
 
 
@@ -35,7 +35,7 @@ class AllreduceOptions(SyncEveryOptions, CompressOptions):
     bucket_mib: float | None = option(
         None,
         help="size of the parts of the gradient that are summed while the backward pass is still running; 0: sum "
-        f"the whole gradient afterwards (default 25 on GPUs, 0 if workers share memory, else {BUCKET_MIB:g})",
+        "the whole gradient afterwards (default 25 on GPUs, 0 if workers share memory, else 1 for each host, up to 32)",
         metavar="MIB",
         at_least=0,
     )

@@ -362,7 +362,7 @@ class CollectiveAlgorithm(Algorithm):
     #: an allreduce. So does an algorithm with a `merge` of its own and a codec whose output cannot be summed.
     gathers = False
     #: If not 0, `send` returns the gradient unchanged, so that buckets of about this many bytes can be reduced during
-    #: the backward pass. Workers that share memory do so only if the user `asks_for_buckets`.
+    #: the backward pass. Unless the user `asks_for_buckets`, they grow with the hosts, and one host has none.
     bucket_bytes = 0
     asks_for_buckets = False
     #: `merge` draws random numbers that all workers must share; CPUs draw others than accelerators.

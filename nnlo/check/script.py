@@ -25,6 +25,7 @@ from nnlo.check.draws import make_seed
 from nnlo.check.mode import enter_everywhere
 from nnlo.check.record import Record
 from nnlo.check.recorder import Recorder
+from nnlo.comm.mpi_access import find_loaded_mpi
 from nnlo.errors import NnloError, is_user_file
 from nnlo.runtime.forks import exit_code_of, reset_in_children
 
@@ -92,7 +93,7 @@ def exit_process(code: int, finalizes: bool = True) -> NoReturn:
     """On the main thread: end this process and its children, without running more of the script."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch raises an error for a loader process that is killed
     end_children()
-    mpi = sys.modules.get("mpi4py.MPI")
+    mpi = find_loaded_mpi()
     if finalizes and mpi and mpi.Is_initialized() and not mpi.Is_finalized():
         mpi.Finalize()
         signal.signal(signal.SIGALRM, signal.SIG_DFL)

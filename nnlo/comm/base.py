@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from typing import Any, Generic, NoReturn, TypeVar
 
@@ -217,6 +217,23 @@ class Averaging(ABC):
         """
 
 
+class BackgroundProgress:
+    """Keeps collectives moving while their rank computes. This base class serves where they move by themselves."""
+
+    def running(self, is_done: Callable[[], bool]) -> AbstractContextManager[None]:
+        """A context for a long computation, which may use the transport only within `paused`.
+
+        Args:
+            is_done: Tells whether all that has been started so far is complete. Another thread calls it between its
+                polls, and so it may start further collectives.
+        """
+        return nullcontext()
+
+    def paused(self) -> AbstractContextManager[None]:
+        """A context in which the computation may use the transport, as to start a collective."""
+        return nullcontext()
+
+
 class Transport(ABC):
     """One rank's connection to a group of ranks.
 
@@ -224,6 +241,7 @@ class Transport(ABC):
         id: This rank's peer id.
         peers: The peer ids of the whole group, in its order.
         trace: Records the rank's timeline.
+        background: Keeps the rank's collectives moving during a backward pass.
         is_starting: Whether training is still being set up, which needs all ranks.
         prefers_shared_store: Whether ranks that share memory change each other's data there, if they can, and
             send no messages.
@@ -236,6 +254,7 @@ class Transport(ABC):
     id: int
     peers: tuple[int, ...]
     trace = Trace()
+    background = BackgroundProgress()
     is_starting = False
     prefers_shared_store = False
     is_fault_tolerant = True
@@ -373,6 +392,11 @@ class CollectiveTransport(Transport):
 
     All ranks must start the same collectives in the same order, and leave their memory alone until they are ready.
     """
+
+    @property
+    def hosts(self) -> int:
+        """The number of the group's hosts. A rank that shares no memory with others counts as one."""
+        return self.size
 
     @abstractmethod
     def all_reduce(self, memory: Tensor) -> Waitable:

@@ -9,11 +9,10 @@ from __future__ import annotations
 import os
 import platform
 import re
-from pathlib import Path
 
+from nnlo.comm.fabrics import find_fabrics
 from nnlo.doctor.verdict import OK, WARN, Verdict
 
-DEVICE_CLASSES = Path("/sys/class")
 _VARIABLES = {
     "Slingshot": ("CXI_FORK_SAFE", "CXI_FORK_SAFE_HP"),
     "EFA": ("FI_EFA_FORK_SAFE",),
@@ -25,7 +24,7 @@ _SAFE_KERNEL = (5, 13)
 
 def check_forks() -> Verdict:
     """Whether this process has the fork protection that the fabrics of its host need."""
-    fabrics = _find_fabrics()
+    fabrics = find_fabrics()
     if not fabrics:
         return Verdict("forks", OK, "no Slingshot, InfiniBand or EFA adapter: they need no protection")
     found = ", ".join(fabrics)
@@ -37,14 +36,6 @@ def check_forks() -> Verdict:
         return Verdict("forks", OK, f"{found}, which this kernel protects; rdma-core before version 35 needs {missing}")
     finding = f"{found} without fork protection, so loader processes may corrupt transfers or end the job"
     return Verdict("forks", WARN, finding, f"set {missing} for all ranks")
-
-
-def _find_fabrics() -> list[str]:
-    fabrics = {"Slingshot" for _ in DEVICE_CLASSES.glob("cxi/*")}
-    for adapter in DEVICE_CLASSES.glob("infiniband/*"):
-        driver = (adapter / "device" / "driver").resolve().name
-        fabrics.add("EFA" if driver == "efa" else "InfiniBand or RoCE")
-    return sorted(fabrics)
 
 
 def _is_set(name: str) -> bool:

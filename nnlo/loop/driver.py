@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from nnlo.comm.agreement import all_gather_object, run_on_all
-from nnlo.comm.base import Transport, World
+from nnlo.comm.base import BackgroundProgress, Transport, World
 from nnlo.comm.torch_group import TorchGroup, count_group_ranks, default_backend, has_place_in_group
 from nnlo.errors import Finished, NnloError, Preempted, TrainingError
 from nnlo.logs import LOG, RunWarnings
@@ -97,6 +97,7 @@ class RoleDriver:
         self._session: Session | None = None
         self._wanted: tuple[Length, tuple[Any, ...]] | None = None
         self._swallowed: BaseException | None = None
+        self._background = BackgroundProgress()
         self.handover = Handover()
         self.last_checks = ExitStack()
         self.at_end = ExitStack()
@@ -175,7 +176,8 @@ class RoleDriver:
 
     def ask(self, request: Request) -> Any:
         """Run a coroutine function within the paused worker, which then pauses again; returns its result."""
-        self._send(request)
+        with self._background.paused():  # a hook may ask during a backward pass
+            self._send(request)
         answer = self.handover.answer
         self.handover.answer = None
         return answer
@@ -263,6 +265,7 @@ class RoleDriver:
         workers = await transport.split(0 if is_worker else None)
         if workers is not None:
             self.device = torch.device(assignment.devices[transport.rank])
+            self._background = workers.background
             self.group = WorkerGroup(workers, self._objects.distributed)
             self.stream = topology.rank_with_one_server(transport.id)
         if self._process_group is not None:

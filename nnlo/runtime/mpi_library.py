@@ -68,8 +68,8 @@ class MpiLibrary:
 def thread_level(settings: Mapping[str, object]) -> str:
     """The level of thread support to ask MPI for.
 
-    The default is "funneled": only the thread that starts MPI calls it, and at "multiple" Open MPI gives up UCX, and
-    with it InfiniBand, where UCX was built without threads.
+    The default is "serialized": nnlo's progress thread takes turns with the rank's own, and at "multiple" Open MPI
+    gives up UCX, and with it InfiniBand, where UCX was built without threads.
 
     Args:
         settings: what the program has set in `mpi4py.rc`. As in mpi4py, MPI4PY_RC_THREAD_LEVEL takes precedence.
@@ -80,7 +80,7 @@ def thread_level(settings: Mapping[str, object]) -> str:
     Raises:
         MpiFault: if another level is asked for.
     """
-    level = str(os.environ.get("MPI4PY_RC_THREAD_LEVEL") or settings.get("thread_level", "funneled")).lower()
+    level = str(os.environ.get("MPI4PY_RC_THREAD_LEVEL") or settings.get("thread_level", "serialized")).lower()
     if level not in THREAD_LEVELS:
         raise MpiFault(f"MPI4PY_RC_THREAD_LEVEL={level} is not a thread level: give one of {', '.join(THREAD_LEVELS)}")
     return level

@@ -7,8 +7,8 @@ copies the next. torch's allocator reuses a pinned piece only once its transfer 
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -46,7 +46,7 @@ class StagedBatch(NamedTuple):
 class Staging:
     """The copies of one rank to and from `device`. A copy between two tensors that are the same is left out.
 
-    Pinned memory and side streams are used if the device has streams.
+    Pinned memory and side streams are used if the device has streams. Downloads end in the order of their calls.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -55,7 +55,8 @@ class Staging:
         self.has_streams = has_streams(device)
         self._batch_stream: Any = self._module.Stream(device) if self.has_streams else None
         self._download_stream: Any = self._module.Stream(device) if self.has_streams else None
-        self._downloads: list[_Download] = []
+        self._downloads = deque[_Download]()
+        self._finished_downloads = 0
         self._spare_pieces: defaultdict[int, list[Tensor]] = defaultdict(list)  # by their bytes
         self._sources: list[Tensor] = []  # without streams, those of the uploads that may not have ended
         self._source_bytes = 0
@@ -92,7 +93,8 @@ class Staging:
     def start_download(self, host: Tensor, source: Tensor) -> None:
         """Begin to copy `source`, shape (n,) or (), as the kernels that are queued by now leave it.
 
-        It must not change before `finish_downloads`, and only that writes to `host`, unless `source` is on the CPU.
+        It must not change before `finish_downloads`. Only that and `collect_downloads` write to `host`, unless
+        `source` is on the CPU.
         """
         if source.is_cpu:
             _copy_on_host(host, source)
@@ -113,23 +115,42 @@ class Staging:
         spare = self._spare_pieces[nbytes]
         return spare.pop() if spare else torch.empty(nbytes, dtype=torch.uint8, device="cpu").pin_memory()
 
+    @property
+    def started_downloads(self) -> int:
+        """The number of pieces whose downloads have ever been started."""
+        return self._finished_downloads + len(self._downloads)
+
+    def collect_downloads(self) -> int:
+        """With streams, complete the downloads that have arrived; returns how many pieces have ever been completed."""
+        while self._downloads and self._downloads[0].arrival.query():
+            self._complete_oldest()
+        return self._finished_downloads
+
+    def _complete_oldest(self) -> None:
+        target, _, pinned, _ = self._downloads.popleft()
+        target.copy_(pinned)
+        self._spare_pieces[pinned.nbytes].append(pinned.view(torch.uint8))
+        self._finished_downloads += 1
+
+    def prepare_wait(self) -> Callable[[], None]:
+        """With streams, a function that blocks until all downloads have arrived; another thread may collect them."""
+        return self._downloads[-1].arrival.synchronize if self._downloads else lambda: None
+
     def finish_downloads(self) -> None:
         """Complete all downloads, with one blocking call."""
-        if not (downloads := self._downloads):
+        if not self._downloads:
             return
-        self._downloads = []
-        if not self.has_streams:
-            self._copy_in_order(downloads)
-            return
-        has_waited = False
-        for target, _, pinned, arrival in downloads:
-            if not (has_waited or arrival.query()):
-                downloads[-1].arrival.synchronize()
-                has_waited = True
-            target.copy_(pinned)
-            self._spare_pieces[pinned.nbytes].append(pinned.view(torch.uint8))
+        if self.has_streams:
+            self.collect_downloads()
+            self.prepare_wait()()
+            while self._downloads:
+                self._complete_oldest()
+        else:
+            self._copy_in_order(self._downloads)
+            self._finished_downloads += len(self._downloads)
+            self._downloads.clear()
 
-    def _copy_in_order(self, downloads: list[_Download]) -> None:
+    def _copy_in_order(self, downloads: Sequence[_Download]) -> None:
         """Without streams, copies end in the order of their calls, so only the last one has to block."""
         arrived = [
             target if target.dtype == source.dtype else torch.empty(source.shape, dtype=source.dtype, device="cpu")

@@ -15,9 +15,11 @@ from torch import Tensor
 
 from nnlo.comm.base import Waitable
 from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
-from nnlo.comm.mpi.lifecycle import MPI
+from nnlo.comm.mpi.lifecycle import MPI, loaded_library
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
-from nnlo.comm.mpi.ring import RingCollectives, suits_ring
+from nnlo.comm.mpi.ring import RingCollectives
+from nnlo.comm.sum_sizes import suits_ring
+from nnlo.runtime.launcher import OPEN_MPI
 
 #: A collective in plain JSON: the name of the communicator's method, and a description of each argument.
 Signature = list[Any]
@@ -27,6 +29,8 @@ LOG_LENGTH = 3 * 4096
 
 #: MPI has no 16-bit floats that every library knows. They are summed as float32, and otherwise travel as integers.
 _HALF_TYPES = (torch.float16, torch.bfloat16)
+#: In place, Open MPI's non-blocking sum sends whole vectors along a tree, however long they are.
+_SUMS_WELL_IN_PLACE = loaded_library().family != OPEN_MPI
 
 
 def _as_array(memory: Tensor) -> Any:
@@ -103,6 +107,7 @@ class MpiGroup:
         self.log = CollectiveLog(comm, frozenset(peers), engine)
         self.ring = RingCollectives(comm, peers, engine, name)
         self._engine = engine
+        self._spare_buffers: list[Tensor] = []
 
     def _takes_ring(self, memory: Tensor, members: int) -> bool:
         return suits_ring(memory.nbytes, members) and not self._engine.uses_native_collectives
@@ -114,12 +119,30 @@ class MpiGroup:
         return _AllOf([self._sum(piece, dtype) for piece in split_for_reduction(memory, dtype)])
 
     def _sum(self, memory: Tensor, dtype: torch.dtype) -> Waitable:
-        """MPI's own sum, in `dtype`. It is not in place, since that limits the algorithms that a library may choose."""
-        total = memory.to(dtype)
-        collective = self.log.add("Iallreduce", total.numpy().copy(), total.numpy())
-        if total is not memory:
-            collective.on_complete = lambda: memory.copy_(total)
+        """MPI's own sum, in `dtype`. Where that needs a copy of `memory`, it reuses the buffer of an earlier sum."""
+        borrowed: list[Tensor] = []
+
+        def copy() -> Tensor:
+            nbytes = memory.numel() * dtype.itemsize
+            borrowed.append(self._borrow(nbytes))
+            return borrowed[-1][:nbytes].view(dtype).view(memory.shape).copy_(memory)
+
+        def finish() -> None:
+            if total is not memory:
+                memory.copy_(total)
+            self._spare_buffers += borrowed
+
+        total = memory if memory.dtype == dtype else copy()
+        terms = MPI.IN_PLACE if _SUMS_WELL_IN_PLACE else copy().numpy()
+        collective = self.log.add("Iallreduce", terms, total.numpy())
+        collective.on_complete = finish
         return collective
+
+    def _borrow(self, nbytes: int) -> Tensor:
+        """A buffer of at least this size. A shorter spare is dropped, so that buffers do not pile up."""
+        if self._spare_buffers and len(spare := self._spare_buffers.pop()) >= nbytes:
+            return spare
+        return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self.log.add("Iallgather", _as_array(local), _as_array(table))

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NoReturn
 
+from nnlo.comm.mpi_access import keep_mpi_private
 from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.errors import MpiFault
 from nnlo.runtime.alarm import alarm_scope, set_alarm
@@ -26,6 +27,7 @@ from nnlo.runtime.mpi_library import (
     thread_level,
 )
 
+_IS_FIRST_IMPORT = "mpi4py" not in sys.modules
 try:
     import mpi4py
 
@@ -88,6 +90,8 @@ if not MPI.Is_initialized():
     with warnings.catch_warnings():  # check_world_size() detects the launcher of another MPI more reliably
         warnings.simplefilter("ignore", RuntimeWarning)
         _init_mpi()
+    if _IS_FIRST_IMPORT:
+        keep_mpi_private()
 ParentOnly()  # MPI itself, which a forked child must not finalise
 
 

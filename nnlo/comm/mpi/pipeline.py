@@ -16,19 +16,15 @@ from typing import Any
 
 from nnlo.comm import tags
 from nnlo.comm.base import Waitable
-from nnlo.comm.mpi.lifecycle import loaded_library
 from nnlo.comm.mpi.progress import MpiCollective, MpiRequest, ProgressEngine
 from nnlo.comm.shm.segments import Bytes
 from nnlo.errors import PeerLost
-from nnlo.runtime.launcher import OPEN_MPI
 
-#: The most pieces that are open at a time. Each has a segment in flight, which keeps the link busy between the polls of
-#: a backward pass.
+#: The most pieces that are open at a time. Each has a segment in flight, which keeps the link busy between two polls.
 OPEN_PIECES = 16
-MAX_SEGMENT_BYTES = 1 << 20
-#: A segment travels in messages of this size. Over TCP, Open MPI sends a longer message only after a handshake, whose
-#: answer waits behind the receiver's own data. MPICH is faster with whole segments.
-MESSAGE_BYTES = 60 << 10 if loaded_library().family == OPEN_MPI else MAX_SEGMENT_BYTES
+#: Over TCP, Open MPI sends a longer message only after a handshake, whose answer waits behind the receiver's own data.
+#: So a segment travels in messages of this size there. Elsewhere it goes whole, which takes a fraction of the CPU time.
+EAGER_BYTES = 60 << 10
 
 #: Starts to send the first array to a rank, and to receive the second from a rank.
 SendRecv = Callable[[Bytes, int, Bytes, int], Sequence[Waitable]]
@@ -99,8 +95,13 @@ class Pipeline:
 
     def _send_and_receive(self, tag: int, sent: Bytes, to: int, received: Bytes, source: int) -> list[MpiRequest]:
         self._destinations.add(to)
-        self._receives[tag] = [self._start(self._comm.Irecv, part, source, tag) for part in _split(received)]
-        return self._receives[tag] + [self._start(self._comm.Isend, part, to, tag) for part in _split(sent)]
+        self._receives[tag] = [self._start(self._comm.Irecv, part, source, tag) for part in self._split(received)]
+        return self._receives[tag] + [self._start(self._comm.Isend, part, to, tag) for part in self._split(sent)]
+
+    def _split(self, segment: Bytes) -> list[Bytes]:
+        if not self._engine.is_open_mpi_over_tcp:
+            return [segment]
+        return [segment[start : start + EAGER_BYTES] for start in range(0, len(segment), EAGER_BYTES)]
 
     def _start(self, method: Callable[..., Any], memory: Bytes | bytes, rank: int, tag: int) -> MpiRequest:
         request = method(memory, rank, tag)
@@ -124,7 +125,3 @@ class Pipeline:
         self._receives.clear()
         while self._destinations:
             self._start(self._comm.Issend, b"", self._destinations.pop(), tags.FIRST_PIECE + OPEN_PIECES)
-
-
-def _split(segment: Bytes) -> list[Bytes]:
-    return [segment[start : start + MESSAGE_BYTES] for start in range(0, len(segment), MESSAGE_BYTES)]

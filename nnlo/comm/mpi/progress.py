@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from nnlo.comm.backoff import Backoff
 from nnlo.comm.base import SendRequest, Waitable
 from nnlo.comm.liveness import FailureSource, LivenessMonitor
+from nnlo.comm.mpi.progress_thread import ProgressThread
 from nnlo.comm.shm.host import MAX_SLEEP, MAX_SLEEP_WITH_MPI, HostEndpoint
 from nnlo.errors import PeerLost
 from nnlo.runtime.clock import running_time
@@ -98,6 +99,8 @@ class ProgressEngine:
         host_of: For a peer that shares memory with others, the first of these peers.
         uses_mpi: Whether there may be ranks that are reached through MPI.
         uses_native_collectives: Whether MPI's own collectives serve long vectors too.
+        is_open_mpi_over_tcp: Whether Open MPI carries messages between hosts by TCP; alike on all ranks.
+        thread: Polls while the rank computes.
         pipelines: Take the next steps of the collectives under way; they are called after each test.
         liveness: Knows the lost ranks, from `failures` if this rank can survive them.
         has_stray_rank: Whether an evicted rank may still be running.
@@ -118,6 +121,8 @@ class ProgressEngine:
         self.host = host
         self.host_of: dict[int, int] = {}
         self.uses_native_collectives = False
+        self.is_open_mpi_over_tcp = False
+        self.thread = ProgressThread(self._poll, warns=comm.rank == 0)
         self.pipelines: set[Callable[[], None]] = set()
         self._comm = comm
         self.uses_mpi = host is None or len(host.peers) < comm.size
@@ -161,7 +166,10 @@ class ProgressEngine:
         return request
 
     def progress(self) -> None:
-        """Advance pending communication without waiting."""
+        """Advance pending communication without waiting. Raises an error that the progress thread has met."""
+        if self.thread.error is not None:
+            error, self.thread.error = self.thread.error, None
+            raise error
         if self.host is not None:
             self.host.wait(0)
         while self._test() and self.pipelines:  # the next steps may find their segments there already
@@ -273,10 +281,13 @@ class ProgressEngine:
     def pause(self, backoff: Backoff) -> None:
         """One step of a polling loop outside `wait`: sleep a little, make progress, and check for lost ranks."""
         backoff.pause()
+        self._poll(backoff)
+        self.liveness.check()
+
+    def _poll(self, backoff: Backoff) -> None:
         if self.host is not None:
             self.host.wait(0)
         self._test(backoff)
-        self.liveness.check()
 
     def flush(self, spin: bool) -> None:
         """Wait until all sends of this rank are complete, and all collectives that still can be."""
@@ -295,6 +306,7 @@ class ProgressEngine:
             self.host.wake()
 
     def close(self) -> None:
+        self.thread.close()
         self.liveness.close()
         if self.host is not None:
             self.host.close()

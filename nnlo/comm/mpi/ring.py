@@ -21,19 +21,11 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import Condition, Waitable
-from nnlo.comm.mpi.pipeline import MAX_SEGMENT_BYTES, Pipeline, SendRecv, Steps
+from nnlo.comm.mpi.pipeline import Pipeline, SendRecv, Steps
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.shm.group import SharedGroup
 from nnlo.comm.shm.segments import Bytes
-
-#: The steps grow with the members of a ring. With shorter segments or more members, their latency outweighs the gain.
-MIN_SEGMENT_BYTES = 16 << 10
-MAX_MEMBERS = 64
-
-
-def suits_ring(nbytes: int, members: int) -> bool:
-    """Whether a collective on `nbytes` in all goes by segments among so many hosts or ranks."""
-    return 1 < members <= MAX_MEMBERS and nbytes >= members * MIN_SEGMENT_BYTES
+from nnlo.comm.sum_sizes import MAX_SEGMENT_BYTES
 
 
 class RingCollectives:

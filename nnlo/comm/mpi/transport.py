@@ -54,7 +54,8 @@ class MpiTransport(CollectiveTransport):
         self.name = name
         self.prefers_shared_store = engine.prefers_shared_store
         self.is_fault_tolerant = engine.liveness.failures is not None
-        self._background = BackgroundExecutor()
+        self.background = engine.thread
+        self._executor = BackgroundExecutor()
         self._tolerant_gather = FaultTolerantAllGather(comm, peers, engine, spin)
         self._channels: list[MpiChannel] = []
         self._groups: list[MpiTransport] = []
@@ -108,7 +109,7 @@ class MpiTransport(CollectiveTransport):
         return work()
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
-        future = self._background.submit(self.trace.wrap(work, name, samples), name)
+        future = self._executor.submit(self.trace.wrap(work, name, samples), name)
         self.engine.expect(future)
         return ThreadTask(future, wakes=self.engine.host is not None)
 
@@ -137,6 +138,10 @@ class MpiTransport(CollectiveTransport):
         if self.engine.host is not None and self._is_on_one_host:
             return SharedGroup(self.engine.host, self.peers, self.name)
         return MpiGroup(self.comm, self.peers, self.engine, self.name)
+
+    @property
+    def hosts(self) -> int:
+        return len({self.engine.host_of.get(peer, peer) for peer in self.peers})
 
     def all_reduce(self, memory: Tensor) -> Waitable:
         return self._collectives.all_reduce(memory)
@@ -222,7 +227,7 @@ class MpiTransport(CollectiveTransport):
 
     def discard(self) -> None:
         """Free all resources after a failed run, cancelling pending receives; every rank of the group calls this."""
-        self._background.close()
+        self._executor.close()
         for group in self._groups:
             group.discard()
         for channel in self._channels:
@@ -233,7 +238,7 @@ class MpiTransport(CollectiveTransport):
 
     def close(self) -> None:
         """Complete pending sends and collectives, then free all resources; every rank of the group calls this."""
-        self._background.close()
+        self._executor.close()
         for group in self._groups:
             group.close()
         self.engine.flush(self.spin)

@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeVar
 from nnlo.comm import excepthook
 from nnlo.comm.backoff import reduce_timer_slack
 from nnlo.comm.base import Condition, Main, Pause, World
+from nnlo.comm.fabrics import find_fabrics
 from nnlo.comm.mpi.blocking import wait_for_request
 from nnlo.comm.mpi.hosting import (
     FIRST_WORKER,
@@ -24,13 +25,14 @@ from nnlo.comm.mpi.hosting import (
     JointTransport,
     Loopback,
 )
-from nnlo.comm.mpi.lifecycle import MPI, PROBES, abort, has_ulfm, unlink_mpich_memory
+from nnlo.comm.mpi.lifecycle import MPI, PROBES, abort, has_ulfm, loaded_library, unlink_mpich_memory
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.shm.host import HostEndpoint
 from nnlo.comm.virtual.rng import RandomStates
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost
 from nnlo.logs import LOG, log_fatal_error, warn_once
+from nnlo.runtime.launcher import OPEN_MPI
 from nnlo.runtime.status import report_error
 
 T = TypeVar("T")
@@ -91,6 +93,14 @@ def _report_no_shared_memory(obstacle: str, rank: int, transport: str) -> None:
         warn_once(f"{problem}: they exchange MPI messages instead, as with --transport mpi")
 
 
+def _is_open_mpi_over_tcp(comm: MPI.Intracomm) -> bool:
+    """Whether the ranks run under Open MPI on several hosts, of which one has no RDMA adapter."""
+    if loaded_library().family != OPEN_MPI:
+        return False
+    names, fabrics = zip(*comm.allgather((MPI.Get_processor_name(), find_fabrics())), strict=True)
+    return len(set(names)) > 1 and not all(fabrics)
+
+
 def follow_pauses(coroutine: Coroutine[Any, Any, T]) -> Generator[None, Any, T]:
     """Run a role, and yield whenever it awaits a `Pause`."""
     value = None
@@ -144,6 +154,7 @@ class MpiWorld(World):
         host, host_of = _connect_host(self.comm, self.transport, peers[comm.rank])
         engine = self._engine_class(host, comm, failures, direct=self.transport == "auto", rank_in_job=self.rank_in_job)
         engine.host_of = host_of
+        engine.is_open_mpi_over_tcp = _is_open_mpi_over_tcp(self.comm)
         return MpiTransport(comm, peers, self.spin, engine)
 
     def start(self, main: Main[T]) -> Generator[None, Any, T | None]:

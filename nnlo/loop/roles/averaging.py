@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from functools import reduce
 from itertools import compress
 from typing import Any
@@ -63,7 +64,7 @@ class GradientMean(Exchange):
         self._buckets: list[GradientVector] = []
         self._tracker: GradientTracker | None = None
         self._weights: list[Any] = []  # of all workers, in the mean under way
-        self._queue = BucketQueue(0, self._start_bucket, None)
+        self._queue = BucketQueue(0, self._start_bucket, transport.background, self._is_done)
         self._sums: list[Waitable] = []
         self._present: set[nn.Parameter] = set()  # those with a gradient on any worker, if the workers tell each other
         self._is_tracking = False
@@ -103,8 +104,8 @@ class GradientMean(Exchange):
             this = weakref.proxy(self)  # a cycle would hold the memory
             self._queue = self._codec.attach(memory, lambda number: this._pack_for_codec(number))
         else:
-            progress = None if self._link else self._transport.progress
-            self._queue = BucketQueue(len(runs), self._start_bucket, progress, self._may_start)
+            background = (self._link or self._transport).background
+            self._queue = BucketQueue(len(runs), self._start_bucket, background, self._is_done, self._may_start)
         if self._bucket_bytes and len(runs) > 1:
             self._track(parameters, layout)
 
@@ -118,6 +119,10 @@ class GradientMean(Exchange):
     def overlaps(self) -> bool:
         """Whether buckets can leave during the backward pass."""
         return self._tracker is not None
+
+    def during_backward(self) -> AbstractContextManager[None]:
+        """The context for the backward pass between `begin` and `finish`."""
+        return self._queue.during_backward()
 
     def follow_loss_scale(self, scale: Tensor | None) -> None:
         """Keep a GradScaler's scale from the codec, which would clamp the gradients or mix residuals of two scales."""
@@ -220,6 +225,9 @@ class GradientMean(Exchange):
         except PeerLost as lost:
             self._rendezvous.lost = lost
 
+    def _is_done(self) -> bool:
+        return self._link.is_done() if self._link else all(total.ready for total in self._sums)
+
     def _has_room(self) -> bool:
         return len(self._sums) < _MOST_OPEN_SUMS or self._sums[-_MOST_OPEN_SUMS].ready
 
@@ -250,8 +258,7 @@ class GradientMean(Exchange):
             return not (self._tracker and self._buckets[-1].vector[:1].isnan().any())
         flags = self._flag_gradients(torch.float32)
         flags[-1] = is_outdated
-        self._sums.append(self._transport.all_reduce(flags))
-        await self._finish_sums()
+        await self._finish_sums(flags)
         self._present = set(compress(self.parameters, flags.tolist()))
         return not flags[-1]
 
@@ -261,11 +268,14 @@ class GradientMean(Exchange):
         else:
             self._sums.append(self._transport.all_reduce(vector))
 
-    async def _finish_sums(self) -> None:
+    async def _finish_sums(self, flags: Tensor | None = None) -> None:
+        """Wait for all sums, and for that of `flags` on the host, which has to follow those that the link begins."""
         sums = self._sums
         self._sums = []
         if self._link:
             sums += self._link.start()  # through the host, this waits for the device's own work
+        if flags is not None:
+            sums.append(self._transport.all_reduce(flags))
         await self._rendezvous.wait_on_device(sums)
         if self._link:
             self._link.finish()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -166,7 +166,8 @@ class AveragedStepping(Stepping):
                 stop_nan(loss)
             self._differentiate_together(differentiate, weight, keywords)
         elif weight:
-            self.call_backward(differentiate, **keywords)
+            with mean.during_backward() if overlaps else nullcontext():
+                self.call_backward(differentiate, **keywords)
         for parameter in untouched:
             parameter.grad = None
         if self.syncs and mean.parameters:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 import torch
@@ -43,12 +44,14 @@ class FlatGradients:
 
     Attributes:
         missing: the offsets of the parameters that the last `end` has marked.
+        during_backward: gives the context in which a backward pass runs, until `stop_tracking`.
     """
 
     def __init__(self, module: nn.Module, layout: Layout, vector: Tensor) -> None:
         self.vector = vector
         self.layout = layout
         self._tracker: GradientTracker | None = None
+        self.during_backward: Callable[[], AbstractContextManager[None]] = nullcontext
         self._unused: set[int] = set()  # the offsets of the parameters that were marked before the backward pass
         self._small_views: list[Tensor] = []
         self._small_parameters: list[Tensor] = []
@@ -96,6 +99,7 @@ class FlatGradients:
         if self._tracker:
             self._tracker.close()
         self._tracker = None
+        self.during_backward = nullcontext
         self._unused.clear()
 
     def begin(self) -> None:
@@ -138,7 +142,8 @@ class FlatGradients:
         for index, (_, hooked) in self._hooked.items():
             self._hooked_versions[index] = tensor_version(hooked)
         leaves = self._register_direct_hooks(AutogradGraph(loss)) if self._direct_candidates else None
-        torch.autograd.backward(loss, inputs=leaves)
+        with self.during_backward():
+            torch.autograd.backward(loss, inputs=leaves)
 
     def end(self) -> None:
         """Finish a backward pass: mark the gradients of the parameters that got none."""

@@ -8,21 +8,19 @@ one before it, and those that have not started when the backward pass is over ar
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from torch import Tensor
 
+from nnlo.comm.base import BackgroundProgress
 from nnlo.errors import TrainingError
 from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.model.backward.gradient_tracker import GradientTracker
+from nnlo.roles.peers.device_link import DeviceLink
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import multiply_by_samples
-
-T = TypeVar("T")
-
-#: How often the transport is polled when a bucket has started: MPI may take only one step of one sum in a poll.
-POLLS = 16
 
 
 class BucketSource(NamedTuple):
@@ -48,7 +46,8 @@ class BucketQueue:
     Attributes:
         count: The number of buckets.
         start: Starts the bucket with this number.
-        progress: Keeps buckets moving while the backward pass occupies the processor; None if they move by themselves.
+        background: Keeps the buckets moving while the backward pass computes.
+        is_done: Tells `background` whether the buckets that have started are complete.
         may_start: During the pass, whether the next bucket may start now.
         tracker: Knows which buckets are complete, and calls `on_gradient`.
         started: The number of buckets that have started.
@@ -57,22 +56,24 @@ class BucketQueue:
 
     count: int
     start: Callable[[int], None]
-    progress: Callable[[], None] | None
+    background: BackgroundProgress
+    is_done: Callable[[], bool]
     may_start: Callable[[], object] = field(default=lambda: True)
     tracker: GradientTracker | None = None
     started: int = 0
     is_outdated: bool = False
 
+    def during_backward(self) -> AbstractContextManager[None]:
+        """The context for a backward pass in which buckets may start."""
+        return self.background.running(self.is_done)
+
     def on_gradient(self, index: int) -> None:
         """Called when the parameter with this index has got a gradient."""
         assert self.tracker is not None
-        before = self.started
-        self.is_outdated |= self.tracker.part_of[index] < before
+        self.is_outdated |= self.tracker.part_of[index] < self.started
         while self.started < self.count and self.tracker.is_complete(self.started) and self.may_start():
-            self.start_next()
-        if self.started and self.progress:
-            for _ in range(POLLS if self.started > before else 1):
-                self.progress()
+            with self.background.paused():
+                self.start_next()
 
     def start_next(self) -> None:
         self.started += 1
@@ -90,17 +91,18 @@ class BucketQueue:
     def close(self) -> None:
         """Drop the functions, whose cycle with their owner would hold its memory."""
         self.start = lambda number: None
+        self.is_done = lambda: True
         self.may_start = lambda: False
 
 
 @dataclass(eq=False)
-class Buckets(Generic[T]):
+class Buckets:
     """Starts the reduction of each bucket, multiplied by the weight of the batch, as soon as it is complete.
 
     Args:
         source: The gradient.
-        reduce: Starts to sum a tensor over all workers, in place.
-        progress: Keeps such sums moving while the backward pass occupies the processor.
+        link: The way of the sums.
+        reduce: Adds the sum of a tensor over all workers, in place, to the exchange of `link`.
         is_finite: Whether a tensor is free of inf and nan, as far as that is to be checked here.
 
     Attributes:
@@ -109,39 +111,41 @@ class Buckets(Generic[T]):
     """
 
     source: BucketSource
-    reduce: Callable[[Tensor], T]
-    progress: Callable[[], None]
+    link: DeviceLink
+    reduce: Callable[[Tensor], None]
     is_finite: Callable[[Tensor], bool] = is_all_finite
 
     def __post_init__(self) -> None:
         self.poisoned_sum = False
+        link = self.link
         tracker = self.source.gradients.track(self.source.nbytes, self._on_gradient)
         self._buckets = [self.source.gradients.vector[part] for part in tracker.parts]
-        self._queue = BucketQueue(len(self._buckets), self._start, self.progress, self._may_start, tracker)
+        self._queue = BucketQueue(
+            len(self._buckets), self._start, link.background, link.is_done, self._may_start, tracker
+        )
+        self.source.gradients.during_backward = self._queue.during_backward
         self._weight: float = 0
-        self._started: list[T] = []
 
     def begin(self, samples: int) -> None:
         """Prepare for the backward pass of a batch of `samples`."""
         self._weight = samples
 
-    def finish(self, weight: float) -> tuple[list[T], bool]:
+    def finish(self, weight: float) -> bool:
         """Start the remaining buckets of a batch of this `weight`; 0 if this worker has no batch.
 
         Returns:
-            What has to be ready for the gradient to be the weighted sum, and whether this worker has a finite one.
+            Whether this worker has a finite gradient.
         """
-        if not self._started:
+        if not self._queue.started:
             self.poisoned_sum = False
             if weight and not all(map(self.is_finite, (self.source.gradients.vector, self.source.buffers))):
                 weight = 0
-            self._started = [self.reduce(multiply_by_samples(bucket, weight)) for bucket in self._buckets]
+            for bucket in self._buckets:
+                self.reduce(multiply_by_samples(bucket, weight))
         else:
             self._weight = weight
             self._queue.finish()
-        started = self._started
-        self._started = []
-        return started, weight > 0 and not self.poisoned_sum
+        return weight > 0 and not self.poisoned_sum
 
     def close(self) -> None:
         """Remove the hooks from the module."""
@@ -162,9 +166,9 @@ class Buckets(Generic[T]):
             self._weight = self.source.get_weight() or 0
         if not self._weight:  # the gradient of a mean over nothing is replaced after the pass
             return False
-        return bool(self._started) or (self.is_finite(self._buckets[0]) and self.is_finite(self.source.buffers))
+        return self._queue.started > 0 or (self.is_finite(self._buckets[0]) and self.is_finite(self.source.buffers))
 
     def _start(self, number: int) -> None:
         bucket = self._buckets[number]
         self.poisoned_sum = number > 0 and (self.poisoned_sum or not self.is_finite(bucket))
-        self._started.append(self.reduce(multiply_by_samples(bucket, self._weight)))
+        self.reduce(multiply_by_samples(bucket, self._weight))

@@ -13,6 +13,7 @@ from torch import Tensor
 from nnlo.algos.base import Algorithm, SlicewiseMerge, Update
 from nnlo.comm.base import CollectiveTransport
 from nnlo.comm.messages import Flag
+from nnlo.comm.sum_sizes import choose_bucket_bytes
 from nnlo.compress import Codec, Compressor, Reduction
 from nnlo.compress.identity import Identity
 from nnlo.data.scheduler import BatchSpan
@@ -22,7 +23,7 @@ from nnlo.model.sync_norm import SyncNorms
 from nnlo.observer import Observer
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
-from nnlo.roles.peers.buckets import Buckets, BucketSource
+from nnlo.roles.peers.buckets import BucketSource
 from nnlo.roles.peers.device_link import CpuLink, DeviceLink, DirectLink, HostLink
 from nnlo.roles.peers.device_reducers import (
     BucketedDeviceMean,
@@ -112,9 +113,8 @@ class CollectiveWorker(PeerWorker):
             compressor = Compressor(codec, self._plan.error_feedback, stream, device=model.x.device)
         if self._link:
             return self._make_device_reducer(self._link, compressor)
-        if self._bucket_bytes:
-            buckets = Buckets(self._bucket_source(), workers.all_reduce, workers.progress)
-            return BucketedAllReduce(workers, layout, buckets)
+        if self._has_several_buckets:
+            return BucketedAllReduce(CpuLink(workers, model.staging), layout, self._bucket_source())
         if compressor:
             return CompressedAllReduce(workers, compressor, self._add_up)
         if (averaging := workers.averaging) is None:
@@ -177,7 +177,9 @@ class CollectiveWorker(PeerWorker):
             return self._plan.bucket_bytes
         if self._link:
             return DEVICE_BUCKET_BYTES
-        return 0 if self._workers.has_shared_memory else self._plan.bucket_bytes
+        if self._workers.has_shared_memory:
+            return 0
+        return max(self._plan.bucket_bytes, choose_bucket_bytes(self._workers.hosts))
 
     # Batches.
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import CollectiveTransport, Waitable
+from nnlo.comm.base import BackgroundProgress, CollectiveTransport, Waitable
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.tensors.staging import Staging
 
@@ -20,11 +21,15 @@ class DeviceLink(ABC):
     An exchange is any number of collectives, then `start`, and `finish` once all is ready.
 
     All ranks of `transport` make the same calls, and leave the tensors alone until `finish`.
+
+    Attributes:
+        background: Keeps the collectives moving during a backward pass, if it is given `is_done`.
     """
 
     def __init__(self, transport: CollectiveTransport, staging: Staging) -> None:
         self.transport = transport
         self.staging = staging
+        self.background = transport.background
 
     def alloc(self, nbytes: int) -> Tensor:
         """Memory for collectives: zeroed uint8 of shape (nbytes,) on the device."""
@@ -41,6 +46,10 @@ class DeviceLink(ABC):
     @abstractmethod
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> None:
         """Send row j of `outgoing` to rank j, and receive row i of `incoming` from rank i; shapes (size, n)."""
+
+    @abstractmethod
+    def is_done(self) -> bool:
+        """Before `start`, begin the collectives that can be begun; returns whether all so far are complete."""
 
     @abstractmethod
     def start(self) -> list[Waitable]:
@@ -71,6 +80,8 @@ class DirectLink(DeviceLink):
         super().__init__(transport, staging)
         self._group = group
         self._requests: list[Waitable] = []
+        if isinstance(group, TorchGroup):  # which has threads of its own
+            self.background = BackgroundProgress()
 
     def all_reduce(self, vector: Tensor) -> None:
         self._requests.append(self._group.all_reduce(vector))
@@ -80,6 +91,9 @@ class DirectLink(DeviceLink):
 
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> None:
         self._requests.append(self._group.all_to_all(outgoing, incoming))
+
+    def is_done(self) -> bool:
+        return all(request.ready for request in self._requests)
 
     def start(self) -> list[Waitable]:
         self.staging.finish_downloads()
@@ -99,14 +113,17 @@ class CpuLink(DirectLink):
 
 
 class HostLink(DeviceLink):
-    """A link through the host and the transport. Downloads begin at once, and the collectives follow at `start`.
+    """A link through the host and the transport. With a single rank, nothing is copied.
 
-    With a single rank, nothing is copied.
+    Downloads begin at once. During a backward pass, each collective follows when its download has arrived, which only a
+    device with streams can tell. The other collectives follow at `start`.
     """
 
     def __init__(self, transport: CollectiveTransport, staging: Staging) -> None:
         super().__init__(transport, staging)
-        self._collectives: list[Callable[[], Waitable]] = []
+        self._waiting = deque[tuple[int, Callable[[], Waitable]]]()  # each with the number of its last download
+        self._requests: list[Waitable] = []
+        self._overlaps = False  # whether this exchange has begun during a backward pass
         self._uploads: list[tuple[Tensor, Tensor]] = []
         self._memory: dict[tuple[int, int], Tensor] = {}
 
@@ -115,7 +132,7 @@ class HostLink(DeviceLink):
             return
         host = self._allocate(vector.nbytes).view(vector.dtype)
         self.staging.start_download(host, vector)
-        self._collectives.append(partial(self.transport.all_reduce, host))
+        self._add(partial(self.transport.all_reduce, host))
         self._uploads.append((vector, host))
 
     def all_gather_in_place(self, table: Tensor) -> None:
@@ -124,27 +141,48 @@ class HostLink(DeviceLink):
         own = self.transport.rank
         memory = self._allocate(table.nbytes).view(table.dtype).view(table.shape)
         self.staging.start_download(memory[own], table[own])
-        self._collectives.append(partial(self.transport.all_gather_in_place, memory))
+        self._add(partial(self.transport.all_gather_in_place, memory))
         self._uploads += [(table[:own], memory[:own]), (table[own + 1 :], memory[own + 1 :])]
 
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> None:
         sent, received = self._allocate(2 * outgoing.nbytes).view(outgoing.dtype).view(2, *outgoing.shape)
         self.staging.start_download(sent, outgoing)
-        self._collectives.append(partial(self.transport.all_to_all, sent, received))
+        self._add(partial(self.transport.all_to_all, sent, received))
         self._uploads.append((incoming, received))
+
+    def _add(self, collective: Callable[[], Waitable]) -> None:
+        self._waiting.append((self.staging.started_downloads, collective))
 
     def _allocate(self, nbytes: int) -> Tensor:
         """Host memory for the next collective. Later exchanges reuse it for their collective at the same position."""
-        key = (len(self._collectives), nbytes)
+        key = (len(self._requests) + len(self._waiting), nbytes)
         if key not in self._memory:
             self._memory[key] = self.transport.alloc(nbytes)
         return self._memory[key]
 
+    def is_done(self) -> bool:
+        if not self.staging.has_streams:
+            return True
+        self._overlaps |= bool(self._waiting)
+        self._begin_collectives(self.staging.collect_downloads())
+        return not self._waiting and all(request.ready for request in self._requests)
+
+    def _begin_collectives(self, finished_downloads: int) -> None:
+        while self._waiting and self._waiting[0][0] <= finished_downloads:
+            self._requests.append(self._waiting[0][1]())
+            self._waiting.popleft()
+
     def start(self) -> list[Waitable]:
+        if self._overlaps:  # the host has only queued the backward pass, which the device is still computing
+            wait_for_device = self.staging.prepare_wait()
+            with self.background.running(self.is_done):
+                wait_for_device()
+            self._overlaps = False
         self.staging.finish_downloads()
-        collectives = self._collectives
-        self._collectives = []
-        return [start() for start in collectives]
+        self._begin_collectives(self.staging.started_downloads)
+        requests = self._requests
+        self._requests = []
+        return requests
 
     def finish(self) -> None:
         for target, host in self._uploads:

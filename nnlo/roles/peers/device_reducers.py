@@ -91,7 +91,7 @@ class BucketedDeviceMean(DeviceMean):
     def __init__(self, link: DeviceLink, layout: Layout, buffers: BufferSum, source: BucketSource) -> None:
         super().__init__(link, layout, buffers)
         add = partial(self.add_part, buffers=buffers.own)
-        self._buckets = Buckets(source, add, lambda: None, is_finite=lambda _: True)  # `add_part` checks on the device
+        self._buckets = Buckets(source, link, add, is_finite=lambda _: True)  # `add_part` checks on the device
 
     def before_batch(self, samples: int) -> None:
         self._buckets.begin(samples)

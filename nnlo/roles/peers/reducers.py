@@ -11,8 +11,10 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import Averaging, CollectiveTransport, Transport, Waitable
+from nnlo.comm.sum_sizes import choose_bucket_bytes
 from nnlo.compress import Compressor
-from nnlo.roles.peers.buckets import Buckets
+from nnlo.roles.peers.buckets import Buckets, BucketSource
+from nnlo.roles.peers.device_link import DeviceLink
 from nnlo.roles.peers.stats import RoundStats, StatsAllGather
 from nnlo.tensors.flat import Layout, is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
@@ -102,6 +104,7 @@ class AllReduceMean(Reducer):
 
     def __init__(self, transport: CollectiveTransport, layout: Layout) -> None:
         self._transport = transport
+        self._piece_bytes = max(PIECE_BYTES, choose_bucket_bytes(transport.hosts))
         share = (transport.size - 1) / transport.size
         self.bytes_up = self.bytes_down = round(2 * share * layout.numel * layout.dtype.itemsize)
 
@@ -114,7 +117,7 @@ class AllReduceMean(Reducer):
         self._start(vector, 0)
 
     def _start(self, vector: Tensor, samples: int) -> None:
-        first, *self._later_pieces = torch.split(vector, PIECE_BYTES // vector.itemsize)
+        first, *self._later_pieces = torch.split(vector, self._piece_bytes // vector.itemsize)
         self._weight = samples
         self.started = [self._start_piece(first)]
 
@@ -168,20 +171,23 @@ class FusedStatsMean(SharedMemoryMean):
 class BucketedAllReduce(AllReduceMean):
     """The mean by samples of a gradient whose buckets are reduced while the backward pass is still running."""
 
-    def __init__(self, transport: CollectiveTransport, layout: Layout, buckets: Buckets[Waitable]) -> None:
-        super().__init__(transport, layout)
-        self._buckets = buckets
+    def __init__(self, link: DeviceLink, layout: Layout, source: BucketSource) -> None:
+        super().__init__(link.transport, layout)
+        self._link = link
+        self._buckets = Buckets(source, link, link.all_reduce)
 
     def before_batch(self, samples: int) -> None:
         self._buckets.begin(samples)
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
-        self.started, is_finite = self._buckets.finish(samples)
+        is_finite = self._buckets.finish(samples)
+        self.started = self._link.start()
         self.poisoned_sum = self._buckets.poisoned_sum
         return is_finite
 
     def submit_empty(self, vector: Tensor) -> None:
-        self.started, _ = self._buckets.finish(0)
+        self._buckets.finish(0)
+        self.started = self._link.start()
         self.poisoned_sum = False
 
     def close(self) -> None:

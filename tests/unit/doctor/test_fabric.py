@@ -29,7 +29,7 @@ def test_the_missing_variables_are_named(adapters, kernel, variables, status, na
         device = tmp_path / adapter / "device"
         device.mkdir(parents=True)
         (device / "driver").symlink_to(tmp_path / "drivers" / driver)
-    monkeypatch.setattr(fabric, "DEVICE_CLASSES", tmp_path)
+    monkeypatch.setattr("nnlo.comm.fabrics.DEVICE_CLASSES", tmp_path)
     monkeypatch.setattr(fabric.platform, "release", lambda: kernel)
     monkeypatch.setattr(os, "environ", dict(variables))
     verdict = fabric.check_forks()

@@ -62,8 +62,7 @@ class BucketedCast(Reducer):
         """Send `vector`, to which `fill` writes a bucket just before; returns the queue, which needs a tracker."""
         self._vector = vector
         self._fill = fill
-        progress = None if self._buffer_sum else self._link.transport.progress
-        self._queue = BucketQueue(self._count, self._send, progress)
+        self._queue = BucketQueue(self._count, self._send, self._link.background, self._link.is_done)
         return self._queue
 
     def follow(self, source: BucketSource) -> None:
@@ -71,6 +70,7 @@ class BucketedCast(Reducer):
         self._source = source
         queue = self.attach(source.gradients.vector)
         queue.tracker = source.gradients.track(source.nbytes, queue.on_gradient)
+        source.gradients.during_backward = queue.during_backward
         if source.get_weight:  # the gradient of a mean over nothing is replaced after the pass
             queue.may_start = source.get_weight
 

@@ -1,0 +1,112 @@
+"""A thread that keeps collectives moving while its rank computes, since MPI moves data only when it is called."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from nnlo.comm.background import BackgroundExecutor
+from nnlo.comm.backoff import Backoff
+from nnlo.comm.base import BackgroundProgress
+from nnlo.comm.mpi.lifecycle import MPI
+from nnlo.comm.mpi_access import PROGRESS_LOCK, is_mpi_private
+from nnlo.errors import PeerLost
+from nnlo.logs import warn_once
+
+_TOO_LOW = (
+    "gradients travel only after the backward pass, since {cause}: to overlap the two, set "
+    "MPI4PY_RC_THREAD_LEVEL=multiple if your MPI library supports it"
+)
+
+
+class ProgressThread(BackgroundProgress):
+    """Polls on a second thread, and only while the rank's own thread has promised to leave the transport alone.
+
+    Args:
+        poll: Advances all communication once, without waiting.
+        warns: Whether this rank tells the user if MPI's thread level rules the thread out.
+
+    Attributes:
+        error: What a poll has raised. The rank's own thread has to raise it at its next wait.
+    """
+
+    def __init__(self, poll: Callable[[Backoff], None], warns: bool) -> None:
+        self._poll = poll
+        self._warns = warns
+        self._level = MPI.Query_thread()
+        self._executor = BackgroundExecutor()
+        self._changed = threading.Condition(PROGRESS_LOCK)
+        self._is_done: Callable[[], bool] | None = None  # given within `running`
+        self._pauses = 0
+        self.error: BaseException | None = None
+
+    @property
+    def _is_allowed(self) -> bool:
+        return self._level == MPI.THREAD_MULTIPLE or (self._level == MPI.THREAD_SERIALIZED and is_mpi_private())
+
+    @contextmanager
+    def running(self, is_done: Callable[[], bool]) -> Iterator[None]:
+        if not self._is_allowed:
+            self._explain_refusal()
+            yield
+            return
+        try:
+            self._is_done = is_done
+            self._executor.submit(self._keep_polling, "progress")
+            yield
+        finally:
+            self._is_done = None  # before the wait for the lock, which a signal's exception may cut short
+            with self._changed:
+                self._changed.notify()
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        if self._is_done is None:
+            yield
+            return
+        with self._changed:
+            self._pauses += 1
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._pauses -= 1
+                self._changed.notify()
+
+    def _explain_refusal(self) -> None:
+        if not self._warns:
+            return
+        self._warns = False
+        if self._level == MPI.THREAD_SERIALIZED:
+            warn_once(_TOO_LOW.format(cause="your code may call MPI too"))
+        else:
+            warn_once(_TOO_LOW.format(cause="MPI's thread level allows no second thread"))
+
+    def _keep_polling(self) -> None:
+        """The lock is free only within `wait`, so whoever takes it knows that this thread is not within MPI."""
+        backoff = Backoff(spin=False)
+        with self._changed:
+            try:
+                while (is_done := self._is_done) and self._is_allowed and self.error is None:
+                    if self._pauses or _has_ended(is_done):
+                        self._changed.wait()
+                        backoff = Backoff(spin=False)
+                    else:
+                        self._poll(backoff)
+                        self._changed.wait(backoff.seconds())
+            except BaseException as error:
+                self.error = error
+
+    def close(self) -> None:
+        """End the thread, and drop `poll`, whose cycle with its owner would hold the memory that ranks have shared."""
+        self._poll = lambda backoff: None
+        self._executor.close()
+
+
+def _has_ended(is_done: Callable[[], bool]) -> bool:
+    """Whether the collectives are complete, or have lost a rank, which the rank's own wait for them will raise."""
+    try:
+        return is_done()
+    except PeerLost:
+        return True

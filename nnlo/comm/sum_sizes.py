@@ -1,0 +1,29 @@
+"""The sizes of sums between hosts: how long a bucket is, and which sums go round nnlo's ring.
+
+The model: among H hosts, the ring takes 2 (H - 1) steps where MPI's own sum takes 2 log2(H), and each step costs
+Python as much time as a fast link needs for STEP_BYTES. In return, the ring sends a vector of n bytes twice, and
+MPI's non-blocking sum about twice as often. So the ring gains if n >= (H - 1 - log2(H)) STEP_BYTES.
+"""
+
+from __future__ import annotations
+
+import math
+
+#: A step takes about 32 us, in which a link of 65 Gbit/s carries this much.
+STEP_BYTES = 256 << 10
+#: A shorter segment is not worth a step even where the ring takes no more steps than MPI.
+MIN_SEGMENT_BYTES = 16 << 10
+MAX_SEGMENT_BYTES = 1 << 20
+#: Larger buckets would leave too late to overlap with the backward pass.
+MAX_BUCKET_BYTES = 32 << 20
+
+
+def suits_ring(nbytes: int, members: int) -> bool:
+    """Whether a collective on `nbytes` in all goes by segments among so many hosts or ranks."""
+    further_steps = members - 1 - math.ceil(math.log2(members))
+    return members > 1 and nbytes >= max(members * MIN_SEGMENT_BYTES, further_steps * STEP_BYTES)
+
+
+def choose_bucket_bytes(hosts: int) -> int:
+    """The default size of a bucket, which gives each host a whole segment."""
+    return min(hosts * MAX_SEGMENT_BYTES, MAX_BUCKET_BYTES)
