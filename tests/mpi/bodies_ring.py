@@ -20,13 +20,20 @@ TYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int6
 
 
 @contextmanager
-def short_segments():
-    """Vectors of a few thousand elements then have more pieces than are open at a time."""
+def short_segments(is_split=True):
+    """Short vectors then have more pieces than are open at a time. With `is_split`, a segment has several messages."""
     with (
-        mock.patch.multiple("nnlo.comm.mpi.ring", MIN_SEGMENT_BYTES=16, MAX_SEGMENT_BYTES=1000),
-        mock.patch.multiple("nnlo.comm.mpi.pipeline", MESSAGE_BYTES=700, OPEN_PIECES=3),
+        mock.patch.multiple("nnlo.comm.sum_sizes", MIN_SEGMENT_BYTES=16, STEP_BYTES=0),
+        mock.patch("nnlo.comm.mpi.ring.MAX_SEGMENT_BYTES", 1000),
+        mock.patch.multiple("nnlo.comm.mpi.pipeline", EAGER_BYTES=700, OPEN_PIECES=3),
+        mock.patch("nnlo.comm.mpi.world._is_open_mpi_over_tcp", lambda comm: is_split),
     ):
         yield
+
+
+def any_length():
+    """The ring then takes all sums with 16 KiB for each host, however many hosts there are."""
+    return mock.patch("nnlo.comm.sum_sizes.STEP_BYTES", 0)
 
 
 def run(comm, hosts, main):
@@ -68,7 +75,7 @@ def body_awkward_lengths_of_each_type_on_2_to_7_ranks(comm, hosts):
                 await check_sums(group, seed=size)
                 await check_rows(group)
 
-    with short_segments():
+    with short_segments(is_split=hosts == UNEQUAL):
         run(comm, hosts, main)
 
 
@@ -91,6 +98,21 @@ def body_a_host_sends_as_one_rank_and_all_get_the_same_bits(comm):
     run(comm, UNEQUAL, main)
 
 
+def body_sums_by_mpi_reuse_their_buffers(comm):
+    async def main(transport):
+        transport.use_native_collectives()
+        await check_sums(transport, seed=0)
+        group = transport._collectives
+        for count in (5000, 4000, 5000):
+            vector = torch.ones(count, dtype=torch.bfloat16)
+            known = {buffer.data_ptr() for buffer in group._spare_buffers}
+            await finish(transport, transport.all_reduce(vector))
+            assert vector.eq(comm.size).all()
+        assert {buffer.data_ptr() for buffer in group._spare_buffers} == known
+
+    run(comm, UNEQUAL, main)
+
+
 @pytest.mark.parametrize(("failing", "sums"), [(0, 0), (2, 1), (3, 2)])
 def body_a_failed_trial_leaves_nothing_for_the_next(comm, failing, sums):
     from nnlo.comm.mpi.trial_world import TrialWorld
@@ -105,7 +127,7 @@ def body_a_failed_trial_leaves_nothing_for_the_next(comm, failing, sums):
         await finish(transport, *sources, transport.all_gather_in_place(torch.ones(comm.size, 20_000)))
 
     world = TrialWorld(place(comm, UNEQUAL))
-    with mock.patch("nnlo.comm.liveness.INTERVAL", 0.05), pytest.raises(TrialFailed, match="on purpose"):
+    with any_length(), mock.patch("nnlo.comm.liveness.INTERVAL", 0.05), pytest.raises(TrialFailed, match="on purpose"):
         world.run(main)
     with short_segments():
         world.run(check_rows)
@@ -134,7 +156,7 @@ def body_buckets_train_as_plain_torch(comm, way, backend):
     train(expected, optimizer, loader, torch.Tensor.backward)
     model, optimizer, loader = build()
     options = {"split_batches": True, "bucket_mib": 0.07, "collective_backend": backend, "verbose": False}
-    with count_sent() as sent:
+    with any_length(), count_sent() as sent:
         if way == "fit":
             nnlo.fit(model, loader, optimizer=optimizer, loss="mse", epochs=1, comm=place(comm, UNEQUAL), **options)
         else:
@@ -142,3 +164,25 @@ def body_buckets_train_as_plain_torch(comm, way, backend):
                 train(*job.prepare(model, optimizer, loader), job.backward)
     assert bool(sent) == (backend == "auto" and comm.rank in (0, 1, 3, 6))
     torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("failing", [0, 2])
+def body_a_trial_may_fail_within_its_backward_pass(comm, failing):
+    """The progress thread has sums under way then, and must be out of MPI before the ranks clean up."""
+    from nnlo.comm.mpi.trial_world import TrialWorld
+
+    async def main(transport):
+        sums = []
+        with transport.background.running(lambda: all(total.ready for total in sums)):
+            for number in range(4):
+                if (comm.rank, number) == (failing, 2):
+                    raise ArithmeticError("on purpose")
+                with transport.background.paused():
+                    sums.append(transport.all_reduce(torch.ones(300_000)))
+        await finish(transport, *sums)
+
+    world = TrialWorld(place(comm, UNEQUAL))
+    with mock.patch("nnlo.comm.liveness.INTERVAL", 0.05), pytest.raises(TrialFailed, match="on purpose"):
+        world.run(main)
+    with short_segments():
+        world.run(check_rows)

@@ -165,7 +165,8 @@ def test_three_hosts_come_to_what_one_process_does(site: Site, expected: Results
 @pytest.mark.parametrize("mpi", ["mpich"])
 def test_the_doctor_times_both_sums(site: Site) -> None:
     _, said = site.call("run.sh", 5, "nnlo", "doctor")
-    assert re.search(r"4 MiB among 3 hosts take [\d.,]+ ms by nnlo's ring and [\d.,]+ ms by MPI's own", said), said
+    times = r"[\d.,]+ ms by nnlo's ring and [\d.,]+ ms by MPI's own"
+    assert re.search(f"2 buckets of 3 MiB among 3 hosts take {times}", said), said
 
 
 @pytest.mark.parametrize("mpi", ["openmpi"])

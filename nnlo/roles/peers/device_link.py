@@ -12,6 +12,7 @@ from torch import Tensor
 
 from nnlo.comm.base import BackgroundProgress, CollectiveTransport, Waitable
 from nnlo.comm.torch_group import TorchGroup
+from nnlo.runtime.accelerator import use_device
 from nnlo.tensors.staging import Staging
 
 
@@ -163,6 +164,7 @@ class HostLink(DeviceLink):
     def is_done(self) -> bool:
         if not self.staging.has_streams:
             return True
+        use_device(self.staging.device)  # each thread has its own, and CUDA would make a context on the first GPU
         self._overlaps |= bool(self._waiting)
         self._begin_collectives(self.staging.collect_downloads())
         return not self._waiting and all(request.ready for request in self._requests)

@@ -107,7 +107,8 @@ class Event:
         self._finish()
 
     def query(self):
-        is_awaited = self.kernels <= _FINISHED.kernels and not any(transfer.open_sides for transfer in self.transfers)
+        with _LOCK:  # another thread may be within a copy
+            is_awaited = self.kernels <= _FINISHED.kernels and not any(one.open_sides for one in self.transfers)
         return is_awaited and self.ends_at <= time.monotonic()
 
     def elapsed_time(self, end):

@@ -2,34 +2,52 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from nnlo.comm.base import Waitable
+from nnlo.comm.base import BackgroundProgress
 from nnlo.errors import TrainingError
 from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.model.backward.gradient_tracker import split_into_runs
-from nnlo.roles.peers.buckets import POLLS, Buckets, BucketSource
+from nnlo.roles.peers.buckets import Buckets, BucketSource
 from nnlo.tensors.flat import FlatModel, Layout
 from nnlo.tensors.missing import is_missing
 
 FLOAT = 4
 
 
-class Started(Waitable):
+class Started:
     """A sum under way."""
 
     def __init__(self, part: Tensor) -> None:
         self.part = part
         self.was = part.clone()
 
-    @property
-    def ready(self) -> bool:
-        return True
+
+class Background(BackgroundProgress):
+    """Notes what a progress thread would be doing."""
+
+    state = "off"
+
+    @contextmanager
+    def _enter(self, state: str) -> Iterator[None]:
+        before, self.state = self.state, state
+        try:
+            yield
+        finally:
+            self.state = before
+
+    def running(self, is_done):
+        return self._enter("running")
+
+    def paused(self):
+        return self._enter("paused")
 
 
 class Rank:
@@ -43,20 +61,17 @@ class Rank:
         self.diary: list[str] = []
         self.started: list[Started] = []
         self.names = {slot.offset: slot.name for slot in layout.parameters}
-        self.moves = 0
+        self.background = Background()
         self.other = -0.0  # what the other workers add to each element
-        self.buckets = Buckets(BucketSource(self.gradients, self.buffers, nbytes), self.reduce, self.move)
+        link = SimpleNamespace(background=self.background, is_done=lambda: True)
+        self.buckets = Buckets(BucketSource(self.gradients, self.buffers, nbytes), link, self.reduce)
 
-    def move(self) -> None:
-        self.moves += 1
-        assert self.started, "nothing is under way"
-
-    def reduce(self, part: Tensor) -> Waitable:
+    def reduce(self, part: Tensor) -> None:
+        assert self.background.state != "running", "two threads would use the transport"
         assert part.data_ptr() >= self.gradient.data_ptr()
         self.diary.append(self.names[int(part.storage_offset())])
         self.started.append(Started(part))
         part.add_(self.other)
-        return self.started[-1]
 
     def round(self, x: Tensor | None, loss: Callable[[Tensor], Tensor] = torch.sum) -> list[str]:
         """A gradient of these samples, of none if None; what was started, around the end of the backward pass."""
@@ -67,8 +82,7 @@ class Rank:
             self.gradients.backward(loss(self.module(x)))
             self.gradients.end()
         self.diary.append("|")
-        started, self.is_finite = self.buckets.finish(0 if x is None else len(x))
-        assert started == self.started
+        self.is_finite = self.buckets.finish(0 if x is None else len(x))
         return self.diary
 
 
@@ -283,12 +297,17 @@ def test_a_gradient_that_is_left_out_does_not_poison_the_sum() -> None:
     assert not rank.buckets.poisoned_sum
 
 
-def test_pending_reductions_progress_with_every_gradient() -> None:
+def test_sums_move_in_the_background_only_during_a_backward_pass_even_if_that_fails() -> None:
     rank = Rank(chain())
     rank.round(X)
-    assert rank.moves == 0
-    rank.round(X)
-    assert rank.moves == POLLS * len(LAST_FIRST)
+
+    def fail(_: Tensor) -> None:
+        raise ArithmeticError(rank.background.state)
+
+    rank.module[0].weight.register_hook(fail)
+    with pytest.raises(ArithmeticError, match="running"):
+        rank.round(X)
+    assert rank.started and rank.background.state == "off"
 
 
 def test_the_module_is_left_as_it_was() -> None:

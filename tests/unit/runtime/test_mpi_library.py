@@ -202,11 +202,11 @@ def test_a_command_typed_in_the_shell_of_srun_is_one_process(
     assert ("PMI_FD" in os.environ) == (size is not None)
 
 
-def test_the_thread_level_is_funneled_unless_another_is_asked_for(started):
-    assert thread_level({}) == "funneled"
+def test_the_thread_level_is_serialized_unless_another_is_asked_for(started):
+    assert thread_level({}) == "serialized"
     assert thread_level({"thread_level": "multiple"}) == "multiple"
-    started({"MPI4PY_RC_THREAD_LEVEL": "Serialized"})
-    assert thread_level({"thread_level": "multiple"}) == "serialized"
+    started({"MPI4PY_RC_THREAD_LEVEL": "Funneled"})
+    assert thread_level({"thread_level": "multiple"}) == "funneled"
     started({"MPI4PY_RC_THREAD_LEVEL": "many"})
     with pytest.raises(MpiFault, match=r"MPI4PY_RC_THREAD_LEVEL=many .*: give one of single, funneled, "):
         thread_level({})

@@ -1,0 +1,47 @@
+"""Sums that travel while the backward pass computes, over real MPI."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.mpi.launch import launch
+
+RANKS = 3
+
+
+def run(mpi, *arguments, **how):
+    program = [sys.executable, "-m", "tests.mpi.scripts.overlap", *arguments]
+    return launch(RANKS, program, mpi=mpi, cwd=Path(__file__).parents[2], timeout=120, **how)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("mpi", "device"), [("mpich", "cpu"), ("openmpi", "cpu"), ("mpich", "standin")], indirect=["mpi"]
+)
+def test_sums_end_within_one_long_operation(mpi, device):
+    result = run(mpi, device, "overlap", forks=device == "cpu")
+    assert result.code == 0, result
+    trainings, steps_with_overlap = 6, 2
+    assert result.stdout.count("completed") == RANKS * trainings * steps_with_overlap, result
+    assert result.stderr.count("since your code may call MPI too") == 1, result
+
+
+def test_a_lower_thread_level_still_trains():
+    result = run("mpich", "cpu", "train_without_thread", env={"MPI4PY_RC_THREAD_LEVEL": "funneled"})
+    assert result.code == 0 and result.stderr.count("allows no second thread") == 1, result
+
+
+def test_a_stall_within_a_sum_ends_the_job():
+    result = run("mpich", "cpu", "stall", "loop")
+    assert result.code != 0 and "trained" not in result.stdout, result
+    assert result.stderr.count(" hangs: it has read or computed one batch for 2 s") == 1, result
+
+
+@pytest.mark.parametrize("mpi", ["openmpi"], indirect=True)
+@pytest.mark.parametrize("way", ["fit", "loop"])
+def test_the_others_go_on_after_a_stall_within_a_sum(mpi, way):
+    result = run(mpi, "cpu", "stall", way, flags=("--with-ft", "ulfm"))
+    assert result.code == 0 and result.stdout.count("trained") == RANKS - 1, result
