@@ -55,6 +55,10 @@ class ModelAdapter:
         """Whether `other` is a second module around the same model of the user's."""
         return False
 
+    def lend_model(self) -> AbstractContextManager[Any]:
+        """A context that yields the user's model, which has the module's weights until the context ends."""
+        return nullcontext(self.module)
+
     def release_model(self) -> AbstractContextManager[None]:
         """A context in which another thread may use the model, while this thread waits in the middle of a step."""
         return nullcontext()

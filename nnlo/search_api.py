@@ -58,6 +58,7 @@ def search(
             names: `block_size=3`, `figure_of_merit="val_acc"`, `pruner="asha"`, `trial_timeout="10m"`. Other
             keywords go to `build`, if it names them. `direction` is "minimize" or "maximize", or a list of these
             for a tuple. `objectives=["val_acc,max", "parameters,min"]` names several figures of merit.
+            `costs={"flops": count_flops}` adds figures that functions compute from the model after each epoch.
 
     Returns:
         On every rank, a result with `best_params`, `best_value`, `best_model` and `trials`. The model has the weights

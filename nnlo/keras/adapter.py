@@ -63,6 +63,9 @@ class KerasAdapter(ModelAdapter):
         module = self.module
         return isinstance(other, KerasModule) and other is not module and other.shared_model is module.shared_model
 
+    def lend_model(self) -> AbstractContextManager[Any]:
+        return self.module.bound()
+
     def release_model(self) -> AbstractContextManager[None]:
         return self.module.released()
 

@@ -28,7 +28,7 @@ class ModelSpec:
         name: The model's name, with which the names of a run's files begin.
         what: What messages call the model's origin, such as "fit()".
         build: Returns the model, given its parameters. It may have the attributes `defaults`, `data_sets`,
-            `parameter_range` and `figure_of_merit`.
+            `parameter_range`, `figure_of_merit` and `costs`.
         file: The Python file whose lines messages cite.
         is_ready_made: Whether the model comes with nnlo, so that its default rate is not the user's.
         keywords: Names that count as parameters of `build` if it has **kwargs.
@@ -143,6 +143,16 @@ class ModelSpec:
         if not isinstance(value, str | None):
             raise OptionsError(f"{self.what}: get_model.figure_of_merit must be a name, not {value!r}")
         return value
+
+    @property
+    def costs(self) -> dict[str, Callable[[Any], Any]]:
+        """The functions in the dict get_model.costs, each of which computes a number such as FLOPs from a model.
+
+        Other contents are no error, since the file may use the attribute for a purpose of its own.
+        """
+        value = getattr(self.build, "costs", None)
+        entries = value.items() if isinstance(value, Mapping) else ()
+        return {name: function for name, function in entries if isinstance(name, str) and callable(function)}
 
     @property
     def train_list(self) -> Any:

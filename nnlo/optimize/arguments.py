@@ -29,10 +29,10 @@ class SearchArguments(Options):
 
     block_size: int = option(
         2,
-        help="ranks that train each trial, a master and its workers, or with --split-batches only workers; rank 0 "
-        "coordinates and is in no block",
+        help="ranks that train each trial, a master and its workers, or with --split-batches only workers; with 1, "
+        "each rank trains a trial alone. Rank 0 coordinates and is in no block",
         metavar="N",
-        at_least=2,
+        at_least=1,
     )
     num_iterations: int = option(10, help="trials; with --hyper-opt genetic, generations", metavar="N", at_least=1)
     hyper_opt: str = option("bayesian", help="how the points to try are chosen", choices=lambda: SEARCHERS)
@@ -57,7 +57,8 @@ class SearchArguments(Options):
     objectives: tuple[str, ...] = option(
         (),
         help="several metrics in place of --figure-of-merit, such as val_acc,max parameters,min; parameters is the "
-        "size of the model, and seconds the time of its training. The search keeps the Pareto front",
+        "size of the model, seconds the time of its training, and get_model.costs may offer more. The search keeps "
+        "the Pareto front",
         metavar="METRIC[,min|max]",
         several=True,
     )

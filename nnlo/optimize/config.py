@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
@@ -29,6 +29,7 @@ from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES, as_space, read_space
 from nnlo.optimize.training.binding import FunctionArguments
 from nnlo.optimize.training.checks import CheckingCallback, TrialChecks
+from nnlo.optimize.training.costs import CostFunction, CostMeter, is_taken
 from nnlo.optimize.training.cross_validation import fold_groups
 from nnlo.optimize.training.first_model import list_probe_points, may_use_keras
 from nnlo.optimize.training.fold_data import check_fold_data, choose_fold_data
@@ -139,7 +140,9 @@ class SearchConfig:
         of_model = self.source.figure_of_merit
         is_given = self._options.keys() & {"figure_of_merit", "objectives"}
         measured = self._metric_names()
-        objective = FigureOfMerit.of(text, measured, flag)
+        costs = self._find_costs(measured)
+        measured += costs
+        objective = FigureOfMerit.of(text, measured, flag, costs)
         if find_metric_name(objective.name, [*measured, *RESOURCES]) or not self._may_measure_more():
             objective.check(measured)
         if self._has_manual_step() and objective.name.endswith("loss"):
@@ -149,6 +152,14 @@ class SearchConfig:
             if not (is_given or of_model) and launched_rank() == 0:
                 LOG.warning("%s: for a GAN, name a metric of its samples with --figure-of-merit", problem)
         return objective
+
+    def _find_costs(self, measured: Collection[str]) -> dict[str, CostFunction]:
+        """The costs that the model offers as objectives, beside the `measured` losses and metrics."""
+        return {name: function for name, function in self.source.costs.items() if not is_taken(name, measured)}
+
+    def _choose_costs(self) -> dict[str, CostFunction]:
+        """The costs that trials compute."""
+        return {one.name: self.source.costs[one.name] for one in self.objective.all if one.is_of_model}
 
     def _metric_names(self) -> list[str]:
         """The names of the losses and metrics that a trial reports."""
@@ -286,6 +297,8 @@ class SearchConfig:
         )
         scheduled = [name for name in values if "scheduler" in self._names.find_takers(name)]
         manager.callbacks.append(CheckingCallback(self._checks, values, scheduled))
+        if costs := self._choose_costs():
+            manager.callbacks.append(CostMeter(costs))
         return manager
 
     def _create_manager(self, comm: Any, parameters: Parameters, overrides: Mapping[str, Any]) -> MPIManager:
@@ -323,6 +336,8 @@ class SearchConfig:
     @property
     def servers(self) -> int:
         """The number of ranks at the start of a block that are no workers."""
+        if self.search.block_size == 1:
+            return 0
         given = build_options(RanksArguments, self._options)
         return 0 if self._options.get("master_trains", given.split_batches) else given.n_servers
 
@@ -335,7 +350,7 @@ class SearchConfig:
         """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""
         overrides = {}
         ranks = None
-        if self.blocks is not None:
+        if self.blocks is not None and self.blocks.size > 1:
             ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold, self.topology)[0].ranks)
             if self._keeps_mode:
                 overrides["mode"] = self.resolved.training.mode

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from nnlo.comm.agreement import run_everywhere, run_on_all_sync, try_call
-from nnlo.comm.base import World
+from nnlo.comm.agreement import all_gather_object, run_everywhere, run_on_all_sync, try_call
+from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.fold import Fold
 from nnlo.errors import OptionsError
@@ -19,13 +19,14 @@ from nnlo.manager.devices import assign_devices, log_assignment
 from nnlo.optimize.plan import SearchPlan, run_search
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
-from nnlo.optimize.training.block import TrialTrainer
+from nnlo.optimize.training.block import DISPATCHER, TrialTrainer
 from nnlo.optimize.training.cross_validation import FoldTrainer, TopologyFactory, fold_group_of
 from nnlo.optimize.training.trainer import ManagerFactory, ManagerTrainer, TrainingRunner
 from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import watch_supervisor
+from nnlo.runtime.threads import own_placement, set_threads
 from nnlo.topology import Blocks
 from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.signals import SignalCatcher
@@ -73,9 +74,12 @@ def launch_search(
         The search on rank 0, None on the other ranks.
     """
     signals = SignalCatcher()
+    own_folds = tuple(range(plan.folds))
     if blocks is None:
         runner = TrainingRunner(comm, build, signals)
-        own_folds = tuple(range(plan.folds))
+    elif blocks.size == 1:
+        run_everywhere(search_world(comm), _share_cores)
+        runner = TrainingRunner(None, build, signals)
     else:
         from nnlo.optimize.training.mpi_runner import MpiTrainingRunner
 
@@ -92,6 +96,11 @@ def launch_search(
     with signals if catches_signals else nullcontext(), alarm_scope():  # the trials share an alarm process
         world = search_world(comm)
         return world.run(lambda transport: run_search(transport, blocks, plan.create_search, trainer, signals))
+
+
+async def _share_cores(transport: Transport) -> None:
+    """Divide each host's cores among ranks that train alone, since a training in one process would take them all."""
+    set_threads(transport.rank, await all_gather_object(transport, own_placement()), masters=[DISPATCHER])
 
 
 @contextmanager

@@ -53,6 +53,7 @@ class FigureOfMerit:
         rank_by: The epoch with whose values a trial counts, BEST or LAST.
         others: The further objectives of the search.
         flag: The option that has named it, for messages.
+        is_of_model: Whether a function of the user's computes it from the model, as for FLOPs.
     """
 
     name: str
@@ -60,16 +61,25 @@ class FigureOfMerit:
     rank_by: str = LAST
     others: tuple[FigureOfMerit, ...] = ()
     flag: str = field(default=FLAG, compare=False)
+    is_of_model: bool = field(default=False, compare=False)
 
     @classmethod
-    def of(cls, text: str = DEFAULT_OBJECTIVE, measured: Collection[str] = (), flag: str = FLAG) -> FigureOfMerit:
+    def of(
+        cls,
+        text: str = DEFAULT_OBJECTIVE,
+        measured: Collection[str] = (),
+        flag: str = FLAG,
+        model_costs: Collection[str] = (),
+    ) -> FigureOfMerit:
         """Parse "metric,min", "metric,max", or "metric" if its name or one of the `measured` tells the direction.
 
-        Raises OptionsError.
+        The names in `model_costs` are minimised by default. Raises OptionsError.
         """
         parts = [part.strip() for part in text.split(",")]
         if len(parts) > 2 or not all(parts):
             raise OptionsError(f"{flag} {text!r}: expected metric,min or metric,max, such as '{DEFAULT_OBJECTIVE}'")
+        if parts[0] in model_costs:
+            return cls(parts[0], parts[1] if len(parts) == 2 else "min", flag=flag, is_of_model=True)
         name = canonical_metric_name(parts[0])
         if len(parts) == 2:
             mode = parts[1]
@@ -108,7 +118,7 @@ class FigureOfMerit:
     def check(self, measured: Collection[str]) -> None:
         """Raises OptionsError if an objective is not among the metrics of a run, or has the wrong direction."""
         for one in self.all:
-            if one.name not in RESOURCES:
+            if not (one.is_of_model or one.name in RESOURCES):
                 one._check_direction(declared_mode(resolve_metric_name(one.name, measured, one.flag), measured))
 
     def metrics_of(self, entry: Mapping[str, Any], parameters: float) -> dict[str, float]:

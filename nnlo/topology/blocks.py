@@ -4,6 +4,8 @@ A block consists of consecutive ranks, a master and then its workers, so a block
 ranks and blocks of 3:
 
     0 dispatcher    1 master: 2 3   4 master: 5 6
+
+A block of one rank trains as a process without a launcher does.
 """
 
 from __future__ import annotations
@@ -13,8 +15,6 @@ from dataclasses import dataclass
 from nnlo.errors import OptionsError
 
 _FLAG = "--block-size"
-MIN_BLOCK_SIZE = 2
-"""Ranks of the smallest block: a master and a worker."""
 
 
 @dataclass(frozen=True)
@@ -25,10 +25,10 @@ class Blocks:
     size: int
 
     @classmethod
-    def of(cls, ranks: int, size: int, needs_master: bool = True) -> Blocks:
+    def of(cls, ranks: int, size: int) -> Blocks:
         """The blocks of `size` among `ranks`. Raises OptionsError, with numbers of ranks that fit, if these do not."""
-        if needs_master and size < MIN_BLOCK_SIZE:
-            raise OptionsError(f"{_FLAG} must be at least {MIN_BLOCK_SIZE}, a master and a worker, not {size}")
+        if size < 1:
+            raise OptionsError(f"{_FLAG} must be at least 1, not {size}")
         count, remainder = divmod(ranks - 1, size)
         if remainder or not count:
             below = 1 + max(1, count) * size
@@ -46,4 +46,5 @@ class Blocks:
         return 1 + (block - 1) * self.size
 
     def __str__(self) -> str:
-        return f"a dispatcher and {self.count} block{'s' * (self.count != 1)} of {self.size} ranks"
+        ranks = "1 rank" if self.size == 1 else f"{self.size} ranks"
+        return f"a dispatcher and {self.count} block{'s' * (self.count != 1)} of {ranks}"

@@ -129,7 +129,7 @@ BAD_SEARCHES = {
     "--figure-of-merit val_loss": "--figure-of-merit val_loss: not measured",  # there is no list to validate on
     "--figure-of-merit loss --ga-populations 4": "--ga-populations is read by --hyper-opt genetic alone: drop it",
     "--figure-of-merit loss --block-size 3": "3 ranks are not a dispatcher and blocks of 3: start 4 or 7",
-    "--figure-of-merit loss --block-size 1": "--block-size must be at least 2, not 1",
+    "--figure-of-merit loss --block-size 0": "--block-size must be at least 1, not 0",
     "--figure-of-merit loss --restore x": "--restore is for one training: give --opt-restore",
     "--figure-of-merit loss --pruner asha --n-fold 2": "--pruner asha follows one training per trial",
     "--figure-of-merit loss --pruner best": "unknown pruner 'best': choose one of",

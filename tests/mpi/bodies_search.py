@@ -7,8 +7,10 @@ import time
 from unittest import mock
 
 import pytest
+import torch
 
 import nnlo
+from nnlo.comm.virtual.local import LocalWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.optimize.training import callbacks
 from nnlo.runtime import watchdog
@@ -42,6 +44,19 @@ def body_a_batch_that_the_model_takes_sets_the_training_too(comm):
     taken = nnlo.search(lambda batch: build(), {"batch": [7]}, TRAIN, VAL, epochs=1, comm=comm, **GRID)
     given = nnlo.search(build, {"width": [32]}, TRAIN, VAL, batch=7, epochs=1, comm=comm, **GRID)
     assert taken.best_value == given.best_value
+
+
+@pytest.mark.parametrize("options", ["split", "folds", "server"])
+def body_each_rank_trains_a_trial_as_one_process_does(comm, options):
+    given = {"split": {"split_batches": True}, "folds": {"split_batches": True, "n_fold": 2}, "server": {}}[options]
+    data = (TRAIN,) if options == "folds" else (TRAIN, VAL)
+    given |= {"epochs": 2, "batch": 20, "costs": {"rank": lambda model: comm.rank}, **GRID}
+    together = nnlo.search(build, {"width": [4, -1, 8]}, *data, block_size=1, comm=comm, **given)
+    alone = nnlo.search(build, {"width": [4, -1, 8]}, *data, comm=LocalWorld(2), **given)
+    assert column(together, "status") == ["done", "failed", "done"]
+    assert column(together, "value")[::2] == column(alone, "value")[::2]
+    assert torch.equal(together.best_model[0].weight, alone.best_model[0].weight)
+    assert set(column(together, "rank")[::2]) <= {1, 2}
 
 
 def body_every_rank_refuses_a_misspelt_parameter(comm):

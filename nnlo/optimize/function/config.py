@@ -163,7 +163,7 @@ def _divide_ranks(comm: Any, block_size: int) -> Blocks | None:
         return None
     if block_size > 1 and os.environ.get(ULFM_VARIABLE) == "1":
         refuse(FUNCTION_ULFM)
-    return Blocks.of(comm.size, block_size, needs_master=False)
+    return Blocks.of(comm.size, block_size)
 
 
 def _name_function(function: Callable[..., Any]) -> str:

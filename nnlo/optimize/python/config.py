@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import io
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -28,10 +28,11 @@ from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
-from nnlo.optimize.python.keywords import check_space, translate_keywords
+from nnlo.optimize.python.keywords import check_costs, check_space, translate_keywords
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES
 from nnlo.optimize.training.checks import describe_model_loss
+from nnlo.optimize.training.costs import CostFunction, refuse_taken_names
 from nnlo.optimize.training.first_model import list_probe_points
 from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.training.shared_objects import ModelParts, SharedObjects, separate_model
@@ -120,11 +121,13 @@ class PythonSearchConfig(SearchConfig):
         if twice := [name for name in self._given_space.names if keywords.get(name) is not None]:
             raise OptionsError(f"{twice[0]} is both in the space and a keyword: drop one, or rename the parameter")
         self._build = partial(build, **fixed)
+        keywords = {name: value for name, value in keywords.items() if name not in fixed}
+        self._given_costs = check_costs(keywords.pop("costs", None))
+        vars(self._build)["costs"] = self._given_costs or getattr(build, "costs", None)
         source = self._make_source(keywords)
         self._shared = SharedObjects([self._build, *map(keywords.get, ("step", "validation_step", "loss"))])
         limit = option_set.checked(translate_keywords({"trial_timeout": keywords.get("trial_timeout")}, None, "loss"))
         self._look_at_model(source, build_options(SearchArguments, limit).limits.trial_seconds)
-        keywords = {name: value for name, value in keywords.items() if name not in fixed}
         options = check_keywords(
             option_set, translate_keywords(keywords, trials, "val_loss"), "search()", self._is_of_keras
         )
@@ -212,6 +215,13 @@ class PythonSearchConfig(SearchConfig):
     def _resolve_shared(self, source: ModelSpec | None) -> ResolvedConfig:
         assert source is not None
         return resolve_fit(self._option_set, self._options, source, self._is_compiled)
+
+    def _find_costs(self, measured: Collection[str]) -> dict[str, CostFunction]:
+        refuse_taken_names(self._given_costs, measured)
+        return super()._find_costs(measured)
+
+    def _choose_costs(self) -> dict[str, CostFunction]:
+        return self._given_costs or super()._choose_costs()
 
     def _may_measure_more(self) -> bool:
         has_step = any(name in self._options or name in self._given_space.names for name in ("step", "validation_step"))

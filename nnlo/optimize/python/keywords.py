@@ -24,6 +24,15 @@ def check_space(space: Any) -> Space:
     return as_space(space)
 
 
+def check_costs(costs: Any) -> dict[str, Any]:
+    """The keyword `costs` as a dict of functions by their names. Raises OptionsError."""
+    if costs is None:
+        return {}
+    if not isinstance(costs, Mapping) or not all(isinstance(name, str) and callable(costs[name]) for name in costs):
+        raise OptionsError(f"costs must be a dict of functions, such as {{'flops': count_flops}}, not {costs!r:.60}")
+    return dict(costs)
+
+
 def translate_keywords(keywords: Mapping[str, Any], trials: int | None, default_figure: str) -> dict[str, Any]:
     """The keywords with `trials` as num_iterations, `direction` within the objectives, and seconds as text.
 
@@ -48,7 +57,7 @@ def translate_keywords(keywords: Mapping[str, Any], trials: int | None, default_
         raise OptionsError("trials and num_iterations both give the length of the search: drop one")
     options["num_iterations"] = trials
     if options.get("hyper_opt") == "genetic":  # which counts generations
-        sizes = build_options(SearchArguments, {name: options[name] for name in options if name != "block_size"})
+        sizes = build_options(SearchArguments, options)
         options["num_iterations"] = math.ceil(trials / sizes.ga_populations)
     return options
 

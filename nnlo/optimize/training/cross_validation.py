@@ -35,7 +35,6 @@ from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from nnlo.topology import Topology
-from nnlo.topology.blocks import MIN_BLOCK_SIZE
 from nnlo.training.callbacks import Callback
 from nnlo.training.checkpoint_contents import RECORD_FILE
 
@@ -102,7 +101,7 @@ def fold_groups(ranks: Sequence[int], folds: int, topology: TopologyFactory = To
 
 
 def _count_groups(ranks: int, folds: int, topology: TopologyFactory) -> int:
-    for groups in range(min(folds, ranks // MIN_BLOCK_SIZE), 1, -1):
+    for groups in range(min(folds, ranks // Topology.least(masters=1, processes=1)), 1, -1):
         with suppress(OptionsError):
             for size in (ranks // groups, math.ceil(ranks / groups)):
                 topology(size)

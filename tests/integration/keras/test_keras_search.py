@@ -123,3 +123,17 @@ def test_the_best_model_needs_no_compile_and_tells_what_keras_lacks():
     assert isinstance(best.optimizer, keras.optimizers.Nadam)
     assert float(best.optimizer.learning_rate) == 0.25
     assert warnings == ["Keras' Nadam has no setting momentum_decay, so best_model lacks it"]
+
+
+def test_a_cost_gets_the_keras_model_with_the_trained_weights():
+    def build(pace):
+        model = keras.Sequential([keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        model.compile(keras.optimizers.SGD(pace), "mse")
+        return model
+
+    data = (np.ones((4, 1), "float32"),) * 2
+    costs = {"output": lambda model: model(np.ones((1, 1))).sum(), "size": keras.Model.count_params}
+    options = {"objectives": ["output", "size"], "hyper_opt": "grid", "epochs": 1, "verbose": False}
+    result = nnlo.search(build, {"pace": [0.25, 0.125]}, data, data, costs=costs, **options)
+    assert [(row["output"], row["size"]) for row in result.trials] == [(0.5, 1), (0.25, 1)]
+    assert result.best_model.get_weights()[0].item() == 0.25

@@ -246,7 +246,7 @@ def test_another_program_receives_each_trial_that_has_ended(tmp_path: Path, monk
     assert told[3:] == told[:3]
 
 
-@pytest.mark.parametrize(("ranks", "size", "blocks"), [(7, 3, 2), (3, 2, 1), (129, 2, 64)])
+@pytest.mark.parametrize(("ranks", "size", "blocks"), [(7, 3, 2), (3, 2, 1), (4, 1, 3), (129, 2, 64)])
 def test_ranks_divide_into_blocks(ranks: int, size: int, blocks: int) -> None:
     plan = Blocks.of(ranks, size)
     assert plan.count == blocks
@@ -263,7 +263,7 @@ def test_ranks_divide_into_blocks(ranks: int, size: int, blocks: int) -> None:
         (6, 3, "6 ranks are not a dispatcher and blocks of 3: start 4 or 7"),
         (1, 2, "1 rank is not a dispatcher and blocks of 2: start 3 or 5"),
         (2, 2, "2 ranks are not a dispatcher and blocks of 2: start 3 or 5"),
-        (7, 1, "--block-size must be at least 2"),
+        (7, 0, "--block-size must be at least 1"),
     ],
 )
 def test_ranks_that_do_not_divide(ranks: int, size: int, said: str) -> None:
