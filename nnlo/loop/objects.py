@@ -12,7 +12,8 @@ from torch.optim import Optimizer
 from nnlo.compatibility import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.models import DistributedModels
-from nnlo.optim.wrappers import keep_containers
+from nnlo.loop.optimizer_state import OptimizerState
+from nnlo.optim.wrappers import list_states
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, spell_value
 from nnlo.tensors.named import as_real, find_parameter, list_places
@@ -45,6 +46,7 @@ class LoopObjects:
         self.is_internal = False
         self._sharded_parameters: dict[nn.Module, list[nn.Parameter]] = {}  # a forward pass swaps those of the module
         self._initial_settings: dict[str, str] = {}
+        self._optimizer_states: dict[Optimizer, OptimizerState] = {}
         self._at_start: dict[str, list[Any]] = {}
         self._late: dict[str, dict[str, list[Any]]] = {}  # prepared during the training, by class and moment
         self._saved_late: dict[str, Tree] = {}
@@ -61,6 +63,7 @@ class LoopObjects:
         elif isinstance(item, Optimizer):
             self._note_settings(item)
             self.optimizers.append(item)
+            self._optimizer_states[item] = OptimizerState(item)
         else:
             self.others.append(item)
             self.parts += [item, *getattr(item, "__dict__", {}).values()]
@@ -85,6 +88,11 @@ class LoopObjects:
                 format_params(self._initial_settings, names),
                 format_params(saved, names),
             )
+
+    @property
+    def first_optimizers(self) -> list[Optimizer]:
+        """The optimizers that the script had prepared when the training began."""
+        return self._at_start.get("optimizers", [])
 
     def list_optimized(self) -> list[nn.Parameter]:
         """The parameters of all optimizers; without an optimizer, those of all models."""
@@ -113,7 +121,8 @@ class LoopObjects:
 
     def measure_optimizer_states(self) -> list[float]:
         """The norm of each tensor that the optimizers hold whole."""
-        states = [state for item in self.optimizers for state in item.state.values() if isinstance(state, dict)]
+        tables = [table for optimizer in self.optimizers for table in list_states(optimizer)]
+        states = [state for table in tables for state in table.values() if isinstance(state, dict)]
         values = (value for state in states for value in state.values())
         return [sum_tensors([value])[0][1] for value in values if type(value) is Tensor]
 
@@ -171,9 +180,9 @@ class LoopObjects:
         self.is_internal = True
         state: Tree = {"initial_settings": self._initial_settings}
         for kind, objects in self._at_start.items():
-            state[kind] = [[type(item).__name__, item.state_dict()] for item in objects]
+            state[kind] = [[type(item).__name__, self._save(item)] for item in objects]
         state["meters"] = [[type(item).__name__, item.state_dict()] for item in self._list_meters()]
-        state["late"] = {name: _describe_late(moments) for name, moments in self._late.items()}
+        state["late"] = {name: self._describe_late(moments) for name, moments in self._late.items()}
         state["attached"] = self.list_attached()
         state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
         names = {parameter: name for name, parameter in self.module.named_parameters()}
@@ -183,6 +192,18 @@ class LoopObjects:
         ]
         self.is_internal = False
         return state
+
+    def _save(self, item: Any) -> Tree:
+        return self._optimizer_states[item].read() if isinstance(item, Optimizer) else item.state_dict()
+
+    def _describe_late(self, moments: dict[str, list[Any]]) -> Tree:
+        """The states of objects of one class by their moments, and whether the loop prepares new ones again and again.
+
+        Of those that it has prepared within its epochs or steps, only the last are saved.
+        """
+        within = [moment for moment in moments if moment != OUTSIDE_LOOP]
+        kept = {moment: objects for moment, objects in moments.items() if moment not in within[:-1]}
+        return [{moment: list(map(self._save, objects)) for moment, objects in kept.items()}, len(within) > 1]
 
     def _list_meters(self) -> list[nn.Module]:
         """The modules without parameters, such as metrics, of which each worker has a state of its own."""
@@ -263,8 +284,7 @@ class LoopObjects:
     def _load(self, item: Any, saved: Tree) -> None:
         self.is_internal = True
         if isinstance(item, Optimizer):
-            with keep_containers(item):
-                item.load_state_dict(saved)
+            self._optimizer_states[item].load(saved)
         elif isinstance(item, nn.Module):
             item.load_state_dict(saved)
         else:
@@ -281,13 +301,3 @@ def sum_tensors(tensors: Iterable[Tensor]) -> list[list[float]]:
     parts = (as_real(tensor.detach()).float() for tensor in tensors)
     sums = [torch.stack([part.sum(), part.norm(1)]) for part in parts]
     return torch.stack(sums).nan_to_num().tolist() if sums else []
-
-
-def _describe_late(moments: dict[str, list[Any]]) -> Tree:
-    """The states of objects of one class by their moments, and whether the loop prepares new ones again and again.
-
-    Of those that it has prepared within its epochs or steps, only the last are saved.
-    """
-    within = [moment for moment in moments if moment != OUTSIDE_LOOP]
-    kept = {moment: objects for moment, objects in moments.items() if moment not in within[:-1]}
-    return [{moment: [item.state_dict() for item in objects] for moment, objects in kept.items()}, len(within) > 1]

@@ -7,6 +7,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from numbers import Real
+from types import MethodType
 from typing import Any
 
 import torch
@@ -16,8 +17,8 @@ from torch.optim import Optimizer
 from nnlo.loop.objects import list_parameters
 from nnlo.optim.clip import NO_CLIP
 from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.optim.wrappers import is_wrapper, list_states, named_optimizers, read_defaults
 from nnlo.tensors.named import find_parameter
-from nnlo.tensors.structure import map_tensors
 from nnlo.training.own_loop import Groups
 
 #: The methods that a prepared optimizer may have got from nnlo.
@@ -64,15 +65,19 @@ class LoopOptimizer(FlatOptimizer):
         return self.factor * read_rate(self._optimizers[0])
 
     def state_tensors(self) -> Iterator[tuple[dict[str, Any], str, Tensor]]:
-        for optimizer in self._optimizers:
-            for state in optimizer.state.values():
-                yield from ((state, name, value) for name, value in state.items() if isinstance(value, Tensor))
+        for table in self._list_tables():
+            for state in table.values():
+                entries = state.items() if isinstance(state, dict) else ()
+                yield from ((state, name, value) for name, value in entries if isinstance(value, Tensor))
+
+    def _list_tables(self) -> list[dict[Any, Any]]:
+        return [table for optimizer in self._optimizers for table in list_states(optimizer)]
 
     def reset(self) -> None:
         """Clear the state; if the loop steps by itself, only a state that is not finite."""
         if self.take_step or not all(value.isfinite().all() for _, _, value in self.state_tensors()):
-            for optimizer in self._optimizers:
-                optimizer.state.clear()
+            for table in self._list_tables():
+                table.clear()
 
     def state_dict(self) -> dict[str, Any]:
         return {"factor": self.factor}
@@ -129,24 +134,44 @@ def _with_initial_rate(group: Mapping[str, Any]) -> dict[str, Any]:
 def make_cloner(optimizer: Optimizer, module: nn.Module) -> Callable[[nn.Module], Optimizer]:
     """A function that gives a server the same optimizer, with its state and hooks, for its own copy of `module`."""
     names = {parameter: name for name, parameter in module.named_parameters()}
-    groups = [_with_initial_rate(group) for group in optimizer.param_groups]
+    parts = named_optimizers(optimizer).values()
+    first_groups = {part: [_with_initial_rate(group) for group in part.param_groups] for part in parts}
 
     def clone(other: nn.Module) -> Optimizer:
-        twin = object.__new__(type(optimizer))
-        vars(twin).update({name: value for name, value in vars(optimizer).items() if name not in _REPLACED_METHODS})
-        twin.param_groups = [
-            {**map_tensors({**group, "params": None}, torch.clone), "params": find(other, group["params"])}
-            for group in groups
-        ]
-        states = map(copy.deepcopy, optimizer.state.values())
-        twin.state = defaultdict(dict, zip(find(other, list(optimizer.state)), states, strict=True))
+        twins: dict[int, Any] = {id(parameter): find_parameter(other, name) for parameter, name in names.items()}
+        twins |= {id(part): object.__new__(type(part)) for part in parts}
+        for part, groups in first_groups.items():
+            for group, first in zip(part.param_groups, groups, strict=False):
+                twins[id(group)] = _copy_with_twins(first, twins)
+        for part in parts:
+            attributes = {name: value for name, value in vars(part).items() if name not in _REPLACED_METHODS}
+            if "state" in attributes:
+                twins[id(part.state)] = copy.deepcopy(part.state, twins)
+            for name in attributes.keys() if is_wrapper(part) else attributes.keys() & {"param_groups", "state"}:
+                attributes[name] = _copy_with_twins(attributes[name], twins)
+            vars(twins[id(part)]).update(attributes)
+        twin: Optimizer = twins[id(optimizer)]
         return twin
-
-    def find(other: nn.Module, parameters: Sequence[Any]) -> list[nn.Parameter]:
-        return [find_parameter(other, names[parameter]) for parameter in parameters]
 
     clone.__name__ = f"{type(optimizer).__name__} of the loop"
     return clone
+
+
+def _copy_with_twins(value: Any, twins: dict[int, Any]) -> Any:
+    """Copy tensors and plain containers, and replace the objects whose ids are in `twins`; others stay shared."""
+    if id(value) in twins:
+        return twins[id(value)]
+    if isinstance(value, Tensor):
+        twins[id(value)] = value.detach().clone()
+        return twins[id(value)]
+    if isinstance(value, MethodType) and id(value.__self__) in twins:
+        return MethodType(value.__func__, twins[id(value.__self__)])
+    if type(value) in (list, tuple):
+        return type(value)(_copy_with_twins(item, twins) for item in value)
+    if type(value) in (dict, defaultdict):
+        items = {_copy_with_twins(key, twins): _copy_with_twins(item, twins) for key, item in value.items()}
+        return defaultdict(value.default_factory, items) if isinstance(value, defaultdict) else items
+    return value
 
 
 class GroupSettings:
@@ -158,7 +183,7 @@ class GroupSettings:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
-        known = {"betas", *optimizer.defaults}  # a server may have no scheduler's keys
+        known = {"betas", *read_defaults(optimizer)}  # a server may have no scheduler's keys
         self._keys = [
             [(key, len(value) if isinstance(value, tuple | list) else None) for key, value in _numbers(group, known)]
             for group in optimizer.param_groups

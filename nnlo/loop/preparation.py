@@ -22,11 +22,13 @@ from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.gather.norms import synchronize_norms
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import PreparedLoader
+from nnlo.loop.optimizer_state import OptimizerState
 from nnlo.loop.rendezvous import PREPARE, START
 from nnlo.loop.stepping.base import Stepping
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
-from nnlo.optim.wrappers import keep_containers
+from nnlo.optim.saved_state import list_tables
+from nnlo.optim.wrappers import is_plain, list_states, named_optimizers
 from nnlo.training.seeds import GeneratorState
 
 _LOADERS = (DataLoader, PreparedLoader)
@@ -119,10 +121,13 @@ class Preparation:
 
     def _follow_move(self, optimizer: Optimizer) -> None:
         """On some kinds of device, a model that moves there gets new parameters."""
-        for group in optimizer.param_groups:
-            group["params"][:] = [self._moved.get(parameter, parameter) for parameter in group["params"]]
-        for old in self._moved.keys() & optimizer.state.keys():
-            optimizer.state[self._moved[old]] = optimizer.state.pop(old)
-        if optimizer.state:  # this moves the state to the device
-            with keep_containers(optimizer):
-                optimizer.load_state_dict(optimizer.state_dict())
+        for part in named_optimizers(optimizer).values():
+            for group in part.param_groups:
+                group["params"][:] = [self._moved.get(parameter, parameter) for parameter in group["params"]]
+        for table in [*list_states(optimizer), *list_tables(optimizer).values()]:
+            for old in self._moved.keys() & table.keys():
+                table[self._moved[old]] = table.pop(old)
+        may_lie_elsewhere = bool(optimizer.state) if is_plain(optimizer) else self._driver.device.type != "cpu"
+        if may_lie_elsewhere:
+            state = OptimizerState(optimizer)
+            state.load(state.read())  # this moves the state to the device

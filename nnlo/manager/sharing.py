@@ -19,12 +19,12 @@ from nnlo.comm.torch_group import count_group_ranks
 from nnlo.errors import OptionsError
 from nnlo.model import user_code
 from nnlo.optim.saved_state import load_optimizer, save_optimizer
-from nnlo.optim.wrappers import is_wrapper, keep_containers
+from nnlo.optim.wrappers import is_wrapper, keep_containers, list_states
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.tensors.named import view_bytes
 from nnlo.tensors.sharded import is_sharded
 from nnlo.tensors.structure import map_leaves
-from nnlo.torch_compat import own_buffers
+from nnlo.torch_compat import is_initialized, own_buffers
 
 #: A model travels in messages of about this size.
 PIECE_BYTES = 1 << 22
@@ -67,7 +67,7 @@ async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> Non
     """
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     shapes = [tuple(parameter.shape) for parameter in parameters]
-    has_state = bool(getattr(optimizer, "state", None))
+    has_state = any(list_states(optimizer))
     all_shapes, have_state = zip(*await all_gather_tensors(transport, (shapes, has_state)), strict=True)
     may_divide = count_group_ranks() and type(optimizer) not in vars(torch.optim).values() and any(have_state[1:])
     if may_divide or any(map(is_sharded, parameters)) or any(other != shapes for other in all_shapes):
@@ -83,8 +83,10 @@ async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> Non
         return tensors[-1]
 
     # A wrapper's `state_dict` may lack its slow weights. With a process group, its attributes may belong to the rank.
-    sends_attributes = is_wrapper(optimizer) and not count_group_ranks()
-    own = save_optimizer(optimizer, parameters) if sends_attributes else optimizer.state_dict()
+    sends_parts = not is_initialized(optimizer) or (is_wrapper(optimizer) and not count_group_ranks())
+    own = save_optimizer(optimizer, parameters) if sends_parts else optimizer.state_dict()
+    if sends_parts and count_group_ranks():
+        own["attributes"] = {}
     outline = map_leaves(own, _is_dense, describe) if transport.rank == 0 else None
     first = (await all_gather_tensors(transport, outline if can_pickle(outline) else None))[0]
     if first is None:
@@ -92,7 +94,7 @@ async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> Non
     if transport.rank:
         first = map_leaves(first, lambda part: isinstance(part, Tensor) and part.is_meta, allocate)
     await broadcast_tensors(transport, tensors, 0)
-    if transport.rank and sends_attributes:
+    if transport.rank and sends_parts:
         load_optimizer(optimizer, first, parameters)
     elif transport.rank and (any(have_state) or _list_numbers(first) != _list_numbers(own)):
         with keep_containers(optimizer):

@@ -29,7 +29,7 @@ _HOST_STATE = ("step", "mu_product")
 
 def save_optimizer(optimizer: Optimizer, parameters: Sequence[Tensor]) -> dict[str, Any]:
     """The state, with the optimizer's own tensors. `parameters` give the order of the lists in "inner"."""
-    own = _read_state_dict(optimizer)
+    own = read_state_dict(optimizer)
     saved: dict[str, Any] = {
         "optimizer": own or {"state": {}, "param_groups": number_parameters(optimizer)},
         "attributes": list_attributes(optimizer),
@@ -37,7 +37,7 @@ def save_optimizer(optimizer: Optimizer, parameters: Sequence[Tensor]) -> dict[s
     if own is None or is_wrapper(optimizer):
         included = set(map(id, saved["optimizer"]["state"].values()))
         saved["inner"] = {}
-        for path, table in _list_tables(optimizer).items():
+        for path, table in list_tables(optimizer).items():
             entries = [table.get(parameter, {}) for parameter in parameters]
             saved["inner"][path] = [{} if id(entry) in included else entry for entry in entries]
     return saved
@@ -51,7 +51,7 @@ def load_optimizer(optimizer: Optimizer, saved: Mapping[str, Any], parameters: S
         owner, _, name = path.rpartition(".")
         device = getattr(getattr(parts[owner], name, None), "device", parameters[0].device)
         vars(parts[owner])[name] = map_tensors(value, partial(Tensor.to, device=device, copy=True))
-    tables = _list_tables(optimizer)
+    tables = list_tables(optimizer)
     for path, entries in saved.get("inner", {}).items():
         defaults = read_defaults(parts.get(path, optimizer))
         for parameter, entry in zip(parameters, entries, strict=True):
@@ -94,7 +94,7 @@ def place_state(saved: Mapping[str, Any], parameter: Tensor, group: Mapping[str,
     }
 
 
-def _read_state_dict(optimizer: Optimizer) -> dict[str, Any] | None:
+def read_state_dict(optimizer: Optimizer) -> dict[str, Any] | None:
     """None if the optimizer has no `state_dict` of torch's form; torch's methods fail without `Optimizer.__init__`."""
     state: dict[str, Any] = {}
     if is_initialized(optimizer):
@@ -105,7 +105,7 @@ def _read_state_dict(optimizer: Optimizer) -> dict[str, Any] | None:
 
 def _load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
     merged = [group | changed for group, changed in zip(optimizer.param_groups, saved["param_groups"], strict=True)]
-    if saved["state"] or _read_state_dict(optimizer):
+    if saved["state"] or read_state_dict(optimizer):
         with keep_containers(optimizer):
             optimizer.load_state_dict({**saved, "param_groups": [dict(group) for group in merged]})
     # torch has copied the settings, and converted the state to the type of the parameters.
@@ -114,13 +114,14 @@ def _load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
         numbers = settings.pop("params")
         group.update(settings)
         for parameter, number in zip(group["params"], numbers, strict=True):
-            exact = place_state(saved["state"].get(number, {}), parameter, group)
+            entry = saved["state"].get(number)
+            exact = place_state(entry, parameter, group) if isinstance(entry, dict) else {}
             for table in tables:
-                if parameter in table and table[parameter].keys() >= exact.keys():
+                if isinstance(table.get(parameter), dict) and table[parameter].keys() >= exact.keys():
                     table[parameter].update(exact)
 
 
-def _list_tables(optimizer: Optimizer) -> dict[str, dict[Tensor, Any]]:
+def list_tables(optimizer: Optimizer) -> dict[str, dict[Tensor, Any]]:
     """Each `state`, by its optimizer's path, and the other dicts from parameters to tensors, by their own paths."""
     tables = {}
     for path, part in named_optimizers(optimizer).items():

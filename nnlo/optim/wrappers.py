@@ -8,6 +8,8 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from nnlo.torch_compat import is_initialized
+
 
 def named_optimizers(optimizer: Optimizer) -> dict[str, Optimizer]:
     """The optimizer, by the name "", and all optimizers within it, by the paths of their attributes."""
@@ -35,6 +37,17 @@ def join_path(path: str, name: str) -> str:
 def is_wrapper(optimizer: Optimizer) -> bool:
     """Whether the optimizer holds another one."""
     return len(named_optimizers(optimizer)) > 1
+
+
+def is_plain(optimizer: Optimizer) -> bool:
+    """Whether the optimizer holds no other one, and has called `Optimizer.__init__`, so that its `state_dict` works."""
+    return is_initialized(optimizer) and not is_wrapper(optimizer)
+
+
+def list_states(optimizer: Optimizer) -> list[dict[Any, Any]]:
+    """The `state` of the optimizer and of each optimizer within it, each once. A wrapper may have none."""
+    states = [part.state for part in named_optimizers(optimizer).values() if hasattr(part, "state")]
+    return list({id(state): state for state in states}.values())
 
 
 def read_defaults(optimizer: Optimizer) -> dict[str, Any]:

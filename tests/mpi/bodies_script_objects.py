@@ -8,7 +8,8 @@ from torch.testing import assert_close
 
 import nnlo
 from tests.support.lightning import fit_recording
-from tests.support.script_objects import Script
+from tests.support.loops import Alone, running
+from tests.support.script_objects import Script, train_wrapped
 from tests.support.wrappers import Delegating, WithList
 
 
@@ -52,6 +53,14 @@ def body_a_wrapper_and_nested_schedulers_resume(comm, splits):
             group = script.optimizer.param_groups[0]
             assert_close(script.fit(epochs, **options).loop(2).state(), Script("nested", kind).loop(epochs + 2).state())
             assert script.optimizer.param_groups[0] is group
+
+
+def body_a_loop_resumes_with_a_wrapper_that_has_no_state_dict(comm):
+    with tempfile.TemporaryDirectory() as folder:
+        for epochs in (1, 3):
+            with running(comm, split_batches=True, checkpoint=comm.bcast(folder), restore="auto") as run:
+                weights = train_wrapped(run, WithList, epochs, seed=comm.rank)
+            assert_close(weights, train_wrapped(Alone(), WithList, epochs))
 
 
 @pytest.mark.parametrize("splits", [True, False])

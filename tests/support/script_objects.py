@@ -3,6 +3,7 @@
 import torch
 from torch import nn
 from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from tests.support.wrappers import LatePhase, Phases
@@ -67,3 +68,18 @@ class Script:
         rates = [group["lr"] for group in self.optimizer.param_groups]
         state = getattr(self.optimizer, "inner", self.optimizer).state_dict()["state"]
         return self.model.state_dict(), state, rates, self.scheduler.last_epoch
+
+
+def train_wrapped(run, kind, epochs, seed=0):
+    """The weights after a custom loop with a wrapper of this `kind`, whose inner optimizer gets a falling rate."""
+    torch.manual_seed(seed)
+    model = nn.Linear(3, 1).double()
+    loader = DataLoader(TensorDataset(Batches.x[:18], Batches.x[:18, :1].square()), 6)
+    model, optimizer, loader = run.prepare(model, kind(model.parameters(), 0.1), loader)
+    for _ in run.epochs(epochs):
+        for x, y in loader:
+            optimizer.zero_grad()
+            run.backward(nn.functional.mse_loss(model(x), y))
+            optimizer.step()
+        optimizer.inner.param_groups[0]["lr"] *= 0.5
+    return model.state_dict()

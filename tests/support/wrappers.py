@@ -78,6 +78,28 @@ class WithTable(Lookahead):
         return {"fast": self.inner.state_dict(), "slow": self.slow}
 
 
+class Stateless(WithList):
+    """Has no `state` at all."""
+
+    state = property()
+
+
+class WithOwnFormat(Uninitialized):
+    """Only its `state_dict` can save its count."""
+
+    steps = property(lambda self: len(self.log), lambda self, _: self.log.append("step"))
+
+    def set_up(self):
+        super().set_up()
+        self.log = []
+
+    def state_dict(self):
+        return {"log": self.log}
+
+    def load_state_dict(self, state):
+        self.log = list(state["log"])
+
+
 WRAPPERS = (Lookahead, Uninitialized, Delegating, WithList, WithTable)
 
 

@@ -113,7 +113,7 @@ class SentStepping(GuidedStepping):
         return original()
 
     def _load_absent_state(self, _: Optimizer, original: Callable[[Any], None], state: Any) -> None:
-        if state["state"] and not self.state.objects.is_internal:
+        if not self.state.objects.is_internal and state.get("state", state):  # a wrapper may have other keys
             self._has_loaded_state = self._driver.has_remote_server or self.handover.stage is not Stage.SETUP
         original(state)
 

@@ -1,0 +1,78 @@
+"""Saves and loads a prepared optimizer, also a wrapper whose `state_dict` is incomplete or does not work.
+
+The state of a wrapper lies under the key "nnlo.wrapper". It has the keys of `nnlo.optim.saved_state`, and:
+
+- "groups": the parameter groups of each inner optimizer, by its path.
+- "own": the wrapper's `state_dict`, if the wrapper can load it and "optimizer" does not hold it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from nnlo.optim.saved_state import list_attributes, load_optimizer, number_parameters, read_state_dict, save_optimizer
+from nnlo.optim.wrappers import is_plain, keep_containers, named_optimizers
+from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
+from nnlo.storage.checkpoint.shards import split_shards
+from nnlo.torch_compat import is_initialized
+
+_WRAPPER = "nnlo.wrapper"
+
+
+class OptimizerState:
+    """The state of an optimizer that the script is preparing.
+
+    A number in a wrapper's attributes is saved only if it has changed since then. The other numbers are settings, or
+    belong to the rank.
+    """
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+        attributes = list_attributes(optimizer)
+        self._given = {path: value for path, value in attributes.items() if isinstance(value, int | float)}
+
+    def read(self) -> Tree:
+        """The state, with the optimizer's own tensors."""
+        optimizer = self._optimizer
+        if is_plain(optimizer):
+            return optimizer.state_dict()
+        saved = save_optimizer(optimizer, self._list_parameters())
+        saved["attributes"] = {
+            path: value for path, value in saved["attributes"].items() if not self._is_as_given(path, value)
+        }
+        saved["groups"] = {path: number_parameters(part) for path, part in named_optimizers(optimizer).items() if path}
+        if read_state_dict(optimizer) is None and type(optimizer).load_state_dict is not Optimizer.load_state_dict:
+            with suppress(AttributeError, TypeError):  # it needs `Optimizer.__init__`, or no checkpoint can hold it
+                own = optimizer.state_dict()
+                SerializedTree(split_shards(own, {}))
+                saved["own"] = own
+        return {_WRAPPER: saved}
+
+    def load(self, state: Tree) -> None:
+        """Load the result of `read`, or a `state_dict` as checkpoints have it before version 0.5.0."""
+        optimizer = self._optimizer
+        if not (isinstance(state, dict) and _WRAPPER in state):
+            with keep_containers(optimizer):
+                optimizer.load_state_dict(state)
+            return
+        saved = state[_WRAPPER]
+        if "own" in saved:
+            needs_init = () if is_initialized(optimizer) else (AttributeError,)  # as torch's `load_state_dict` does
+            with keep_containers(optimizer), suppress(*needs_init):
+                optimizer.load_state_dict(saved["own"])
+        load_optimizer(optimizer, saved | {"attributes": self._given | saved["attributes"]}, self._list_parameters())
+        parts = named_optimizers(optimizer)
+        for path, groups in saved["groups"].items():
+            for group, settings in zip(parts[path].param_groups, groups, strict=True):
+                group.update(settings, params=group["params"])
+
+    def _is_as_given(self, path: str, value: Any) -> bool:
+        return isinstance(value, int | float) and value == self._given.get(path)
+
+    def _list_parameters(self) -> list[Tensor]:
+        groups = (group for part in named_optimizers(self._optimizer).values() for group in part.param_groups)
+        return list(dict.fromkeys(parameter for group in groups for parameter in group["params"]))
