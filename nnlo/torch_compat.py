@@ -156,6 +156,11 @@ def has_scheduler(optimizer: Optimizer) -> bool:
     return hasattr(optimizer.step, "_wrapped_by_lr_sched")
 
 
+def read_scheduled_rates(scheduler: object) -> list[Any] | None:
+    """The rates that a scheduler has set last; None if it does not keep them as torch's schedulers do."""
+    return getattr(scheduler, "_last_lr", None)
+
+
 def detach_schedulers(optimizer: Optimizer) -> None:
     """Remove the wrapper by which schedulers notice the optimizer's steps, unless it wraps another wrapper."""
     step = vars(optimizer).get("step")

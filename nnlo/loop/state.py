@@ -8,6 +8,7 @@ from enum import Enum, auto
 
 from nnlo.loop.data.contents import Contents
 from nnlo.loop.data.iterators import Iterators
+from nnlo.loop.diagnostics.rates import RateWatch
 from nnlo.loop.generators import Generators
 from nnlo.loop.logs import VALIDATION_PREFIX, Means
 from nnlo.loop.objects import LoopObjects
@@ -35,6 +36,7 @@ class LoopState:
         values: See `Run.state`.
         generators: Its random numbers.
         contents: The dataset of the first loader, as it was when the run began.
+        rates: The course of its learning rates.
         logs: What it has logged in this epoch.
         recent_logs: With `log_every`, what it has logged for training batches since the last update.
         epoch: The current epoch, from 0.
@@ -58,6 +60,7 @@ class LoopState:
     values: ScriptValues = field(default_factory=ScriptValues)
     generators: Generators = field(default_factory=Generators)
     contents: Contents = field(default_factory=dict)
+    rates: RateWatch = field(default_factory=RateWatch)
     logs: Means = field(default_factory=Means)
     recent_logs: Means = field(default_factory=Means)
     epoch: int = 0
@@ -112,6 +115,7 @@ class LoopState:
             "objects": self.objects.state_dict(),
             **self.values.state_dict(),
             "contents": self.contents,
+            "rates": self.rates.state_dict(),
             "logs": self.logs.read(),
             "recent_logs": self.recent_logs.read(),
             "epoch_random": self.epoch_random,
@@ -126,6 +130,7 @@ class LoopState:
     def load_state_dict(self, state: Tree) -> None:
         """Load all but the iterators. Raises OptionsError if the state is that of other objects."""
         self.objects.load_state_dict(state["objects"])
+        self.rates.load_state_dict(state.get("rates", ()), self.objects.first_optimizers, state["epoch"])
         self.values.load_state_dict(state)
         self.iterators.load_draws(state["position"])
         self.logs = Means(copy.deepcopy(state["logs"]))

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from torch.optim import Optimizer
+
 from nnlo.loop.data.contents import find_differences
+from nnlo.loop.diagnostics.rates import Jump
 from nnlo.loop.diagnostics.schedules import check_schedulers
 from nnlo.loop.epochs import PlainLoop
 from nnlo.loop.handover import Stage
@@ -27,6 +30,7 @@ class StepWarnings:
         self._state = progress.state
         self._warn = progress.warnings.warn
         self._options = options
+        self._watches_rates = bool(options.get("checkpoint") or options.get("restore"))
         self._equal_losses = 0
         self._synced_steps = range(0)
         self._micro_steps_at_validation: int | None = None
@@ -41,6 +45,7 @@ class StepWarnings:
         if roles.restored:
             for name in find_differences(roles.restored.get("contents", {}), self._state.contents)[:1]:
                 self._warn(f"restore: the saved run had other training data, or another order of them ({name} differs)")
+            driver.last_checks.callback(lambda: self._warn_of_restart(self._state.rates.list_suspects()))
         elif rank == 0:
             sharers = 1 if self._options.get("split_batches") else workers
             check = check_schedulers(self._state, length, roles.epoch_steps, sharers, roles.claims is None)
@@ -51,6 +56,22 @@ class StepWarnings:
                     f"track='{tracker}' records on the parameter server, and so not in the run that this worker has "
                     "opened: for one run, drop track, or choose a mode without a server"
                 )
+
+    def check_rates(self, optimizer: Optimizer) -> None:
+        """An optimizer has taken a step."""
+        state = self._state
+        optimizers = state.objects.first_optimizers
+        if self._watches_rates and optimizer in optimizers:
+            number = optimizers.index(optimizer)
+            self._warn_of_restart(state.rates.note_step(number, optimizer, state.epoch, state.objects.parts))
+
+    def _warn_of_restart(self, jumps: list[Jump]) -> None:
+        for before, after in jumps[:1]:
+            self._warn(
+                f"restore: the learning rate has jumped from {before:.3g} to {after:.3g}, as if its schedule had begun "
+                "again: compute the rate from run.step, keep the schedule's count in run.state, or give the schedule "
+                "state_dict and load_state_dict and prepare it"
+            )
 
     def note_sent_step(self) -> None:
         """The script has taken a step after which its weights are those of a server."""
