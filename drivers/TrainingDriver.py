@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
 from nnlo import MPIManager
@@ -11,9 +11,11 @@ from nnlo.cli.command import Command, run
 from nnlo.cli.predict import write_predictions
 from nnlo.cli.training import PROG, command
 from nnlo.comm import world_comm
-from nnlo.comm.agreement import run_on_all_sync
+from nnlo.comm.agreement import broadcast_result, run_on_all_sync
 from nnlo.errors import OptionsError
 from nnlo.logs import RunWarnings, configure_logging
+from nnlo.manager.restore import earlier_fingerprint
+from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options, flag_of
 from nnlo.reporting.loggers.run_log import log_command
 from nnlo.resolve.stored_model import StoredModel
@@ -21,10 +23,12 @@ from nnlo.resolve.training import Values, build_manager
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.watchdog import SET_UP, Watchdog, watched
 from nnlo.text.formatting import format_metric_short, pluralize
+from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     OutputArguments,
 )
 from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.replay import ReplayArguments
 
 _UNTRAINED = {
     "refused": ("refused as inf or nan, which --check-data looks for", "update"),
@@ -41,15 +45,33 @@ def start_log(user_options: Values) -> None:
     log_command()
 
 
-def make_manager(command_line: Command, user_options: Values) -> MPIManager:
-    """Set up logging, and build the manager of a training on all ranks."""
+def may_select_compiled(user_options: Values) -> bool:
+    """Whether the command trains, and does not continue a run that had another optimizer than the model's own.
+
+    All ranks call this. Up to version 0.4.0, a Keras model trained with Adam unless an optimizer was named.
+    """
+    if user_options.get("check_data") or user_options.get("evaluate") is not None:
+        return False
+    if not user_options.keys() & {"restore", "replay"}:
+        return True
+
+    def read_earlier() -> dict[str, Any] | None:
+        source = build_options(CheckpointArguments, user_options).source
+        return earlier_fingerprint(source, build_options(ReplayArguments, user_options).replay)
+
+    earlier = broadcast_result(read_earlier)
+    return earlier is None or MODEL_OPTIMIZER in (earlier.get("optimizer"), earlier.get("worker_optimizer"))
+
+
+def make_manager(command_line: Command, user_options: Values, selects_compiled: bool = False) -> MPIManager:
+    """Set up logging, and build the manager of a training on all ranks; see `build_manager` for `selects_compiled`."""
     start_log(user_options)
     comm = world_comm()
     watchdog = Watchdog(build_options(FaultToleranceArguments, user_options).stall_timeout, f"rank {launched_rank()}")
     watchdog.start()
     try:
         with watched(SET_UP):  # runs the model file, and its get_datasets
-            return build_manager(command_line, user_options, comm)
+            return build_manager(command_line, user_options, comm, selects_compiled=selects_compiled)
     finally:
         watchdog.stop()
 
@@ -102,7 +124,8 @@ def train(argv: Sequence[str] | None = None, command_line: Command | None = None
     if user_options.get("predict") is not None:
         predict(command_line, user_options)
         return
-    manager = run_on_all_sync(lambda: make_manager(command_line, user_options), undo=MPIManager.close)
+    selects_compiled = may_select_compiled(user_options)
+    manager = run_on_all_sync(lambda: make_manager(command_line, user_options, selects_compiled), undo=MPIManager.close)
     manager.build_warnings.prepend(warnings.texts)
     if user_options.get("check_data"):
         manager.check_data()

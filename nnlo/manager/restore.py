@@ -41,12 +41,12 @@ def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
     )
 
 
-def earlier_fingerprint(job: Job) -> dict[str, Any] | None:
-    """The fingerprint of the run that a job resumes or repeats; None if there is none, or it cannot be read.
+def earlier_fingerprint(source: Path | None, replay: Path | None) -> dict[str, Any] | None:
+    """The fingerprint of the run that a job resumes from `source` or repeats from `replay`.
 
-    What is wrong with a checkpoint or a record is reported when it is loaded.
+    It is None if there is no such run, or it cannot be read. What is wrong with a checkpoint or a record is reported
+    when it is loaded.
     """
-    source = job.config.checkpoints.source
     folders = []
     if source is not None and SavedCheckpoint.is_checkpoint(source):
         folders = [source]
@@ -55,9 +55,9 @@ def earlier_fingerprint(job: Job) -> dict[str, Any] | None:
     for folder in reversed(folders):
         with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):
             return dict(SavedCheckpoint(folder).manifest["job"])
-    if job.config.replay.replay:
-        with suppress_bad_file(job.config.replay.replay):
-            return read_recorded_run(job.config.replay.replay).job_info
+    if replay:
+        with suppress_bad_file(replay):
+            return read_recorded_run(replay).job_info
     return None
 
 

@@ -389,7 +389,8 @@ def _try_scheduler(job: Job, context: RankContext) -> SchedulerLength | None:
 
 async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack) -> Job:
     """The job with the seed and the scale of the run that it resumes or repeats, or else with rank 0's own."""
-    earlier = await run_on_rank_zero(transport, partial(earlier_fingerprint, job))
+    read_earlier = partial(earlier_fingerprint, job.config.checkpoints.source, job.config.replay.replay)
+    earlier = await run_on_rank_zero(transport, read_earlier)
     earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)

@@ -30,10 +30,10 @@ from nnlo.optimize.space_file import ALIASES, as_space, read_space
 from nnlo.optimize.training.binding import FunctionArguments
 from nnlo.optimize.training.checks import CheckingCallback, TrialChecks
 from nnlo.optimize.training.cross_validation import fold_groups
-from nnlo.optimize.training.first_model import list_probe_points, may_use_keras
+from nnlo.optimize.training.first_model import list_probe_points
 from nnlo.optimize.training.fold_data import check_fold_data, choose_fold_data
 from nnlo.optimize.training.names import SearchedNames
-from nnlo.optimize.training.options import OPTIMIZER_OPTIONS, TrialOptions, select_compiled_optimizer
+from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.training.shared_objects import SharedObjects
 from nnlo.optimize.training.space_checks import SpaceChecks
 from nnlo.optimize.training.stored import (
@@ -46,6 +46,7 @@ from nnlo.optimize.training.stored import (
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
 from nnlo.resolve.option_set import OptionSet
+from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, may_use_keras, select_compiled_optimizer
 from nnlo.resolve.training import ResolvedConfig, build_manager, model_defaults
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.scoped import collect_afterwards

@@ -11,7 +11,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.adapter import adapter_of, as_optimizer_function, as_torch_module
-from nnlo.algos import MODES
 from nnlo.compatibility import SHARDED_FIT, refuse
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
@@ -21,12 +20,13 @@ from nnlo.model.label_weights import spell_class_weights
 from nnlo.model.spec import ModelSpec
 from nnlo.optim.instances import OptimizerInstances
 from nnlo.optim.optimizer_set import as_list
-from nnlo.optim.spec import MODEL_OPTIMIZER, check_optimizer
+from nnlo.optim.spec import check_optimizer
 from nnlo.options import build_options
+from nnlo.resolve.compiled import optimizes_on_workers, select_compiled_optimizer
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, Values, build_manager
 from nnlo.tensors.sharded import has_shards
-from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings, option_names
+from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings
 
 #: Options of TrainingDriver that name a model or data, or that make it do something other than train.
 DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")
@@ -106,8 +106,8 @@ def plain_options(values: Values) -> dict[str, Any]:
 def resolve_fit(option_set: OptionSet, options: Values, source: ModelSpec, is_compiled: bool) -> ResolvedConfig:
     """Resolve checked options; `is_compiled`: whether the model has an optimizer of Keras. Raises OptionsError."""
     plain = plain_options(options)
-    if is_compiled:
-        _choose_compiled_optimizer(plain)
+    if is_compiled and not plain.keys() & {"optimizer", "worker_optimizer"}:
+        plain |= select_compiled_optimizer(plain.get("mode", TrainingArguments.mode))
     _give_optimizer_to_workers(plain)
     resolved = ResolvedConfig.of(option_set, plain, source)
     weights = options.get("sample_weights")
@@ -142,20 +142,6 @@ def build_fit_manager(
     arguments |= {name: options.get(name) for name in ("output", "scheduler")}
     arguments["callbacks"] = options.get("callbacks") or ()
     return build_manager(option_set, resolved.layers[0], comm, resolved, **arguments | changes)
-
-
-def optimizes_on_workers(options: Values) -> bool:
-    """Whether the mode of these options has no optimizer but that of its workers."""
-    mode = MODES[options.get("mode", TrainingArguments.mode)]
-    return not mode.needs_optimizer and "worker_optimizer" in option_names(mode.options)
-
-
-def _choose_compiled_optimizer(options: dict[str, Any]) -> None:
-    """Name the optimizer of a Keras model's `compile()` in the options, if they have none and the mode takes one."""
-    mode = MODES[options.get("mode", TrainingArguments.mode)]
-    is_taken = mode.needs_optimizer or "worker_optimizer" in option_names(mode.options)
-    if is_taken and not options.keys() & {"optimizer", "worker_optimizer"}:
-        options["optimizer"] = MODEL_OPTIMIZER
 
 
 def _give_optimizer_to_workers(options: dict[str, Any]) -> None:

@@ -21,6 +21,7 @@ from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
 from nnlo.runtime.launcher import launched_rank
+from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.store import SHARDED_FORMAT, SavedCheckpoint, find_latest_checkpoint
 from nnlo.storage.provenance import (
     Provenance,
@@ -36,7 +37,7 @@ from nnlo.text.redaction import is_redacted, to_snake_case
 from nnlo.training.checkpoint_contents import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.weights import FROM_CHECKPOINT, WeightsArguments
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import SeedPurpose, derive_seed, keep_random_state, seed_everything
 
 #: The names of parameters that let code run or turn a check off, such as trust_remote_code.
 _PERMISSION = re.compile(
@@ -51,13 +52,27 @@ class StoredModel(ModelPytorch):
     checkpoint: SavedCheckpoint | None = None
     #: The layers that the weights were trained with, until a model has been compared with them.
     trained_layers: Sequence[str] = ()
+    _built_ahead: tuple[nn.Module, RngState] | None = None
 
     @property
     def origin(self) -> Path | None:
         """The checkpoint or file that the weights are from; None if they are those of get_model()."""
         return self.checkpoint.folder if self.checkpoint else self.weights
 
+    def build_ahead(self, seed: int) -> nn.Module:
+        """Build the model of a training with this seed before its set-up. The next `build_model` returns that model."""
+        with keep_random_state():
+            seed_everything(derive_seed(seed, SeedPurpose.MODEL))
+            model = self.build_model()
+            self._built_ahead = model, RngState()
+        return model
+
     def build_model(self) -> nn.Module:
+        if self._built_ahead:
+            model, generators = self._built_ahead
+            self._built_ahead = None
+            generators.restore()  # lazy layers draw their weights next
+            return model
         model = self._build_with_weights()
         if self.trained_layers and (layers := find_changed_layer(self.trained_layers, list_layers(model))):
             LOG.warning("%s was trained with the layer %s where this model has %s: check --model", self.origin, *layers)

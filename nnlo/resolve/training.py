@@ -10,7 +10,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from nnlo.adapter import is_keras
+from nnlo.adapter import adapter_of, is_keras
 from nnlo.algos import MODES, SHARED
 from nnlo.algos.downpour import ASYNCHRONOUS_OPTIONS, DownpourOptions
 from nnlo.compatibility import FILES, TRAINING_FILES
@@ -32,6 +32,7 @@ from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, optimizer_name
 from nnlo.options import Options, build_options, flag_of
 from nnlo.reporting.callback_options import CallbackArguments
+from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, may_use_keras, select_compiled_optimizer
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import OptionSet
@@ -337,6 +338,7 @@ def build_manager(
     resolved: ResolvedConfig | None = None,
     is_batch_searched: bool = False,
     keeps_mode: bool = False,
+    selects_compiled: bool = False,
     **changes: Any,
 ) -> MPIManager:
     """Build the manager of a training.
@@ -348,6 +350,7 @@ def build_manager(
         resolved: The model and its data, if the options do not name them.
         is_batch_searched: Whether this is a trial whose batch size is meant to replace that of a DataLoader.
         keeps_mode: Whether the default mode stays asynchronous for a recipe, as if it were named.
+        selects_compiled: Whether options that name no optimizer get that of a Keras model's `compile()`.
         changes: Arguments of `MPIManager` that override the options; `callbacks` add to them.
 
     Raises:
@@ -372,6 +375,14 @@ def build_manager(
     found = read_model_params(resolved.source, train_list or val_list, files.features_name, files.labels_name, reading)
     params = found | build_options(ModelArguments, *layers).model_params
     arguments["model_params"] = found | arguments["model_params"]
+    builder = make_builder(comm, resolved.source, user_options, params)
+    is_named = {*user_options, *model_defaults(option_set, resolved.source)} & {*OPTIMIZER_OPTIONS}
+    if selects_compiled and not is_named and may_use_keras(resolved.source):
+        model = builder.build_ahead(resolved.training.seed)
+        if adapter_of(model).compiled.get("optimizer") is not None:
+            selection = select_compiled_optimizer(resolved.training.mode)
+            resolved = resolved.with_options(option_set, {**user_options, **selection})
+            layers = resolved.layers
     callbacks = changes.pop("callbacks", ())
     if isinstance(callbacks, Callback) or is_keras(callbacks, "Callback"):
         callbacks = [callbacks]
@@ -384,7 +395,6 @@ def build_manager(
     for name, warning in MODES[resolved.training.mode].warnings.items():
         if is_rank_zero and user_options.get(name):
             LOG.warning("%s %s", flag_of(name), warning)
-    builder = make_builder(comm, resolved.source, user_options, params)
     data, val_data = resolved.readers(files, is_rank_zero)
     is_batch_chosen = any("batch" in layer for layer in layers)
     for name, source, reader in (("train_data", resolved.train_set, data), ("val_data", resolved.val_set, val_data)):

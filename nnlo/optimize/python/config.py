@@ -37,13 +37,13 @@ from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.training.shared_objects import ModelParts, SharedObjects, separate_model
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_plain_value
+from nnlo.resolve.compiled import optimizes_on_workers
 from nnlo.resolve.fit import (
     OBJECT_KEYWORDS,
     build_fit_manager,
     check_keywords,
     check_model,
     check_values,
-    optimizes_on_workers,
     plain_options,
     resolve_fit,
 )

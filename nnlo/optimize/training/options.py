@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
-from nnlo.algos import MODES
 from nnlo.errors import OptionsError
-from nnlo.optim.spec import MODEL_OPTIMIZER, takes_setting
+from nnlo.optim.spec import takes_setting
 from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options
-from nnlo.resolve.fit import optimizes_on_workers, plain_options
+from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
+from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig
 from nnlo.training.config.applicable import drop_inapplicable
@@ -20,8 +20,6 @@ from nnlo.training.config.core import DataArguments, TrainingArguments
 
 #: Options whose value decides which other options have an effect.
 SELECTOR_OPTIONS = ("mode", "optimizer", "graph", "schedule")
-#: The options that name an optimizer. Those of easgd stand for its SGD.
-OPTIMIZER_OPTIONS = ("optimizer", "worker_optimizer", "elastic_lr", "elastic_momentum")
 
 
 @dataclass(frozen=True)
@@ -111,10 +109,3 @@ class TrialOptions:
     def resolve(self, options: Mapping[str, Any]) -> ResolvedConfig:
         """The model and the data of the search, with the options of a trial. Raises OptionsError."""
         return self.shared.with_options(self.option_set, options)
-
-
-def select_compiled_optimizer(mode: str) -> dict[str, str]:
-    """The option by which a mode trains with the optimizer of `compile()`; empty if the mode takes no optimizer."""
-    if optimizes_on_workers({"mode": mode}):
-        return {"worker_optimizer": MODEL_OPTIMIZER}
-    return {"optimizer": MODEL_OPTIMIZER} if MODES[mode].needs_optimizer else {}

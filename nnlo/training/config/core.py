@@ -173,7 +173,8 @@ class OptimizerArguments(Options):
     optimizer: GivenOptimizer = option(
         "adam",
         help="optimizer that updates the weights, on the master or, without a master, on every worker; also muon, any "
-        "other of torch.optim, or get_optimizer, which is the default if the model file has that function",
+        "other of torch.optim, or get_optimizer, which is the default if the model file has that function or "
+        "compiles a Keras model with an optimizer",
         choices=lambda: OPTIMIZERS,
         or_function=True,
     )
