@@ -8,12 +8,12 @@ from contextlib import nullcontext
 from numbers import Real
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from nnlo.adapter import is_keras
 from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras, swap_values
+from nnlo.keras.callback_state import CallbackState
 from nnlo.keras.module import KerasModule
 from nnlo.keras.optimizer import read_settings, write_settings
 from nnlo.tensors.named import compute_checksum, named_tensors
@@ -23,8 +23,6 @@ from nnlo.training.metric_monitor import MeasuredNames, known_mode
 
 #: Hooks for batches that rank 0 does not see.
 _IMPOSSIBLE_HOOKS = ("on_batch_begin", "on_train_batch_begin", "on_test_batch_begin", "on_test_batch_end")
-#: What Keras' own callbacks remember from one epoch to the next.
-_COUNTERS = ("best", "best_epoch", "cooldown_counter", "stopped_epoch", "wait")
 #: Keras' further names of metrics.
 _ALIASES = {"acc": ("accuracy",), "binary_acc": ("binary_accuracy",)}
 
@@ -68,6 +66,8 @@ class KerasCallbacks(Callback):
         self._callbacks = callbacks
         self._names = {"loss"}
         self._aliases: set[str] = set()
+        self._states: list[CallbackState] = []
+        self._epoch: int | None = None
         self._first_batch: int | None = None
         for callback in callbacks:
             name = type(callback).__name__
@@ -111,11 +111,23 @@ class KerasCallbacks(Callback):
             callback.set_params({"epochs": self.manager.job.epochs, "steps": None, "verbose": 0})
             if self.manager.restored and is_keras(callback, "CSVLogger"):
                 callback.append = True
+        self._epoch = None
+        self._states = list(map(CallbackState, self._callbacks))
         self._call("on_train_begin", {})
+        for state in self._states:
+            state.note_start()
 
     def on_epoch_begin(self, epoch: int, logs: Logs) -> None:
-        self._first_batch = None
+        if epoch != self._epoch:
+            self._epoch = epoch
+            self._first_batch = None
+            self._call("on_epoch_begin", epoch, {})
+            return
+        # The epoch had begun before the checkpoint. The hooks may set up objects for it, but must not count it twice.
+        saved = [state.save() for state in self._states]
         self._call("on_epoch_begin", epoch, {})
+        for state, numbers in zip(self._states, saved, strict=True):
+            state.load_numbers(numbers)
 
     def on_test_begin(self, logs: Logs) -> None:
         self._call("on_test_begin", {})
@@ -199,23 +211,17 @@ class KerasCallbacks(Callback):
         return state | {0: variables[0]._value + steps}
 
     def state_dict(self) -> dict[str, Any]:
-        states = []
-        for callback in self._callbacks:
-            numbers = {name: value for name in _COUNTERS if isinstance(value := getattr(callback, name, None), Real)}
-            state: Logs = {name: value if isinstance(value, int) else float(value) for name, value in numbers.items()}
-            if weights := getattr(callback, "best_weights", None):
-                state["best_weights"] = [torch.as_tensor(array, device="cpu") for array in weights]
-            states.append([type(callback).__name__, state])
-        return {"callbacks": states}
+        states = [[state.name, state.save()] for state in self._states]
+        return {"callbacks": states, "epoch": self._epoch, "first_batch": self._first_batch}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._epoch = state.get("epoch")  # releases up to 0.4.0 stored only the callbacks
+        self._first_batch = state.get("first_batch")
         unused = list(state["callbacks"])
-        for callback in self._callbacks:
-            position = next((i for i, (name, _) in enumerate(unused) if name == type(callback).__name__), None)
+        for own in self._states:
+            position = next((i for i, (name, _) in enumerate(unused) if name == own.name), None)
             if position is not None:
-                vars(callback).update(saved := unused.pop(position)[1])
-                if "best_weights" in saved:
-                    callback.best_weights = [tensor.numpy() for tensor in saved["best_weights"]]
+                own.load(unused.pop(position)[1])
 
 
 class KerasBatchCallbacks(KerasCallbacks):
