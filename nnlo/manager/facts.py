@@ -12,6 +12,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.compatibility import Facts, check_rules
 from nnlo.data.arrays.dataset import ArrayDataset
 from nnlo.data.base import Data
+from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.logs import LOG
 from nnlo.model.manual.trial import TrialStep
@@ -34,7 +35,7 @@ def describe_data(data: Data) -> Facts:
         terms.ARRAYS: isinstance(data, DatasetData) and isinstance(data.dataset, ArrayDataset),
         terms.GENERATOR: data.makes_batches,
         terms.SAMPLER: sampler is not None,
-        terms.OWN_ORDER: is_loader or data.makes_batches,
+        terms.OWN_ORDER: is_loader or (data.makes_batches and not isinstance(data, PyDatasetData)),
         terms.SHUFFLING_LOADER: isinstance(data, DatasetData) and is_loader and data.shuffles and sampler is None,
         "--batch all": data.is_full_batch,
         "--preload-data": data.preloading > 0,

@@ -16,6 +16,7 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all, run
 from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow
@@ -56,6 +57,7 @@ from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
+from nnlo.training.checkpoint_contents import SEEDED_BATCHES
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
 from nnlo.training.replay import flatten_settings
@@ -398,6 +400,8 @@ async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack
         # Releases before 0.4.0 stored neither key, and gathered no loss.
         decision = earlier.get("loss_gets", "unrecorded") if "may_gather_loss" in earlier else "part"
         job = replace(job, earlier_loss=decision)
+    if earlier and isinstance(job.data, PyDatasetData):
+        job = replace(job, seeds_batches=SEEDED_BATCHES in earlier)
     job = await align_generators(transport, job, earlier, cleanup)
     return await run_on_all(transport, partial(job.scaled, earlier))
 

@@ -11,9 +11,9 @@ from typing import Any
 from nnlo.algos import MODES
 from nnlo.errors import OptionsError
 from nnlo.optimize.training.options import TrialOptions
-from nnlo.resolve.compiled import OPTIMIZER_OPTIONS
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, to_plain_value, unwrap_optional
+from nnlo.resolve.compiled import OPTIMIZER_OPTIONS
 from nnlo.text.redaction import redact
 from nnlo.training.config.core import (
     DataArguments,

@@ -10,7 +10,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
-from nnlo.adapter import adapter_of
+from nnlo.adapter import adapter_of, is_keras
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
@@ -45,8 +45,8 @@ from nnlo.optimize.training.stored import (
 )
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
-from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, may_use_keras, select_compiled_optimizer
+from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, build_manager, model_defaults
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.scoped import collect_afterwards
@@ -54,6 +54,7 @@ from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import find_supervisor
 from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.topology import Topology
+from nnlo.training.checkpoint_contents import SEEDED_BATCHES
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments, model_option_names
 from nnlo.training.config.devices import DeviceArguments
@@ -277,11 +278,18 @@ class SearchConfig:
             return False
         return self._resumed_settings is None or KEEPS_OPTIONS in self._resumed_settings
 
+    def _seeds_batches(self) -> bool:
+        """Whether trials shuffle a `PyDataset` by their seed, as they do unless the search began without that."""
+        is_new = self._resumed_settings is None or SEEDED_BATCHES in self._resumed_settings
+        return is_new and is_keras(self.resolved.train_set, "PyDataset")
+
     def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
         self._shared.begin_trial()
         manager = self._create_manager(comm, parameters, self._manager_arguments(options))
         manager.after_trial.callback(self._shared.restore)
+        if is_keras(self.resolved.train_set, "PyDataset"):
+            manager.job = replace(manager.job, seeds_batches=self._seeds_batches())
         values = self.space.decode(
             {name: parameters[name] for name in self._names.list_varying() if name in parameters}
         )
@@ -394,6 +402,7 @@ class SearchConfig:
                 SYNCHRONOUS_RECIPES: True,
                 **({KEEPS_OPTIONS: True} if self._keeps_options else {}),
                 **({COMPILED_OPTIMIZER: True} if self._selects_compiled else {}),
+                **({SEEDED_BATCHES: True} if self._seeds_batches() else {}),
                 "of the model": to_plain_value(self.source.defaults),
                 **(summarize_data_files(self.resolved) if has_journal else {}),
                 "provenance": describe_provenance(self.resolved, space, self._options) if has_journal else {},

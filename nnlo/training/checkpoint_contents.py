@@ -12,6 +12,7 @@ from typing import Any
 from nnlo.algos import Pattern
 from nnlo.compatibility import OWN_ORDER
 from nnlo.compress import CodecSpec
+from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.optim.spec import optimizer_name
@@ -26,6 +27,8 @@ MASTER_FILE = "master.safetensors"
 RECORD_FILE = "record.safetensors"
 #: In the fingerprint of a job, a part that fits that of any checkpoint.
 ANY = "any"
+#: In a fingerprint or the settings of a search, the key that tells that a `PyDataset` is shuffled by the seed.
+SEEDED_BATCHES = "seeded_batches"
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
 _FINGERPRINT_LABELS = {
@@ -77,6 +80,7 @@ def fingerprint(
     classes = job.config.data_loading.classes or "all"
     # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
     is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
+    has_own_order = job.config.facts[OWN_ORDER] or not job.seeds_batches
     may_gather_loss = job.loop is None and (job.splits_batches or job.data.is_full_batch)
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
@@ -98,7 +102,8 @@ def fingerprint(
         "samples": samples,
         "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
         "batch": job.data.requested_batch,
-        **({"in_order": True} if job.config.keeps_order and not job.config.facts[OWN_ORDER] else {}),
+        **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
+        **({SEEDED_BATCHES: True} if isinstance(job.data, PyDatasetData) and job.seeds_batches else {}),
         "grain": grain,
         **job.seeds.recorded(),
         "files": files,

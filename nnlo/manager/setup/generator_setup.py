@@ -80,12 +80,9 @@ async def plan_generator(
     if job.splits_batches:
         return await _plan_split_generator(transport, job, unsharded, data.worker, checks_balance)
     data.file_names = job.train_files[data.worker :: data.num_workers]
-    if hasattr(data, "set_epoch"):
-        await run_on_all(transport, partial(data.set_epoch, 0))
-    has_warned = isinstance(data, PyDatasetData) and await _align_batches(transport, job, data)
+    has_warned = await _begin_first_epoch(transport, job, data)
     is_worker = job.topology.nodes[transport.rank].worker
-    run_probe = partial(_probe_generator, job, data) if is_worker else _GeneratorProbe
-    probe = await run_on_all(transport, run_probe)
+    probe = await _probe_on_workers(transport, job, data)
     size = count_batch(probe.sample.x, probe.sample.y) if probe.sample else 1
     by_rank = await all_gather_object(transport, [probe.in_turn, probe.samples, probe.order, probe.needs_stream, size])
     in_turn, counts, orders, need_streams, sizes = zip(*(by_rank[lead] for lead in job.topology.leads), strict=True)
@@ -132,14 +129,11 @@ async def _plan_split_generator(
     transport: Transport, job: Job, data: Data, worker: int, checks_balance: bool
 ) -> TrainingDataPlan:
     """The plan in which every worker runs the generator as a single worker would, and keeps its rows of each batch."""
-    if hasattr(data, "set_epoch"):
-        await run_on_all(transport, partial(data.set_epoch, 0))
-    if isinstance(data, PyDatasetData):
-        await _align_batches(transport, job, data)
-    elif data.shards_itself:
+    await _begin_first_epoch(transport, job, data)
+    if data.shards_itself and not isinstance(data, PyDatasetData):
         await run_on_all(transport, partial(refuse, OWN_SHARDS, fault="the training data have shards_itself = True"))
     is_worker = job.topology.nodes[transport.rank].worker
-    probe = await run_on_all(transport, partial(_probe_generator, job, data) if is_worker else _GeneratorProbe)
+    probe = await _probe_on_workers(transport, job, data)
     by_rank = await all_gather_object(transport, [probe.samples, probe.order, probe.needs_stream])
     first, *others = (by_rank[lead] for lead in job.topology.leads)
     if any(other != first for other in others):
@@ -213,20 +207,37 @@ def _fingerprint_first_batch(data: Data, worker: int) -> list[float]:
     return fingerprint(sample and (sample.x, sample.y))
 
 
-async def _align_batches(transport: Transport, job: Job, data: PyDatasetData) -> bool:
-    """If the ranks have different batches, reshuffle under one seed, and warn. Returns whether it did."""
+async def _begin_first_epoch(transport: Transport, job: Job, data: Data) -> bool:
+    """Bring a generator to its first epoch. Returns True after a warning that the ranks have different batches."""
+    if isinstance(data, PyDatasetData) and job.seeds_batches:
+        data.seed = derive_seed(job.seed, SeedPurpose.SHUFFLE)
+    if hasattr(data, "set_epoch"):
+        await run_on_all(transport, partial(data.set_epoch, 0))
+    if not isinstance(data, PyDatasetData):
+        return False
     first = await all_gather_object(transport, data.first_fingerprint)
     compare = partial(compare_samples, transport, data, data.class_name)
-    if job.topology.workers == 1 or np.allclose(first, first[0]) or not await compare():
+    differs = job.topology.workers > 1 and not np.allclose(first, first[0]) and await compare() > 0
+    if differs or job.seeds_batches:  # Keras too calls on_epoch_end before the first epoch
+        await run_on_all(transport, data.reshuffle)
+    if not differs:
         return False
-    await run_on_all(transport, data.reshuffle)
-    outcome = "nnlo has called its on_epoch_end() once more, with one seed"
+    outcome = "nnlo relies on its on_epoch_end(), which it has called with one seed"
     if await compare():
         outcome = "each epoch misses some samples and repeats others"
     if transport.rank == 0:
         fault = f"{data.class_name} has other batches on each rank, as after a shuffle without a seed"
         LOG.warning("%s, so %s: give every rank all samples, and %s", fault, outcome, _SEED_ADVICE)
     return True
+
+
+async def _probe_on_workers(transport: Transport, job: Job, data: Data) -> _GeneratorProbe:
+    """Try the generator on each worker. A `PyDataset` is shuffled only afterwards, so that its short batch is last."""
+    is_worker = job.topology.nodes[transport.rank].worker
+    probe = await run_on_all(transport, partial(_probe_generator, job, data) if is_worker else _GeneratorProbe)
+    if isinstance(data, PyDatasetData):
+        data.shuffles = not job.config.keeps_order
+    return probe
 
 
 async def _warn_of_rank_shards(transport: Transport, job: Job, data: Data) -> None:
