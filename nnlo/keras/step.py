@@ -118,7 +118,8 @@ class KerasStep(BatchStep):
     def adapted_to(self, module: nn.Module, result: StepResult, samples: int) -> BatchStep:
         if self.training:
             return super().adapted_to(module, result, samples)
-        return replace(self, names=(), weight=BatchWeight.SAMPLES if result.weight is None else BatchWeight.GIVEN)
+        weight = BatchWeight.SAMPLES if result.weight is None else BatchWeight.GIVEN
+        return replace(self, names=tuple(result.numbers), weight=weight)
 
     def _unpack(self, module: KerasModule, x: Any, y: Any) -> tuple[Any, Any, Any]:
         """The inputs, the labels and the sample weights of a batch."""

@@ -309,7 +309,10 @@ class Search:
         not_finite = [name for name in self.figure.names if not math.isfinite(named.get(name, math.nan))]
         if status is Status.DONE and not_finite:
             status = Status.FAILED
-            reason = f"its {not_finite[0]} is not finite"
+            # If no epoch has all values, none counts as the best, so only an epoch's own values show which is missing.
+            last = self.figure.name_values(trial.values_by_epoch[-1] if trial.epochs else ())
+            missing = [name for name in not_finite if not math.isfinite(last.get(name, math.nan))]
+            reason = f"its {(missing or not_finite)[0]} is not finite"
             values = ()
         elif status is Status.PRUNED and self._reaches_target(values):
             status = Status.DONE
