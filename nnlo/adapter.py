@@ -148,6 +148,11 @@ def is_keras(value: object, kind: str) -> bool:
     return is_keras_class(type(value), kind)
 
 
+def restores_weights(callback: Any) -> bool:
+    """Whether a callback is Keras' `EarlyStopping`, and ends a training with the weights of its best epoch."""
+    return is_keras(callback, "EarlyStopping") and bool(callback.restore_best_weights)
+
+
 def is_keras_class(cls: type, kind: str) -> bool:
     """Whether `cls` is the Keras class of that name, or a subclass."""
     return any(

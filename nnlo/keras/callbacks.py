@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
-from nnlo.adapter import is_keras
+from nnlo.adapter import is_keras, restores_weights
 from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras, swap_values
 from nnlo.keras.callback_state import CallbackState
@@ -20,6 +20,7 @@ from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
+from nnlo.training.recorder import RESTORED_EPOCH
 
 #: Hooks for batches that rank 0 does not see.
 _IMPOSSIBLE_HOOKS = ("on_batch_begin", "on_train_batch_begin", "on_test_batch_begin", "on_test_batch_end")
@@ -143,6 +144,9 @@ class KerasCallbacks(Callback):
         for name, value in keras_logs.items():
             if name not in given and (isinstance(value, Real) or getattr(value, "shape", None) == ()):
                 logs.setdefault(name, float(value))
+        for callback in filter(restores_weights, self._callbacks):
+            if callback.best_weights is not None:
+                logs[RESTORED_EPOCH] = callback.best_epoch + 1
         if self._view.stop_training and self._final_state is None:  # updates that are under way will still be applied
             self._final_state = copy.deepcopy(self.manager.model.state_dict())
 

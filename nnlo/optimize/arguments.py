@@ -64,7 +64,7 @@ class SearchArguments(Options):
     rank_by: str | None = option(
         None,
         help="the epoch whose metric and weights are a trial's result (default best with early stopping, otherwise "
-        "last)",
+        "last, which is the restored epoch if a Keras callback has restore_best_weights)",
         choices=lambda: (BEST, LAST),
         metavar="EPOCH",
     )

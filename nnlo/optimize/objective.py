@@ -24,7 +24,7 @@ from nnlo.training.metric_monitor import (
     infer_mode,
     resolve_metric_name,
 )
-from nnlo.training.recorder import split_metrics
+from nnlo.training.recorder import RESTORED_EPOCH, split_metrics
 
 FLAG = "--figure-of-merit"
 OBJECTIVES_FLAG = "--objectives"
@@ -170,6 +170,15 @@ class FigureOfMerit:
             if self.replaces(self.values_of(metrics), self.values_of(ranked)):
                 ranked = metrics
         return dict(ranked)
+
+    def find_restored(self, entries: Sequence[Mapping[str, Any]]) -> int | None:
+        """Among the history's entries of epochs, the position of the one that a callback has restored, if that counts.
+
+        It takes the place of the last epoch, since the training has ended with its weights.
+        """
+        if self.rank_by == BEST or not entries or RESTORED_EPOCH not in entries[-1]:
+            return None
+        return [entry["epoch"] for entry in entries].index(entries[-1][RESTORED_EPOCH])
 
     def reaches(self, value: float, target: float) -> bool:
         """Whether `value` is as good as `target`, or better."""

@@ -16,8 +16,12 @@ Entry = dict[str, Any]
 
 _COUNT_KEYS = ("epoch", "seconds", "samples", "updates", "evaluations", "bytes_up", "bytes_down")
 _UNAPPLIED_KEYS = ("refused", "refused_samples", "late", "late_samples", "skipped", "skipped_samples")
+#: The key of the epoch whose weights a callback would restore if the training ended with this entry.
+RESTORED_EPOCH = "restored_epoch"
 #: The keys of a history entry that are not its loss or metrics.
-NON_METRIC_KEYS = frozenset((*_COUNT_KEYS, *_UNAPPLIED_KEYS, "staleness", "samples_per_second", "lr", "ranks"))
+NON_METRIC_KEYS = frozenset(
+    (*_COUNT_KEYS, *_UNAPPLIED_KEYS, "staleness", "samples_per_second", "lr", "ranks", RESTORED_EPOCH)
+)
 
 
 class WorkerTotals:

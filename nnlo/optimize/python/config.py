@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader
 
-from nnlo.adapter import WrappedOptimizer, adapter_of, as_optimizer_function, is_keras, keras_adapter
+from nnlo.adapter import WrappedOptimizer, adapter_of, as_optimizer_function, is_keras, keras_adapter, restores_weights
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG
@@ -219,6 +219,8 @@ class PythonSearchConfig(SearchConfig):
 
     def _stops_early(self, space: Space) -> bool:
         callbacks = _as_list(self._options.get("callbacks"))
+        if any(map(restores_weights, callbacks)):  # such trials end with a good epoch
+            return False
         has_callback = any(isinstance(one, EarlyStopping) or is_keras(one, "EarlyStopping") for one in callbacks)
         return has_callback or "early_stopping" in self._options or super()._stops_early(space)
 

@@ -20,6 +20,7 @@ from nnlo.optimize.trial import TIMED_OUT
 from nnlo.runtime.clock import running_time
 from nnlo.tensors.pt_files import read_pt
 from nnlo.training.callbacks import Callback, Logs
+from nnlo.training.recorder import RESTORED_EPOCH
 
 #: Seconds between checks within an epoch for a new verdict from the dispatcher.
 POLL_SECONDS = 0.05
@@ -70,6 +71,8 @@ class WeightKeeper(Callback):
         self.ranked = RankedEpoch()
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
+        if self._objective.rank_by != BEST and logs.get(RESTORED_EPOCH, epoch + 1) != epoch + 1:
+            return
         values = self._objective.values_of(measure_epoch(logs, self.manager.model, self._objective))
         if self._objective.replaces(values, self.ranked.values):
             self.ranked = RankedEpoch(values, copy_weights(self.manager.model))

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, pstdev
-from typing import Any
+from typing import Any, TypedDict
 
 import numpy as np
 
@@ -117,8 +117,15 @@ def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:
     return fmean(values), pstdev(values)
 
 
-#: The result of a fold: its metrics after each epoch, why it failed or timed out, or None if it was interrupted.
-FoldResult = list[Metrics] | str | None
+class FoldMetrics(TypedDict):
+    """The metrics of a fold after each epoch, and the position of the epoch that a callback has restored, if any."""
+
+    epochs: list[Metrics]
+    restored: int | None
+
+
+#: The result of a fold: its metrics, why it failed or timed out, or None if it was interrupted.
+FoldResult = FoldMetrics | str | None
 
 
 @dataclass(eq=False)
@@ -195,12 +202,13 @@ class FoldTrainer(TrialTrainer):
         except NnloError as error:
             return f"fold {fold}: {error}"
         if not history:
-            return []
+            return FoldMetrics(epochs=[], restored=None)
         if history.get("stop_reason") == TIMED_OUT:
             return TIMED_OUT
         if keepers and keepers[0].ranked.state is not None:
             self._weights = pack_weights(manager.model, keepers[0].ranked.state, self.only_pt)
-        return [self.objective.metrics_of(entry, counter.count) for entry in history["epochs"]]
+        epochs: list[Metrics] = [self.objective.metrics_of(entry, counter.count) for entry in history["epochs"]]
+        return FoldMetrics(epochs=epochs, restored=self.objective.find_restored(history["epochs"]))
 
 
 def _read_finished_fold(checkpoints: Path | None, callbacks: Sequence[Callback]) -> Mapping[str, Any] | None:
@@ -227,12 +235,13 @@ def _combine_folds(results: Sequence[FoldResult], objective: FigureOfMerit) -> T
         return TrialOutcome(Status.FAILED, reason="; ".join(reasons))
     if TIMED_OUT in results:
         return TrialOutcome(Status.PRUNED, reason=TIMED_OUT)
-    folds = [result for result in results if isinstance(result, list)]
-    curves = [list(map(objective.values_of, epochs)) for epochs in folds]
-    ranked = [objective.ranked_values(curve)[0] for curve in curves]
+    folds = [result for result in results if isinstance(result, dict)]
+    curves = [list(map(objective.values_of, fold["epochs"])) for fold in folds]
+    candidates = [fold["epochs"] if fold["restored"] is None else [fold["epochs"][fold["restored"]]] for fold in folds]
+    ranked = [objective.ranked_values(list(map(objective.values_of, epochs)))[0] for epochs in candidates]
     mean, spread = mean_and_spread(ranked)
     means = [_average(epoch) for epoch in zip(*curves, strict=False)]
-    by_fold = [objective.ranked_metrics(epochs) for epochs in folds]
+    by_fold = [objective.ranked_metrics(epochs) for epochs in candidates]
     metrics = {name: mean_and_spread([fold.get(name, math.nan) for fold in by_fold])[0] for name in by_fold[0]}
     return TrialOutcome(Status.DONE, mean, spread, tuple(ranked), metrics=metrics).with_epochs(means)
 

@@ -178,6 +178,9 @@ def _conclude(
         outcome = TrialOutcome(Status.PRUNED, reason=TIMED_OUT)
     else:
         outcome = TrialOutcome(STATUS_AFTER[verdict.decision], reason=verdict.reason)
+    if (restored := objective.find_restored(history["epochs"])) is not None:
+        outcome = replace(outcome, figure=objective.value_of(epochs[restored]), metrics=epochs[restored])
+        return outcome, partial(pack_weights, manager.model, None, only_pt)
     if objective.rank_by == BEST and ranked.state is not None:
         # Epochs that were trained again may differ from their reports.
         matching = (metrics for metrics in epochs if objective.values_of(metrics) == ranked.values)
