@@ -43,6 +43,7 @@ from nnlo.manager.setup.step_kinds import plan_steps
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
 from nnlo.model.checks import ModelError
+from nnlo.model.labels import warn_of_labels_first
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.replica import place_objective
@@ -99,6 +100,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
             attach_stand_ins(module, transport.rank, worker_hosts, loan)
             if transport.rank == 0:
                 warn_of_hooks(job, module)
+                warn_of_labels_first(job.given_loss.name, job.given_loss.function)
         await run_on_all(transport, partial(shape_and_place, job, module, train_data.sample, place))
     job = await run_on_all(transport, partial(adopt_schedulers, job, module))
     job = await run_on_all(transport, partial(fit_scale, job, train_data, module))

@@ -12,12 +12,14 @@ from functools import partial
 from typing import Any, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
-from nnlo.logs import warn_once
+from nnlo.logs import LOG, warn_once
 
 Tensors = Tensor | Sequence[Tensor]
+#: What users call the parameter of a loss that gets the labels.
+_LABEL_NAMES = ("y_true", "ytrue", "true", "truth", "label", "labels", "target", "targets")
 """One tensor, or a list of tensors for several inputs or outputs."""
 
 LABELS_ADVICE = "change the model's last layer, the labels (--labels-name) or --loss"
@@ -80,10 +82,27 @@ def pair_outputs(output: Tensors, target: Tensors) -> list[tuple[Tensor, Tensor]
 
 def with_output_first(function: Callable[..., Any]) -> Callable[..., Any]:
     """A metric as a function of (output, labels), also if it begins with `y_true`, as in scikit-learn and Keras."""
-    with suppress(TypeError, ValueError):  # built-in functions have no signature
-        if list(inspect.signature(function).parameters)[:1] == ["y_true"]:
-            return partial(_call_with_labels_first, function)
+    if _list_parameters(function)[:1] == ["y_true"]:
+        return partial(_call_with_labels_first, function)
     return function
+
+
+def warn_of_labels_first(name: str, loss: Callable[..., Any]) -> None:
+    """Warn if the names of a loss function's parameters suggest that it expects the labels before the output."""
+    names = _list_parameters(loss.forward if isinstance(loss, nn.Module) else loss)[:2]
+    if len(names) == 2 and names[0] in _LABEL_NAMES and names[1] not in _LABEL_NAMES:
+        LOG.warning(
+            "loss '%s' is written as (%s, %s), but nnlo calls it with (output, labels): swap its parameters, or give "
+            "it to a Keras model's compile()",
+            name,
+            *names,
+        )
+
+
+def _list_parameters(function: Callable[..., Any]) -> list[str]:
+    with suppress(TypeError, ValueError):  # built-in functions have no signature
+        return list(inspect.signature(function).parameters)
+    return []
 
 
 def _call_with_labels_first(function: Callable[..., Any], output: Any, labels: Any) -> Any:
