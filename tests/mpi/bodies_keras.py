@@ -68,7 +68,8 @@ def body_split_batches_give_the_weights_of_keras(comm: Any, form) -> None:
     losses = plain.fit(x, y, batch_size=7, epochs=2, shuffle=False, verbose=0).history["loss"]
     model = build()
     data = Batches() if form == "PyDataset" else DataLoader(list(zip(x, y, strict=True)), 7)
-    history = nnlo.fit(model, data, epochs=2, split_batches=True, comm=comm, verbose=False)
+    shuffle = False if form == "PyDataset" else None
+    history = nnlo.fit(model, data, epochs=2, shuffle=shuffle, split_batches=True, comm=comm, verbose=False)
     assert [entry["loss"] for entry in history["epochs"]] == pytest.approx(losses, abs=1e-5)
     for weights, expected in zip(model.get_weights(), plain.get_weights(), strict=True):
         np.testing.assert_allclose(weights, expected, atol=1e-5)

@@ -203,7 +203,8 @@ def check_against_keras(make, **options):
     theirs, ours = build(make), build(make)
     data = Batches(theirs.data)
     expected = theirs.model.fit(data, validation_data=data, epochs=2, shuffle=False, verbose=0, **theirs.arguments)
-    history = nnlo.fit(ours.model, data, ours.data, batch=BATCH, epochs=2, verbose=False, **ours.arguments, **options)
+    options |= {"batch": BATCH, "epochs": 2, "shuffle": False, "verbose": False}
+    history = nnlo.fit(ours.model, data, ours.data, **ours.arguments, **options)
     close = partial(np.testing.assert_allclose, rtol=ours.tolerance * 10, atol=ours.tolerance)
     for got, wanted in zip(ours.model.get_weights(), theirs.model.get_weights(), strict=True):
         close(got, wanted)
