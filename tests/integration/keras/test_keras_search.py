@@ -85,6 +85,16 @@ def test_a_released_search_resumes_with_adam():
     assert train_weight(configure(point, opt_restore=True), point) == pytest.approx(0.001)
 
 
+@pytest.mark.parametrize("settings", [{}, {"seeded_batches": True}])
+def test_a_search_shuffles_a_py_dataset_unless_it_began_with_a_release(settings):
+    TrialJournal.create(Path("net_search"), {"synchronous_recipes": True, **settings}).close()
+    datasets = "from tests.support.keras_models import Batches\nget_datasets = lambda: (Batches((ones, ones)),) * 2\n"
+    Path("net.py").write_text(f"{MODEL_FILE}{datasets}get_model.parameter_range = {{'pace': [0.1]}}")
+    config = SearchConfig(search_options(), {"model": "net.py", "opt_restore": True}, None)
+    config.load_space()
+    assert config.build_manager(None, {"pace": 0.1}).job.seeds_batches == bool(settings)
+
+
 def build():
     return keras.Sequential([keras.Input((2,)), keras.layers.Dense(2)])
 
