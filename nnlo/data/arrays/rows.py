@@ -16,9 +16,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from nnlo.data.hdf5.unwritten import describe_unwritten
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
+from nnlo.logs import warn_once
 
 #: Numbers of samples in a dataset, shape (n,).
 Rows: TypeAlias = NDArray[np.int64]
@@ -67,14 +69,19 @@ class _IndexedArray(LazyArray):
 
 
 class _VirtualArray(LazyArray):
-    """A virtual dataset of h5py."""
+    """A virtual dataset of h5py, all of whose sources are checked before its first rows are read."""
 
     def __init__(self, dataset: h5py.Dataset) -> None:
         super().__init__(len(dataset))
         self._dataset = VirtualDataset(dataset)
+        self._unchecked: h5py.Dataset | None = dataset
 
     def take(self, rows: Rows) -> Any:
         with _READ_LOCK:
+            if self._unchecked is not None and (text := describe_unwritten(self._unchecked, axis=0)):
+                file = self._unchecked.file.filename
+                warn_once(f"{file}: {text}: they are read as zeros or the fill value: complete its sources")
+            self._unchecked = None
             return self._dataset.take(rows)
 
 

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 import h5py
@@ -88,10 +88,31 @@ def _check_source(file: str, name: str, modified: int, is_unpacked: bool) -> Pac
         return read_packing(file, handle[name]) if is_unpacked else None
 
 
-def find_sources(dataset: h5py.Dataset) -> Iterator[tuple[Any, str | None, str]]:
+class VirtualMapping(NamedTuple):
+    """The selection `src_space` of a source, which fills the selection `vspace` of a virtual dataset."""
+
+    vspace: Any
+    file_name: str
+    dset_name: str
+    src_space: Any
+
+
+def iterate_mappings(dataset: h5py.Dataset) -> Iterator[VirtualMapping]:
+    """Like `virtual_sources()`, but one at a time. Keep none: to close any file, h5py visits every live selection."""
+    properties = dataset.id.get_create_plist()
+    for number in range(properties.get_virtual_count()):
+        yield VirtualMapping(
+            properties.get_virtual_vspace(number),
+            properties.get_virtual_filename(number),
+            properties.get_virtual_dsetname(number),
+            properties.get_virtual_srcspace(number),
+        )
+
+
+def find_sources(dataset: h5py.Dataset) -> Iterator[tuple[VirtualMapping, str | None, str]]:
     """Each source of a virtual dataset, the path at which HDF5 finds its file (else None), and its dataset's name."""
     if dataset.is_virtual:
-        for source in dataset.virtual_sources():
+        for source in iterate_mappings(dataset):
             path = None if is_pattern(source) else find_source_file(dataset, source.file_name.replace("%%", "%"))
             yield source, path, source.dset_name.replace("%%", "%").lstrip("/")
 
@@ -101,7 +122,7 @@ def find_source_file(dataset: h5py.Dataset, name: str) -> str | None:
     return next(filter(is_file, _source_paths(dataset, name)), None)
 
 
-def is_pattern(source: Any) -> bool:
+def is_pattern(source: VirtualMapping) -> bool:
     """Whether a source stands for any number of datasets, of which HDF5 takes as many as there are."""
     return any("%b" in name.replace("%%", "") for name in (source.file_name, source.dset_name))
 

@@ -44,7 +44,12 @@ class Runs:
 
     def find(self, indices: Indices) -> tuple[Indices, Indices]:
         """Which of these ascending indices are selected, and their positions."""
-        places = np.arange(*indices.searchsorted((self.starts[0], self.stops[-1])))
+        first, stop = indices.searchsorted((self.starts[0], self.stops[-1]))
+        if len(self.starts) < stop - first:  # so that interleaved sources do not each go through all indices
+            found = Runs(indices.searchsorted(self.starts), indices.searchsorted(self.stops))
+            places = found.indices_at(np.arange(len(found)))
+        else:
+            places = np.arange(first, stop)
         run = self.stops.searchsorted(indices[places], side="right")
         is_selected = self.starts[run] <= indices[places]
         positions = indices[places] - self.stops[run] + self._ends[run]

@@ -27,7 +27,7 @@ from nnlo.data.hdf5.files import (
 from nnlo.data.hdf5.missing import MissingDatasetError
 from nnlo.data.hdf5.netcdf import read_packing, read_text
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, open_table
-from nnlo.data.hdf5.unwritten import find_unwritten
+from nnlo.data.hdf5.unwritten import describe_unwritten
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.data.schema import FileLayout
 from nnlo.errors import DataError, OptionsError
@@ -354,9 +354,8 @@ def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> 
                 elif codes := read_categories(handle.filename, array.dataset):
                     layout.categories[what] = codes
     for dataset, axis in {array.dataset: array.axis for selection in selections for array in selection.arrays}.items():
-        if (point := find_unwritten(dataset)) is not None:
-            what = f"'{dataset.name.lstrip('/')}' of shape {dataset.shape}"
-            layout.unwritten.append(f"{what} has rows that were never written, from row {point[axis]} or later")
+        if text := describe_unwritten(dataset, axis):
+            layout.unwritten.append(text)
     features = selections[0].arrays[0].dataset
     paths = [path for _, path, _ in find_sources(features) if path]
     if features.file != handle:

@@ -3,19 +3,30 @@
 from __future__ import annotations
 
 import math
-from typing import Any, TypeAlias
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import TypeAlias
 
 import h5py
 import numpy as np
-from h5py import h5d, h5s
+from h5py import h5d
 
-from nnlo.data.hdf5.files import find_sources, open_file
-from nnlo.data.hdf5.regions import find_unlimited_axis
+from nnlo.data.hdf5.regions import Region, Runs
+from nnlo.data.hdf5.sources import MappedSource, list_sources, open_source
 from nnlo.io_errors import find_io_error
 
 Point: TypeAlias = tuple[int, ...]
 #: The first and the last point of a region.
 Box: TypeAlias = tuple[Point, Point]
+
+
+def describe_unwritten(dataset: h5py.Dataset, axis: int) -> str | None:
+    """Say from which sample along `axis` a dataset was not written; None if it is complete. Raises DataError."""
+    point = find_unwritten(dataset)
+    if point is None:
+        return None
+    what = f"'{dataset.name.lstrip('/')}' of shape {dataset.shape}"
+    return f"{what} has rows that were never written, from row {point[axis]} or later"
 
 
 def find_unwritten(dataset: h5py.Dataset, box: Box | None = None) -> Point | None:
@@ -31,17 +42,19 @@ def find_unwritten(dataset: h5py.Dataset, box: Box | None = None) -> Point | Non
     Returns:
         The lowest coordinates of what is missing, or of the part of a virtual dataset whose source is incomplete; None
         if nothing is missing.
+
+    Raises:
+        DataError: If a source of a virtual dataset is missing, or does not fit its mapping.
     """
     if box is None and not dataset.size:
         return None
-    low, high = box or ((0,) * dataset.ndim, tuple(size - 1 for size in dataset.shape))
-    if any(last >= size for last, size in zip(high, dataset.shape, strict=False)):
-        return low
+    box = box or ((0,) * dataset.ndim, tuple(size - 1 for size in dataset.shape))
     if dataset.is_virtual:
-        return _find_gap(dataset, (low, high))
+        return _find_gap(dataset, box)
     if dataset.chunks:
-        return _find_missing_chunk(dataset, (low, high))
-    return low if dataset.id.get_space_status() == h5d.SPACE_STATUS_NOT_ALLOCATED and not dataset.external else None
+        return _find_missing_chunk(dataset, box)
+    is_allocated = dataset.id.get_space_status() != h5d.SPACE_STATUS_NOT_ALLOCATED or dataset.external
+    return None if is_allocated else box[0]
 
 
 def _find_missing_chunk(dataset: h5py.Dataset, box: Box) -> Point | None:
@@ -67,35 +80,48 @@ def _find_missing_chunk(dataset: h5py.Dataset, box: Box) -> Point | None:
     return tuple(((positions.min(axis=0) + first) * chunk).tolist()) if len(positions) else None
 
 
-def _find_gap(dataset: h5py.Dataset, box: Box) -> Point | None:
-    gaps = dataset.id.get_space()
-    gaps.select_hyperslab(box[0], tuple(high - low + 1 for low, high in zip(*box, strict=True)))
-    for source, path, name in find_sources(dataset):
-        slabs = _hyperslabs(source.vspace, dataset.shape)
-        for slab in slabs:
-            gaps.select_hyperslab(*slab, op=h5s.SELECT_NOTB)
-        if path is not None and slabs:
-            with open_file(path) as handle:
-                if find_unwritten(handle[name], _bounds(source.src_space)) is not None:
-                    return tuple(slabs[0][0])
-    return tuple(gaps.get_select_bounds()[0]) if gaps.get_select_npoints() else None
+def _find_gap(virtual: h5py.Dataset, box: Box) -> Point | None:
+    sources = list_sources(virtual)
+    by_dataset = defaultdict(list)
+    for source in sources:
+        by_dataset[source.file, source.name].append(source)
+    points = list(_find_unmapped([source.target for source in sources], box))
+    for (file, name), mapped in by_dataset.items():
+        with open_source(virtual, file, name) as dataset:
+            is_complete = dataset is not None and find_unwritten(dataset) is None
+            for source in mapped:
+                points += _find_lacking(source, source.find_cells(virtual, dataset), dataset, is_complete)
+    return tuple(np.min(points, axis=0).tolist()) if points else None
 
 
-def _bounds(space: Any) -> Box | None:
-    """The box around a selection; None if it takes whatever its dataset has."""
-    if space.get_select_type() != h5s.SEL_HYPERSLABS or find_unlimited_axis(space) is not None:
-        return None
-    low, high = space.get_select_bounds()
-    return low, high
+def _find_unmapped(targets: Sequence[Region], box: Box) -> Iterator[Point]:
+    """Yield the lowest coordinates in the box that no target covers, if there are any.
+
+    The ends of the targets' runs cut the box into blocks, each of which is covered entirely or not at all.
+    """
+    corners = []
+    for axis, (low, high) in enumerate(zip(*box, strict=True)):
+        runs = [target.axes[axis] for target in targets]
+        cuts = np.unique(np.concatenate([[low], *(each.starts for each in runs), *(each.stops for each in runs)]))
+        corners.append(cuts[(low <= cuts) & (cuts <= high)])
+    is_gap = np.ones(list(map(len, corners)), np.bool_)
+    for target in targets:
+        found = list(map(Runs.find, target.axes, corners))
+        blocks = np.ix_(*(places for places, _ in found))
+        is_gap[blocks] &= False if target.mask is None else ~target.mask[np.ix_(*(at for _, at in found))]
+    if is_gap.any():
+        yield tuple(int(cuts[first]) for cuts, first in zip(corners, np.argwhere(is_gap).min(axis=0), strict=True))
 
 
-def _hyperslabs(space: Any, shape: Point) -> list[tuple[Point, Point, Point, Point]]:
-    """A selection in a dataset of this shape as (start, count, stride, block), without unlimited sizes."""
-    ones = (1,) * len(shape)
-    if space.get_select_type() != h5s.SEL_HYPERSLABS:
-        return [((0,) * len(shape), ones, ones, shape)] if space.get_select_type() == h5s.SEL_ALL else []
-    if not space.is_regular_hyperslab():
-        blocks = space.get_select_hyper_blocklist()
-        return [(tuple(low), ones, ones, tuple(high - low + 1)) for low, high in blocks]
-    start, stride, count, block = space.get_regular_hyperslab()
-    return [(start, tuple(map(min, count, shape)), stride, tuple(map(min, block, shape)))]
+def _find_lacking(source: MappedSource, cells: Region, dataset: h5py.Dataset, is_complete: bool) -> Iterator[Point]:
+    """Yield the points of a source's target from which `dataset` has not grown yet, or has unwritten `cells`."""
+    low = tuple(int(runs.starts[0]) for runs in cells.axes)
+    high = tuple(int(runs.stops[-1]) - 1 for runs in cells.axes)
+    for axis, (runs, length) in enumerate(zip(cells.axes, dataset.shape, strict=True)):
+        if high[axis] >= length:
+            present = np.sum(np.minimum(runs.stops, length) - np.minimum(runs.starts, length))
+            positions = [np.array([present if other == axis else 0]) for other in range(dataset.ndim)]
+            matches = cells.match(positions, source.target)
+            yield tuple(indices.item() for indices in map(Runs.indices_at, source.target.axes, matches))
+    if not is_complete and find_unwritten(dataset, (low, high)) is not None:
+        yield tuple(int(runs.starts[0]) for runs in source.target.axes)

@@ -272,7 +272,8 @@ def test_gaps_in_a_virtual_dataset(rows, row):
 
 
 def test_a_source_that_is_too_short():
-    assert first_unwritten_row(write_virtual("whole.h5", write(features=X[:20]))) == 0
+    with pytest.raises(DataError, match=r"a\.h5 \('features'\), which has the shape \(20, 2, 3\) and does not fit"):
+        first_unwritten_row(write_virtual("whole.h5", write(features=X[:20])))
 
 
 def test_a_virtual_dataset_that_grows_with_its_source():

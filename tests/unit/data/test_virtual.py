@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import os
+import re
 
 import h5py
 import numpy as np
@@ -11,6 +13,8 @@ from h5py import h5s
 from numpy import s_
 
 from nnlo import H5Data
+from nnlo.data.hdf5.regions import Runs
+from nnlo.data.hdf5.unwritten import find_unwritten
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.data.sources import as_data
 from nnlo.errors import DataError
@@ -69,6 +73,10 @@ def test_layouts(name, is_nested, short_row_bytes, monkeypatch):
         os.rename("whole.h5", "inner.h5")
         write_virtual(shape, source=("inner.h5", "features", shape))
     expected = assert_reads_as_hdf5()
+    with h5py.File("whole.h5") as file:
+        gaps = np.argwhere(expected == -1)
+        first = tuple(gaps.min(axis=0) * (not is_nested)) if len(gaps) else None
+        assert find_unwritten(file["features"]) == first
     spans = [(1, 2), (0, 2)]
     assert np.array_equal(H5Data(4).read_spans("whole.h5", spans)[0], expected[[1, 0, 1]])
     last = H5Data(4, labels_name="features", sample_axis="last")
@@ -110,6 +118,9 @@ def test_selections_that_are_no_grids():
     with h5py.File("whole.h5", "w") as file:
         h5py.h5d.create(file.id, b"features", h5py.h5t.NATIVE_FLOAT, target, properties)
     assert np.count_nonzero(assert_reads_as_hdf5()) == 14
+    with h5py.File("whole.h5") as file:
+        assert find_unwritten(file["features"], ((0, 1), (1, 4))) is None
+        assert find_unwritten(file["features"], ((3, 0), (5, 4))) == (3, 2)
 
 
 def test_growing_sources_of_unequal_lengths():
@@ -135,3 +146,153 @@ def test_a_missing_source_of_an_open_dataset():
     os.remove("part.h5")
     with h5py.File("whole.h5") as file, pytest.raises(DataError, match=r"in part\.h5 \('features'\), which is not"):
         as_data(file["features"]).read_batch([0])
+
+
+def assert_refused(shape):
+    """Both before the training and by a read, of a path and of an open dataset, whose first row may be sound."""
+    message = re.escape(f"part.h5 ('features'), which has the shape {shape} and does not fit its mapping")
+    with pytest.raises(DataError, match=message):
+        H5Data(4).describe_file("whole.h5")
+    with pytest.raises(DataError, match=message):
+        H5Data(4).read_rows("whole.h5", 0, None)
+    with h5py.File("whole.h5") as file, pytest.raises(DataError, match=message):
+        as_data(file["features"]).read_batch([0])
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("shape", [(11, 4, 6), (12, 4, 3), (0, 4, 6), (12, 8, 6), (48, 4, 3), ()])
+def test_a_whole_source_of_another_size_is_refused_as_by_hdf5(shape, is_nested):
+    write("sound.h5", features=X)
+    write("part.h5", features=np.ones(shape))
+    layout = h5py.VirtualLayout((24, 4, 6), "f4")
+    layout[:12] = h5py.VirtualSource("sound.h5", "features", X.shape)
+    layout[12:] = h5py.VirtualSource("part.h5", "features", X.shape)
+    with h5py.File(write("whole.h5", labels=np.arange(24)), "a") as file:
+        file.create_virtual_dataset("features", layout)
+    if is_nested:
+        os.rename("whole.h5", "inner.h5")
+        write_virtual(layout.shape, source=("inner.h5", "features", layout.shape))
+    with h5py.File("whole.h5") as file, pytest.raises(OSError, match="different number of elements"):
+        file["features"][()]
+    assert_refused(shape)
+
+
+@pytest.mark.parametrize("shape", [(9, 4, 6), (12, 4, 5), (12, 24), (12, 4, 6, 1)])
+def test_a_slice_beyond_the_end_of_a_source_is_refused(shape):
+    """HDF5 fails, or reads whatever follows in the file."""
+    write("part.h5", features=np.ones(shape))
+    write_virtual((8, 4, 6), [(..., s_[2:10])])
+    assert_refused(shape)
+
+
+@pytest.mark.parametrize("shape", [(12, 4, 6), (1, 12, 24)])
+def test_a_source_that_has_gained_rows_gives_its_first(shape):
+    write("part.h5", features=np.concatenate([X, -X[:3]]))
+    write_virtual(shape)
+    assert np.array_equal(H5Data(4).read_rows("whole.h5", 0, None)[0], X.reshape(shape))
+
+
+def write_growing(kind, lengths):
+    """Two sources that can grow, interleaved, or one after the other with room for 12 rows."""
+    layout = h5py.VirtualLayout((24, 4, 6), X.dtype, maxshape=(None, 4, 6))
+    for number, rows in enumerate(lengths):
+        with h5py.File(f"{number}.h5", "w") as file:
+            file.create_dataset("x", data=X[:rows], maxshape=(None, 4, 6), chunks=(1, 4, 6))
+        source = h5py.VirtualSource(f"{number}.h5", "x", X.shape, maxshape=(None, 4, 6))
+        if kind == "interleaved":
+            layout[number : h5s.UNLIMITED : 2] = source[: h5s.UNLIMITED]
+        else:
+            layout[12 * number : 12 * number + 12] = source[:12]
+    with h5py.File("whole.h5", "w") as file:
+        file["labels"] = np.arange(len(file.create_virtual_dataset("features", layout)))
+
+
+def assert_warns_of_first_empty_row(row, caplog):
+    empty = np.flatnonzero(~assert_reads_as_hdf5().any(axis=(1, 2)))
+    assert empty[:1].tolist() == ([] if row is None else [row])
+    texts = H5Data(4, labels_name="features").describe_file("whole.h5").unwritten
+    assert [text.partition(") ")[2] for text in texts] == [
+        f"has rows that were never written, from row {first} or later" for first in empty[:1]
+    ]
+    with h5py.File(os.path.abspath("whole.h5")) as file:
+        as_data(file["features"]).read_batch([0])
+    assert len(caplog.records) == len(texts)
+    assert all(text in caplog.text for text in texts)
+
+
+@pytest.mark.parametrize(
+    ("kind", "lengths", "row"),
+    [
+        ("interleaved", (12, 7), 15),
+        ("interleaved", (0, 12), 0),
+        ("interleaved", (12, 11), None),
+        ("joined", (12, 5), 17),
+        ("joined", (12, 12), None),
+    ],
+)
+def test_rows_that_a_growing_source_lacks_are_warned_of(kind, lengths, row, caplog):
+    write_growing(kind, lengths)
+    assert_warns_of_first_empty_row(row, caplog)
+
+
+@pytest.mark.parametrize(("files", "row"), [(["a0", "a1", "b0", "b1"], None), (["a0", "a1", "a2", "b0"], 36)])
+def test_rows_that_a_pattern_of_sources_lacks_are_warned_of(files, row, caplog):
+    properties = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
+    space = h5s.create_simple((0, 4, 6), (h5s.UNLIMITED, 4, 6))
+    for start, pattern in ((0, b"a%b.h5"), (12, b"b%b.h5")):
+        space.select_hyperslab((start, 0, 0), (h5s.UNLIMITED, 1, 1), (24, 1, 1), X.shape)
+        properties.set_virtual(space, pattern, b"features", h5s.create_simple(X.shape))
+    for name in files:
+        write(f"{name}.h5", features=X)
+    with h5py.File("whole.h5", "w") as file:
+        h5py.h5d.create(file.id, b"features", h5py.h5t.NATIVE_FLOAT, space, properties)
+    assert_warns_of_first_empty_row(row, caplog)
+    write("a1.h5", features=X[:5])
+    with pytest.raises(DataError, match=r"a1\.h5 \('features'\), which has the shape \(5, 4, 6\)"):
+        H5Data(4, labels_name="features").describe_file("whole.h5")
+
+
+def test_the_work_for_a_source_does_not_grow_with_their_number(monkeypatch):
+    """To close a file, h5py visits all its live objects."""
+    live = []
+    close = h5py.File.close
+
+    def count_selections():
+        return sum(type(each) is h5s.SpaceID for each in gc.get_objects(0))
+
+    def count_and_close(file):
+        live.append(count_selections())
+        close(file)
+
+    def measure(sources):
+        layout = h5py.VirtualLayout((12 * sources, 4, 6), X.dtype)
+        for number in range(sources):
+            layout[number::sources] = h5py.VirtualSource(write(f"{number}.h5", x=X), "x", X.shape)
+        with h5py.File(write("whole.h5", labels=np.arange(12 * sources)), "a") as file:
+            file.create_virtual_dataset("features", layout)
+        del layout
+        live.clear()
+        before = count_selections()
+        data = H5Data(4)
+        data.describe_file("whole.h5")
+        assert np.array_equal(data.read_rows("whole.h5", 0, None)[0], X.repeat(sources, axis=0))
+        data.close_files()
+        return max(live) - before, len(live)
+
+    monkeypatch.setattr(h5py.File, "close", count_and_close)
+    gc.collect(0)
+    gc.disable()  # so that all new objects stay in the youngest generation
+    try:
+        few_objects, few_closes = measure(3)
+        many_objects, many_closes = measure(12)
+    finally:
+        gc.enable()
+    assert many_objects <= few_objects
+    assert many_closes <= 4 * few_closes
+
+
+@pytest.mark.parametrize("indices", [np.arange(30), np.array([3, 12]), np.array([0, 1, 2, 3, 4, 5, 22, 40])])
+def test_runs_find_their_indices_among_few_or_many(indices):
+    selected = np.array([2, 3, 11, 12, 13, 22])
+    places, positions = Runs([2, 11, 22], [4, 14, 23]).find(indices)
+    assert indices[places].tolist() == selected[positions].tolist() == np.intersect1d(indices, selected).tolist()
