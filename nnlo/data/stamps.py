@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from nnlo.errors import DataError
@@ -20,14 +20,22 @@ class FileStamps:
         self._stamps[file] = {path: _read_stamp(path) for path in (file, *sources)}
 
     @contextmanager
-    def guard(self, file: str) -> Iterator[None]:
-        """A context for reading a file. Raises DataError if that has changed, before or meanwhile."""
-        self._check(file)
-        yield
-        self._check(file)
+    def guard(self, file: str, sources: Sequence[str] | None = None) -> Iterator[None]:
+        """A context for reading a file. Raises DataError if that has changed, before or meanwhile.
 
-    def _check(self, file: str) -> None:
-        for path, before in self._stamps.get(file, {}).items():
+        Args:
+            file: The file.
+            sources: Those of its sources that are read; None for all.
+        """
+        stamps = self._stamps.get(file, {})
+        if sources is not None:
+            stamps = {path: stamps[path] for path in (file, *sources) if path in stamps}
+        self._check(file, stamps)
+        yield
+        self._check(file, stamps)
+
+    def _check(self, file: str, stamps: Mapping[str, tuple[int, int] | None]) -> None:
+        for path, before in stamps.items():
             now = _read_stamp(path)
             if before is None or now == before:
                 continue

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -60,7 +62,7 @@ def split_into_chunks(lengths: Sequence[int], batch: int, ranks: int) -> Iterato
 
 
 class FileInputs:
-    """The features in an HDF5 file.
+    """The features in an HDF5 file, which stays open from the first `read` until `close`.
 
     Args:
         file: Its path.
@@ -80,6 +82,7 @@ class FileInputs:
         self.file = file
         self._spec = spec
         self._samples_last = samples_last
+        self._opened: tuple[h5py.File, ArraySelection] | None = None
         retry_io(file, self._inspect)
 
     def _inspect(self) -> None:
@@ -99,10 +102,32 @@ class FileInputs:
     def _select(self, handle: h5py.File) -> ArraySelection:
         return select_arrays(self.file, handle, [self._spec], self._samples_last, None)[0]
 
+    def _open(self) -> ArraySelection:
+        """Open the file unless it is open. For a virtual dataset, that takes time for each of its sources."""
+        if self._opened is None:
+            with self._stamps.guard(self.file), ExitStack() as on_error:
+                handle = on_error.enter_context(open_file(self.file))
+                self._opened = handle, self._select(handle)
+                on_error.pop_all()
+        return self._opened[1]
+
+    def close(self) -> None:
+        """Close the file; the next `read` opens it again."""
+        if self._opened is not None:
+            with suppress(OSError, RuntimeError):  # closing a bad handle may fail too
+                self._opened[0].close()
+        self._opened = None
+
     def _read_rows(self, start: int, stop: int) -> Any:
-        with self._stamps.guard(self.file), open_file(self.file) as handle:
-            selection = self._select(handle)
-            return selection.assemble(read_arrays(selection.arrays, [(start, stop)]))
+        with ExitStack() as on_error:
+            on_error.callback(self.close)  # after an I/O error, the next try needs a new handle
+            selection = self._open()
+            first = selection.arrays[0]
+            paths = first.virtual.list_files(start, stop, first.axis) if first.virtual else []
+            with self._stamps.guard(self.file, list(map(os.path.realpath, [first.dataset.file.filename, *paths]))):
+                values = read_arrays(selection.arrays, [(start, stop)])
+            on_error.pop_all()
+        return selection.assemble(values)
 
     def read(self, start: int, stop: int, batch: int, dtype: torch.dtype) -> Iterator[tuple[Any, int]]:
         """The inputs of the model for the rows [start, stop): each batch with its number of rows. Raises DataError."""

@@ -86,6 +86,7 @@ class Predictor:
         self._left_out: set[str] = set()
         self._dropped_item = ""
         self._keeps_lists = False
+        self._open_source = 0
         self._tried_sizes: set[int] = set()
         self._row_shapes: dict[str, tuple[int, ...]] = {}
 
@@ -119,8 +120,7 @@ class Predictor:
             ExitStack() as loan,
         ):
             for source in self.sources:
-                if isinstance(source, DatasetInputs):
-                    loan.callback(source.close)
+                loan.callback(source.close)
             await run_on_all(transport, partial(self._place_model, torch.device(device), loan))
             while turn := list(islice(chunks, transport.size)):
                 has_chunk = transport.rank < len(turn)
@@ -156,6 +156,9 @@ class Predictor:
     def _compute(self, device: str, chunk: Chunk) -> Outputs:
         model = self.model
         source = self.sources[chunk.source]
+        if chunk.source != self._open_source:
+            self.sources[self._open_source].close()
+            self._open_source = chunk.source
         parts = []
         with (
             user_code(f"predicting for {getattr(source, 'file', 'the data')}"),

@@ -11,7 +11,7 @@ import numpy as np
 from h5py import h5s, h5t
 from numpy.typing import NDArray
 
-from nnlo.data.hdf5.files import guard_shared_buffer
+from nnlo.data.hdf5.files import find_source_file, guard_shared_buffer
 from nnlo.data.hdf5.regions import Grid, Indices, Runs, Shape, as_index
 from nnlo.data.hdf5.sources import MappedSource, list_sources, open_source
 
@@ -43,6 +43,12 @@ class VirtualDataset:
         distinct, places = np.unique(rows, return_inverse=True)
         values = self._read([distinct if i == axis else np.arange(length) for i, length in enumerate(self._shape)])
         return values if np.array_equal(distinct, rows) else values.take(places, axis)
+
+    def list_files(self, start: int, stop: int, axis: int) -> list[str]:
+        """List the paths of the sources that may have some of the rows [start, stop) along `axis`."""
+        starts, stops = self._bounds[:, axis].T
+        names = {self._sources[number].file for number in np.flatnonzero((starts < stop) & (start < stops))}
+        return [path for name in names if (path := find_source_file(self._dataset, name))]
 
     def _read(self, grid: Grid) -> NDArray[Any]:
         values = self._make_filled(grid)

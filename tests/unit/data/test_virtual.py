@@ -5,13 +5,16 @@ from __future__ import annotations
 import gc
 import os
 import re
+from unittest import mock
 
 import h5py
 import numpy as np
 import pytest
+import torch
 from h5py import h5s
 from numpy import s_
 
+import nnlo
 from nnlo import H5Data
 from nnlo.data.hdf5.regions import Runs
 from nnlo.data.hdf5.unwritten import find_unwritten
@@ -296,3 +299,33 @@ def test_runs_find_their_indices_among_few_or_many(indices):
     selected = np.array([2, 3, 11, 12, 13, 22])
     places, positions = Runs([2, 11, 22], [4, 14, 23]).find(indices)
     assert indices[places].tolist() == selected[positions].tolist() == np.intersect1d(indices, selected).tolist()
+
+
+def write_joined(sources):
+    layout = h5py.VirtualLayout((12 * sources, 4, 6), "f4")
+    for number in range(sources):
+        layout[12 * number : 12 * number + 12] = h5py.VirtualSource(write(f"{number}.h5", x=X), "x", X.shape)
+    with h5py.File("whole.h5", "w") as file:
+        file.create_virtual_dataset("features", layout)
+
+
+def test_a_prediction_looks_only_at_the_sources_of_each_chunk():
+    def count_looks(sources):
+        write_joined(sources)
+        with mock.patch.object(os, "stat", wraps=os.stat) as stat:
+            assert np.array_equal(nnlo.predict(torch.nn.Identity(), "whole.h5", batch=1), np.tile(X, (sources, 1, 1)))
+        h5py.File("whole.h5", "a").close()  # which fails while the file is open for reading
+        return sum(str(call.args[0]).endswith("0.h5") for call in stat.call_args_list)
+
+    assert count_looks(2) == count_looks(8)
+
+
+def test_a_prediction_notices_a_source_that_changes_while_the_file_is_open():
+    class Rewriting(torch.nn.Identity):
+        def forward(self, x):
+            os.utime("1.h5", (0, 0))
+            return x
+
+    write_joined(2)
+    with pytest.raises(DataError, match=r"its source .*1\.h5 was rewritten during the run"):
+        nnlo.predict(Rewriting(), "whole.h5", batch=1)
