@@ -12,8 +12,10 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import TypeAlias
 
+from nnlo.data.hdf5.netcdf import NETCDF3_FAULT, is_netcdf3
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import is_file, retry_io, stat_file
+from nnlo.logs import warn_once
 from nnlo.options import split_paths
 from nnlo.text.decoding import MAX_LIST_BYTES, TextError, expand_path, read_text
 
@@ -73,7 +75,7 @@ def _shorten(path: str | Path) -> str:
 def _is_list(name: str) -> bool:
     if not _exists(name):
         return not _WILDCARD.search(name)
-    return not os.path.isdir(name) and not _is_hdf5(name)
+    return not (os.path.isdir(name) or _is_hdf5(name) or is_netcdf3(name))
 
 
 def _is_hdf5(name: str) -> bool:
@@ -99,11 +101,17 @@ def _has_signature(name: str) -> bool:
 def find_hdf5_files(folder: str | Path) -> list[str]:
     """Return the HDF5 files directly in a folder, sorted, without hidden ones.
 
-    A file named .h5 or .hdf5 counts even if it is damaged, so that it is reported and not left out.
+    A file named .h5 or .hdf5 counts even if it is damaged, so that it is reported and not left out. So do netCDF3
+    files if there are no others; otherwise they are left out with a warning.
     """
     paths = [os.path.join(folder, name) for name in _list_folder(folder) if not name.startswith(".")]
     paths = [path for path in paths if not os.path.isdir(path)]
-    return [path for path in paths if path.lower().endswith(_HDF5_SUFFIXES) or _is_hdf5(path)]
+    files = [path for path in paths if path.lower().endswith(_HDF5_SUFFIXES) or _is_hdf5(path)]
+    netcdf3 = list(filter(is_netcdf3, sorted(set(paths) - set(files))))
+    if files and netcdf3:
+        others = f" and {len(netcdf3) - 1} more" if netcdf3[1:] else ""
+        warn_once(f"{netcdf3[0]}{others}: left out as {NETCDF3_FAULT}")
+    return files or netcdf3
 
 
 def _list_folder(folder: str | Path) -> list[str]:

@@ -32,9 +32,9 @@ def read_model_params(
     def read(name: str) -> dict[str, Any]:
         with open_file(name) as file:
             labels = None if reading.label_columns else find_member(file, labels_name)
-            if features_name not in file:
+            features = find_member(file, features_name)
+            if features is None:
                 return {}
-            features = file[features_name]
             with user_code(source.what, source.file):
                 return dict(get_params(features, labels))
 

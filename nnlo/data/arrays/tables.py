@@ -8,8 +8,8 @@ from typing import Any
 import h5py
 
 from nnlo.data.arrays.rows import LazyArray, Rows, StackedColumns, as_array, is_array_like
-from nnlo.data.datasets.keys import SampleKeys
-from nnlo.data.hdf5.files import find_member
+from nnlo.data.datasets.keys import SampleKeys, find_entry
+from nnlo.data.hdf5.files import find_member, list_names
 from nnlo.errors import OptionsError
 
 
@@ -35,9 +35,9 @@ def _list_fields(part: Any) -> Sequence[str]:
 
 
 def iterate_items(mapping: Any) -> Iterator[tuple[Any, Any]]:
-    """Like `mapping.items()`, which for a group of h5py takes an I/O error for a missing member."""
+    """Like `mapping.items()`, which for a group of h5py takes an I/O error for a missing member; see `list_names`."""
     if isinstance(mapping, h5py.Group):
-        return ((name, find_member(mapping, name)) for name in mapping)
+        return ((name, find_member(mapping, name)) for name in list_names(mapping))
     return iter(mapping.items())
 
 
@@ -75,6 +75,7 @@ def name_columns(table: Any) -> Mapping[str, Any]:
 
 def _pick_columns(table: Any, wanted: Sequence[str], name: str, flag: str) -> list[tuple[str, Any]]:
     columns = name_columns(table)
-    if missing := [key for key in wanted if key not in columns]:
+    picked = [(key, find_entry(columns, key)) for key in wanted]
+    if missing := [key for key, column in picked if column is None]:
         raise OptionsError(f"{name} has no column '{missing[0]}', but {', '.join(map(str, columns))}: correct {flag}")
-    return [(key, columns[key]) for key in wanted]
+    return picked

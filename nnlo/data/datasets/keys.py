@@ -87,9 +87,9 @@ class SampleKeys:
             x = self.take_features(batch)
         elif isinstance(batch, Mapping):
             x = {key: batch[key] for key in batch if key not in self.labels}
-        usual = [key for key in LABEL_NAMES if key not in self.features and _find_entry(batch, key) is not None]
+        usual = [key for key in LABEL_NAMES if key not in self.features and find_entry(batch, key) is not None]
         names = self.labels or usual[:1]
-        if not names or not (self.needs_labels or all(_find_entry(batch, key) is not None for key in names)):
+        if not names or not (self.needs_labels or all(find_entry(batch, key) is not None for key in names)):
             return x
         return x, _take_labels(batch, names)
 
@@ -101,7 +101,8 @@ class SampleKeys:
         return self.take_features(x) if self.features else x, y
 
 
-def _find_entry(container: Any, name: str) -> Any:
+def find_entry(container: Any, name: str) -> Any:
+    """Like `get_entry`, and like `find_member` for a group of h5py."""
     return find_member(container, name) if isinstance(container, h5py.Group) else get_entry(container, name)
 
 
@@ -117,7 +118,7 @@ def _take_labels(container: Any, names: Sequence[str]) -> Any:
 
 
 def _take(container: Any, names: Sequence[str], flag: str) -> list[Any]:
-    entries = [_find_entry(container, name) for name in names]
+    entries = [find_entry(container, name) for name in names]
     for name, entry in zip(names, entries, strict=True):
         if entry is None:
             keys = container.keys() if hasattr(container, "keys") else getattr(container, "_fields", ())

@@ -14,7 +14,15 @@ from weakref import WeakValueDictionary
 
 import h5py
 
-from nnlo.data.hdf5.netcdf import Packing, read_packing
+from nnlo.data.hdf5.netcdf import (
+    HIDDEN_PREFIX,
+    NETCDF3_FAULT,
+    Packing,
+    hide_name,
+    is_dimension,
+    is_netcdf3,
+    read_packing,
+)
 from nnlo.errors import DataError
 from nnlo.io_errors import find_io_error, is_file, raise_if_io_error
 from nnlo.runtime.forks import reset_in_children
@@ -153,21 +161,44 @@ def _unmask_io_error(error: KeyError) -> None:
         raise found from error
 
 
+def _get_variable(group: h5py.Group, name: str) -> Any:
+    """`group[name]`, but the netCDF4 variable of that name in the place of a dimension. Raises KeyError."""
+    member = group[name]
+    return group[hide_name(name)] if is_dimension(member) else member
+
+
 def find_member(group: h5py.Group, name: str) -> Any:
-    """Like `group.get(name)`, but an I/O error raises OSError."""
+    """Like `group.get(name)`, but an I/O error raises OSError, and names are those of netCDF4's variables."""
     try:
-        return group[name]
+        return _get_variable(group, name)
     except KeyError as error:
         _unmask_io_error(error)
         return None
 
 
-def open_member(file: str, group: h5py.Group, name: str) -> h5py.HLObject:
-    """`group[name]`. Raises DataError if it is a link to another file that cannot be followed."""
+def list_names(group: h5py.Group) -> list[str]:
+    """List a group's members; in a netCDF4 file, its variables by their own names, and none of its dimensions."""
+    names = [name for name in group if not name.startswith(HIDDEN_PREFIX)]
+    return [name for name in names if not _is_only_dimension(group, name)]
+
+
+def _is_only_dimension(group: h5py.Group, name: str) -> bool:
     try:
-        return group[name]
+        return is_dimension(group[name]) and hide_name(name) not in group
     except KeyError as error:
         _unmask_io_error(error)
+        return False
+
+
+def open_member(file: str, group: h5py.Group, name: str) -> h5py.HLObject:
+    """Like `find_member`. Raises DataError for a link to another file that cannot be followed, or for a dimension."""
+    try:
+        return _get_variable(group, name)
+    except KeyError as error:
+        _unmask_io_error(error)
+        if _is_only_dimension(group, name):
+            variables = ", ".join(list_names(group[name].parent)[:LISTED_NAMES])
+            raise DataError(f"{file}: '{name}' is a netCDF dimension: name a variable ({variables})") from None
         link = group.get(name, getlink=True)
         if isinstance(link, h5py.ExternalLink):
             target = os.path.join(os.path.dirname(group.file.filename), link.filename)
@@ -202,7 +233,8 @@ def open_file(file: str) -> h5py.File:
                 raise
             return h5py.File(file, "r")
     except OSError as error:
-        raise DataError(f"{file}: cannot be read: {describe_error(error)}") from None
+        fault = NETCDF3_FAULT if is_netcdf3(file) else describe_error(error)
+        raise DataError(f"{file}: cannot be read: {fault}") from None
 
 
 @contextmanager
@@ -298,5 +330,6 @@ def describe_names(handle: h5py.File) -> str:
     handle.visit(names.append)
     stores = tuple(f"{name}/" for name in names if name.count("/") == 0 and "pandas_type" in handle[name].attrs)
     names = [name for name in {*names, *handle} if not name.startswith(stores)]  # `visit` leaves out links
+    names = [name for name in names if HIDDEN_PREFIX not in name and not _is_only_dimension(handle, name)]
     more = f" and {len(names) - LISTED_NAMES} more" if len(names) > LISTED_NAMES else ""
     return (", ".join(sorted(names)[:LISTED_NAMES]) or "none") + more

@@ -1,8 +1,10 @@
-"""Packed and missing values, as the attributes of a netCDF4 variable declare them."""
+"""netCDF4's conventions in an HDF5 file: packed and missing values, and the names of variables and dimensions."""
 
 from __future__ import annotations
 
 import math
+import posixpath
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,6 +13,37 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.errors import DataError
+from nnlo.io_errors import is_file, retry_io
+
+#: netCDF4 stores a variable under this prefix if a dimension has its name, unless it is that dimension's coordinate.
+HIDDEN_PREFIX = "_nc4_non_coord_"
+NETCDF3_FAULT = "a netCDF3 file, which is not HDF5: convert it with nccopy -k nc4"
+_DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable"
+#: The classic format, and those with offsets and with data of 64 bits.
+_NETCDF3_SIGNATURES = (b"CDF\x01", b"CDF\x02", b"CDF\x05")
+
+
+def is_netcdf3(file: str) -> bool:
+    """Whether a file begins as netCDF3 does. A pipe is not touched, because it can be read only once."""
+
+    def read_signature() -> bytes:
+        with open(file, "rb", buffering=0) as handle:
+            return handle.read(4)
+
+    with suppress(OSError):
+        return is_file(file) and retry_io(file, read_signature) in _NETCDF3_SIGNATURES
+    return False
+
+
+def is_dimension(node: h5py.HLObject | None) -> bool:
+    """Whether a node is the empty dataset that stands for a dimension without a coordinate variable."""
+    return isinstance(node, h5py.Dataset) and read_text(node, "NAME").startswith(_DIMENSION_MARK)
+
+
+def hide_name(name: str) -> str:
+    """The path at which a variable is stored if a dimension has taken its own path `name`."""
+    folder, base = posixpath.split(name)
+    return posixpath.join(folder, HIDDEN_PREFIX + base)
 
 
 @dataclass(frozen=True)

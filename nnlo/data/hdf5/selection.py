@@ -22,6 +22,7 @@ from nnlo.data.hdf5.files import (
     describe_names,
     find_member,
     find_sources,
+    list_names,
     open_member,
 )
 from nnlo.data.hdf5.missing import MissingDatasetError
@@ -304,7 +305,7 @@ class _ArrayFinder:
             raise self._table_error(spec, spec.name)
         if isinstance(node, h5py.Group) and spec.adaptor is None and read_text(node, "pandas_type") == "series":
             node = node["values"]
-        members = tuple(sorted(node)) if isinstance(node, h5py.Group) else ()
+        members = tuple(sorted(list_names(node))) if isinstance(node, h5py.Group) else ()
         datasets = [open_member(self.file, node, name) for name in members] or [node]
         if any(not isinstance(dataset, h5py.Dataset) or not dataset.shape for dataset in datasets):
             contents = f": it holds {', '.join(members)}" if members else ""

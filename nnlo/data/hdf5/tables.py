@@ -8,7 +8,7 @@ import h5py
 import numpy as np
 
 from nnlo.data.hdf5.arrays import StoredArray
-from nnlo.data.hdf5.files import check_filters, find_member, guard_shared_buffer, open_member
+from nnlo.data.hdf5.files import check_filters, find_member, guard_shared_buffer, list_names, open_member
 from nnlo.data.hdf5.netcdf import read_text
 from nnlo.errors import DataError
 
@@ -68,7 +68,7 @@ class _GroupColumns(Mapping[str, StoredArray]):
         return StoredArray.of(member, self._samples_last)
 
     def __iter__(self) -> Iterator[str]:
-        return (name for name in self._group if getattr(find_member(self._group, name), "shape", None))
+        return (name for name in list_names(self._group) if getattr(find_member(self._group, name), "shape", None))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
