@@ -25,6 +25,7 @@ import nnlo
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.storage.checkpoint import store
 from tests.support import loops, sharded
+from tests.support.disks import count_bytes, quota
 from tests.support.loops import assert_same, warnings_of_nnlo
 from tests.support.rank_files import shared_folder
 from tests.support.sharded import Model, assert_equal_to_plain, running, texts, train, whole_weights
@@ -289,6 +290,22 @@ def body_a_checkpoint_without_all_shards_is_not_committed(comm):
         ):
             assert_equal_to_plain(whole_weights(train(run, "fsdp")))
         assert [path for path in folder.iterdir() if path.is_dir()] == []
+
+
+def body_a_quota_for_the_kept_checkpoints_has_room_for_shards(comm):
+    with shared_folder(comm) as folder:
+        with running(comm, checkpoint=folder, checkpoint_interval=1) as run:
+            train(run, "fsdp")
+        comm.barrier()
+        room = comm.bcast(count_bytes(folder))
+        with quota(folder, 1.1 * room), running(comm, checkpoint=folder, restore="auto") as run:
+            model, optimizer, loader, _ = sharded.prepare(run, "fsdp")
+            for _ in run.epochs(3):
+                for batch in loader:
+                    run.backward(*sharded.predict_next(model, batch))
+                    optimizer.step()
+        assert store.CheckpointStore(folder).list_names() == ["000002", "000003"]
+        assert store.find_latest_checkpoint(folder).folder.name == "000003"
 
 
 def body_a_folder_of_one_host_is_refused(comm):

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import resource
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
+
+from nnlo.storage.checkpoint import store
 
 
 @contextmanager
@@ -26,6 +30,31 @@ def small_files(size: int) -> Iterator[None]:
             yield
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+
+
+def count_bytes(folder: Path) -> int:
+    """The size of the checkpoints in a folder, finished or not. Other ranks may delete files meanwhile."""
+    size = 0
+    for parent, _, names in os.walk(folder):
+        for name in names if parent != str(folder) else ():
+            with suppress(FileNotFoundError):
+                size += os.path.getsize(os.path.join(parent, name))
+    return size
+
+
+@contextmanager
+def quota(folder: Path, room: float, code: int = errno.EDQUOT) -> Iterator[None]:
+    """The checkpoints in `folder` have `room` bytes. A write that exceeds them writes what fits, and then fails."""
+    write_all = store.write_all
+
+    def write(descriptor: int, data: bytes | memoryview) -> None:
+        free = max(0, int(room) - count_bytes(folder))
+        write_all(descriptor, data[:free])
+        if len(data) > free:
+            raise OSError(code, os.strerror(code))
+
+    with mock.patch.object(store, "write_all", write):
+        yield
 
 
 def read_outcome(folder: Path) -> dict[str, Any]:

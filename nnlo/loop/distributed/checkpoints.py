@@ -5,21 +5,21 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.compatibility import LOCAL_FOLDER, refuse
 from nnlo.logs import warn_once
 from nnlo.loop.objects import LoopObjects
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.checkpoint.shards import ShardReader, split_shards, write_shard
-from nnlo.storage.checkpoint.store import CheckpointDraft
+from nnlo.storage.checkpoint.store import CheckpointStore
 from nnlo.tensors.named import find_parameter
 from nnlo.tensors.sharded import is_sharded
 
 
 async def check_shared_folder(transport: Transport, base: Path) -> None:
     """Raises OptionsError on all ranks unless each sees what rank 0 creates in the checkpoint folder."""
-    draft = CheckpointDraft(base) if transport.rank == 0 else None
+    draft = CheckpointStore(base).create_draft() if transport.rank == 0 else None
     name = (await all_gather_object(transport, draft and draft.folder.name))[0]
     try:
         await run_on_all(transport, lambda: (base / name).is_dir() or refuse(LOCAL_FOLDER, folder=base))
@@ -39,7 +39,20 @@ async def save_shards(workers: Transport, base: Path, objects: LoopObjects, stat
         warn_once("the last checkpoint lacks the gradients that FSDP holds back within no_sync: end with a step")
     shards: dict[str, Tree] = {}
     state = split_shards(state | {"sharded_weights": weights}, shards)
-    return state, await all_gather_object(workers, write_shard(base, workers.rank + 1, shards))
+    return state, await _write_shards(workers, base, shards)
+
+
+async def _write_shards(workers: Transport, base: Path, shards: dict[str, Tree]) -> list[Any]:
+    """Write each worker's shard. On a full disk, the first worker makes room, and those that failed try again."""
+    own = write_shard(base, workers.rank + 1, shards)
+    while True:
+        drafts = await all_gather_object(workers, own)
+        if not any(draft["lacks_room"] for draft in drafts):
+            return drafts
+        if not await run_and_broadcast(workers, CheckpointStore(base).make_room):
+            return drafts
+        if own["lacks_room"]:
+            own = write_shard(base, workers.rank + 1, shards)
 
 
 def load_shards(index: Tree, objects: LoopObjects, saved: Tree) -> None:

@@ -22,7 +22,7 @@ import re
 import shutil
 import tempfile
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -30,13 +30,15 @@ from typing import Any
 
 from nnlo.errors import DataError, StorageError
 from nnlo.io_errors import is_file, raise_if_io_error, read_file, retry_io, suppress_bad_file
-from nnlo.logs import LOG
+from nnlo.logs import LOG, warn_once
 from nnlo.runtime.status import ATTEMPTS_FILE
 from nnlo.storage.checkpoint.serialize import PIECE_BYTES, Tree, TreeReader
 from nnlo.storage.io.atomic import (
     TEMPORARY_PREFIX,
+    WriteError,
     atomic_write,
     fsync_path,
+    is_disk_full,
     remove_if_possible,
     unwritable_folder_error,
 )
@@ -56,18 +58,26 @@ HISTORY_FILE = "history.jsonl"
 class CheckpointDraft:
     """A checkpoint that is being written to a temporary folder in `base`, one file after another.
 
-    After an error of the operating system all further writes are ignored, and `finish` raises it.
+    On a full disk, a write is repeated as long as `make_room` frees space. After any other error of the operating
+    system all further writes are ignored, and `finish` raises it.
+
+    Args:
+        base: The folder of checkpoints.
+        make_room: Deletes an earlier checkpoint, and returns whether there was one to spare.
 
     Attributes:
         folder: The temporary folder.
         error: The message of that error, or None.
+        has_met_full_disk: Whether any step has found no room, even if it succeeded later.
         final_folder: The folder of the complete checkpoint, or None.
     """
 
-    def __init__(self, base: Path) -> None:
+    def __init__(self, base: Path, make_room: Callable[[], bool] = lambda: False) -> None:
         self._base = base
+        self._make_room = make_room
         self.folder = base / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
         self.error: str | None = None
+        self.has_met_full_disk = False
         self.final_folder: Path | None = None
         self._files: dict[str, dict[str, Any]] = {}
         self._descriptor: int | None = None  # of the open file, like the next three
@@ -92,6 +102,8 @@ class CheckpointDraft:
 
         def write() -> None:
             assert self._descriptor is not None
+            if self.has_met_full_disk:  # a failed write may have written a part
+                os.lseek(self._descriptor, self._size, os.SEEK_SET)
             write_all(self._descriptor, data)
             self._digest.update(data)
             self._size += len(data)
@@ -100,7 +112,7 @@ class CheckpointDraft:
 
     def close_file(self) -> None:
         """Close the open file, which is complete."""
-        self._attempt(self._close)
+        self._attempt(self._close, is_repeatable=False)
         self._files[self._name] = {"bytes": self._size, "sha256": self._digest.hexdigest()}
 
     def _close(self) -> None:
@@ -137,6 +149,8 @@ class CheckpointDraft:
 
         def append() -> None:
             with open(self.folder / name, "ab", buffering=0) as file:
+                if self.has_met_full_disk:
+                    file.truncate(file_info["bytes"] - len(data))
                 write_all(file.fileno(), data)
             self._files[name] = dict(file_info)
 
@@ -144,11 +158,15 @@ class CheckpointDraft:
 
     def hand_over(self) -> dict[str, Any]:
         """Sync the files to disk, and describe them for `adopt` of another rank's draft in the same folder."""
-        for name in self._files:
-            self._attempt(partial(fsync_path, self.folder / name))
+        self._sync(self.folder / name for name in self._files)
         if self.error is not None:
             self.discard()
-        return {"folder": self.folder.name, "files": self._files, "error": self.error}
+        return {
+            "folder": self.folder.name,
+            "files": self._files,
+            "error": self.error,
+            "lacks_room": self.has_met_full_disk,
+        }
 
     def adopt(self, other: Mapping[str, Any]) -> None:
         """Take over the files or the error of another rank's draft."""
@@ -161,7 +179,7 @@ class CheckpointDraft:
 
     def drop_file(self, name: str) -> None:
         """Close the file if it is open, and delete it."""
-        self._attempt(self._close)
+        self._attempt(self._close, is_repeatable=False)
         self._attempt(lambda: (self.folder / name).unlink(missing_ok=True))
 
     def finish(self, metadata: Mapping[str, Any], name: str) -> Path:
@@ -178,18 +196,16 @@ class CheckpointDraft:
             StorageError: If this or an earlier write failed; the unfinished checkpoint is then deleted.
         """
         try:
-            if self.error is not None:
-                raise StorageError(self.error)
             self._write_manifest(metadata)
-            for file in (*self._files, MANIFEST_FILE):
-                fsync_path(self.folder / file)
-            fsync_path(self.folder)
-            os.rename(self.folder, self._base / name)
-            fsync_path(self._base)
-        except OSError as error:
-            raise StorageError(_describe_write_error(self._base, error)) from error
+            self._sync([*(self.folder / file for file in (*self._files, MANIFEST_FILE)), self.folder])
+            if self.error is None and self.has_met_full_disk:
+                self._read_back()
+            self._attempt(partial(os.rename, self.folder, self._base / name))
+            self._sync([self._base])
         finally:
             self.discard()
+        if self.error is not None:
+            raise StorageError(self.error)
         self.final_folder = self._base / name
         return self.final_folder
 
@@ -197,11 +213,20 @@ class CheckpointDraft:
         content = {"format": FORMAT, **metadata, "files": self._files}
         text = json.dumps(content)
         envelope = {"content": text, "sha256": hashlib.sha256(text.encode()).hexdigest()}
-        descriptor = _create_file(self.folder / MANIFEST_FILE)
+        self.open_file(MANIFEST_FILE)
+        self.write(json.dumps(envelope).encode())
+        self._attempt(self._close, is_repeatable=False)
+
+    def _sync(self, paths: Iterable[Path]) -> None:
+        for path in paths:
+            self._attempt(partial(fsync_path, path), is_repeatable=False)
+
+    def _read_back(self) -> None:
+        """Fail unless the files are intact. On NFS, the error of a write may be that of data written before it."""
         try:
-            write_all(descriptor, json.dumps(envelope).encode())
-        finally:
-            os.close(descriptor)
+            SavedCheckpoint(self.folder).verify()
+        except DataError:
+            self.error = _describe_write_error(self._base, "the full disk has lost a part of the checkpoint")
 
     def discard(self) -> None:
         """Delete the checkpoint unless it is finished."""
@@ -209,13 +234,16 @@ class CheckpointDraft:
             self._close()
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def _attempt(self, work: Callable[[], object]) -> None:
-        if self.error is not None:
-            return
-        try:
-            work()
-        except OSError as error:
-            self.error = _describe_write_error(self._base, error)
+    def _attempt(self, work: Callable[[], object], is_repeatable: bool = True) -> None:
+        """Do a step unless one has failed. Closing and syncing are not repeatable: their data are lost by then."""
+        while self.error is None:
+            try:
+                work()
+                return
+            except OSError as error:
+                self.has_met_full_disk |= is_disk_full(error)
+                if not (is_repeatable and is_disk_full(error) and self._make_room()):
+                    self.error = _describe_write_error(self._base, error.strerror or error)
 
 
 class CheckpointStore:
@@ -224,6 +252,8 @@ class CheckpointStore:
     def __init__(self, base: Path, keep: int = 2) -> None:
         self.base = base
         self._keep = keep
+        self._draft: CheckpointDraft | None = None
+        self._makes_room_first = False
 
     def list_names(self) -> list[str]:
         """The names of the checkpoints, oldest first. Raises DataError if the folder cannot be read."""
@@ -250,7 +280,7 @@ class CheckpointStore:
                 remove_if_possible(leftover)
         with suppress_bad_file(self.base):  # a job may have died between finishing its best checkpoint and marking it
             for name in self.list_names()[-1:]:
-                if _read_manifest(self.base / name).get("is_best"):
+                if _read_manifest(self.base / name).get("is_best") and self.best_name() != name:
                     self.mark_best(name)
 
     def next_name(self) -> str:
@@ -259,7 +289,36 @@ class CheckpointStore:
         return f"{int(names[-1]) + 1 if names else 1:06d}"
 
     def create_draft(self) -> CheckpointDraft:
-        return CheckpointDraft(self.base)
+        """Begin a checkpoint, once the one before is finished or discarded.
+
+        A file system may report a full quota only when a file is closed, too late to repeat a write. So once a
+        checkpoint has failed for lack of room although there was one to spare, each later one makes room beforehand.
+        """
+        if self._draft is not None and self._draft.error is not None and self._draft.has_met_full_disk:
+            self._makes_room_first = self.make_room() or self._makes_room_first
+        elif self._makes_room_first:
+            self.make_room()
+        self._draft = CheckpointDraft(self.base, self.make_room)
+        return self._draft
+
+    def make_room(self) -> bool:
+        """Delete the oldest checkpoint that is neither the best nor the last intact one; returns whether it has."""
+        try:
+            names = self.list_names()
+            intact = next(filter(self._is_intact, reversed(names)), None) if len(names) > 1 else None
+            spare = [name for name in names if name not in (intact, self.best_name())]
+        except DataError:  # an I/O error, after which no checkpoint is known to be intact
+            return False
+        if intact is None or not spare:
+            return False
+        warn_once(f"--checkpoint {self.base}: the disk is full, so the oldest checkpoint makes room for the next")
+        return self._remove(spare[0])
+
+    def _is_intact(self, name: str) -> bool:
+        with suppress_bad_file(self.base / name):
+            _open_verified(self.base / name)
+            return True
+        return False
 
     def prune(self) -> None:
         """Delete all checkpoints but the last ones and the best."""
@@ -275,14 +334,17 @@ class CheckpointStore:
         for name in self.list_names():
             self._remove(name)
 
-    def _remove(self, name: str) -> None:
+    def _remove(self, name: str) -> bool:
         doomed = self.base / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
         try:
             os.rename(self.base / name, doomed)
+        except FileNotFoundError:  # a worker has made room for its shard meanwhile
+            return True
         except OSError as error:
             LOG.warning("%s: cannot remove (%s)", self.base / name, error.strerror)
-        else:
-            shutil.rmtree(doomed, ignore_errors=True)
+            return False
+        shutil.rmtree(doomed, ignore_errors=True)
+        return True
 
     def best_name(self) -> str | None:
         """The name of the best checkpoint; None if none is marked."""
@@ -293,8 +355,14 @@ class CheckpointStore:
         return name if _NAME_PATTERN.fullmatch(name) else None
 
     def mark_best(self, name: str) -> None:
-        with atomic_write(self.base / BEST_FILE) as scratch:
-            scratch.write_text(name + "\n", encoding="utf-8")
+        """Note which checkpoint is the best. Raises WriteError."""
+        try:
+            with atomic_write(self.base / BEST_FILE) as scratch:
+                scratch.write_text(name + "\n", encoding="utf-8")
+        except WriteError as error:
+            if not (is_disk_full(error.__cause__) and self.make_room()):
+                raise
+            self.mark_best(name)
 
 
 class SavedCheckpoint:
@@ -425,5 +493,5 @@ def write_all(descriptor: int, data: bytes | memoryview) -> None:
         rest = rest[os.write(descriptor, rest) :]
 
 
-def _describe_write_error(base: Path, error: OSError) -> str:
-    return f"--checkpoint {base}: cannot write there ({error.strerror or error})"
+def _describe_write_error(base: Path, reason: object) -> str:
+    return f"--checkpoint {base}: cannot write there ({reason})"

@@ -29,11 +29,16 @@ class WriteError(StorageError):
         self.reason = reason
 
 
+def is_disk_full(error: BaseException | None) -> bool:
+    """Whether an error says that a disk or a quota has no room left."""
+    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
 def unwritable_folder_error(subject: str, error: OSError, advice: str) -> NnloError:
     """The error for a folder that cannot be written before a run begins: wrong use, unless the disk is at fault."""
     if found := find_io_error(error):
         return FileSystemError(f"{subject}: cannot write there ({found}): check the disk or the file server")
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+    if is_disk_full(error):
         return StorageError(f"{subject}: cannot write there ({error.strerror}): make room, or {advice}")
     return OptionsError(f"{subject}: cannot write there ({error.strerror}): {advice}")
 
