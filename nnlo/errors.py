@@ -112,7 +112,7 @@ class Preempted(NnloError):
 
 
 class PreemptedWithoutCheckpoint(Preempted):
-    """A signal stopped the job, and it could write no checkpoint. Drivers exit with 1."""
+    """A signal stopped the job, and it could not write the checkpoint of its latest work. Drivers exit with 1."""
 
     exit_code = 1
     cause = Cause.STORAGE

@@ -235,7 +235,7 @@ class RoleDriver:
             self._swallowed = SystemExit(error.exit_code)
             if self.worker.rank == 0:
                 LOG.warning("%s", spell_as_keywords(str(error), training_options()))
-            sys.exit(error.exit_code)
+            raise self._swallowed from error
 
     def _detach(self) -> None:
         """From now on, the script's calls find a training that has ended, and do not reach the roles."""

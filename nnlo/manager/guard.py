@@ -18,11 +18,10 @@ from nnlo.comm import excepthook
 from nnlo.comm.agreement import all_gather_object, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.comm.shutdown import ULFM_VARIABLE
-from nnlo.errors import Cause, Finished, OptionsError, Superseded
+from nnlo.errors import Finished, OptionsError, PreemptedWithoutCheckpoint, Superseded
 from nnlo.logs import warn_once
 from nnlo.reporting.files import OutputFiles
 from nnlo.roles.coordinator.base import Coordinator
-from nnlo.roles.coordinator.checkpointer import preemption_error
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.reservation import LOCK_FILE, Reservation, remove_abandoned
 from nnlo.runtime.status import (
@@ -98,6 +97,8 @@ class JobGuard:
                 self._status.write(self._earlier_status | {"job": self._job})
             elif not (isinstance(error, Finished) and state in COMPLETE):
                 self._status.update(**describe_ending(error))
+            if self._supervised and not self._is_trial and isinstance(error, PreemptedWithoutCheckpoint):
+                self._supervised.update(**describe_ending(error))  # which may be the status of a folder above
 
     async def begin(self, transport: Transport, files: OutputFiles | None) -> None:
         """Reserve the checkpoint folder and the names of `files`; every rank calls this.
@@ -215,9 +216,7 @@ class JobGuard:
         is_stuck = activity == VALIDATION and seconds > MIN_SECONDS and coordinator.validation.is_awaited
         if self._signals.caught is None or not is_stuck:
             return
-        error = preemption_error(f"{self._signals.caught} in a stuck validation", coordinator.checkpointer.newest)
-        if coordinator.checkpointer.newest is None:
-            error.cause = Cause.STALL
+        error = coordinator.checkpointer.make_preemption_error(self._signals.caught, coordinator.samples_done, is_stuck)
         report_status(**describe_ending(error))
         print(f"nnlo: {error}", file=sys.stderr, flush=True)
         os._exit(error.exit_code)

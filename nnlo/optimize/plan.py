@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import KW_ONLY, dataclass, replace
@@ -10,9 +11,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nnlo.comm.agreement import raise_on_all, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.errors import Cause, FileSystemError, NnloError, OptionsError, Preempted, TrainingError
+from nnlo.errors import (
+    Cause,
+    FileSystemError,
+    NnloError,
+    OptionsError,
+    Preempted,
+    PreemptedWithoutCheckpoint,
+    TrainingError,
+)
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG
 from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
@@ -29,6 +38,7 @@ from nnlo.optimize.serial import SerialDispatcher
 from nnlo.optimize.training.block import BlockRunner, TrialTrainer
 from nnlo.optimize.trial import Status, Trial
 from nnlo.reporting.tracking.client import TrackerClient
+from nnlo.roles.coordinator.checkpointer import UNSAVED_FOLDERS
 from nnlo.runtime.status import STATUS_FILE, read_json, report_status
 from nnlo.storage.provenance import Provenance, find_changed_params, has_other_samples
 from nnlo.text.redaction import equal_but_for_secrets, redact
@@ -60,12 +70,14 @@ async def run_search(
         TrainingError: If too many trials failed, or none succeeded.
         Preempted: If a signal ended the job.
     """
+    UNSAVED_FOLDERS.clear()
     block = blocks.block(transport.rank) if blocks else 0
     created = await run_on_all(transport, (lambda: None) if block else partial(create, transport.clock))
     group = await transport.split(block or None)
     if created is None:
         assert group is not None
         await BlockRunner(transport, trainer).run(group)
+        await _gather_unsaved(transport)
         await raise_on_all(transport, None)
         return None
     dispatcher: TrialDispatcher | SerialDispatcher
@@ -77,7 +89,7 @@ async def run_search(
     try:
         with closing(search):
             await dispatcher.run()
-        await raise_on_all(transport, _final_error(dispatcher))
+        await raise_on_all(transport, _final_error(dispatcher, await _gather_unsaved(transport)))
     except BaseException as error:
         observer.close(error)
         raise
@@ -85,15 +97,27 @@ async def run_search(
     return search
 
 
-def _final_error(dispatcher: TrialDispatcher | SerialDispatcher) -> NnloError | None:
-    """The error with which the job ends; None if the search succeeded."""
+async def _gather_unsaved(transport: Transport) -> list[str]:
+    """Gather the errors of the trials whose latest checkpoint is missing. A trial that has ended has no folder."""
+    own = [text for folder, text in UNSAVED_FOLDERS.items() if os.path.isdir(folder)]
+    return [text for texts in await all_gather_object(transport, own) for text in texts]
+
+
+def _final_error(dispatcher: TrialDispatcher | SerialDispatcher, unsaved: Sequence[str]) -> NnloError | None:
+    """The error with which the job ends, given the result of `_gather_unsaved`; None if the search succeeded."""
     search = dispatcher.search
     if search.gave_up is not None:
         return TrainingError(search.gave_up)
     if find_io_error(dispatcher.signal_name):
         return FileSystemError(dispatcher.signal_name)
     if dispatcher.halt_decision is EpochDecision.INTERRUPT:
-        return Preempted(f"stopped by {dispatcher.signal_name}: --opt-restore goes on from there")
+        stopped = f"stopped by {dispatcher.signal_name}"
+        if search.unwritten:
+            unsaved = [f"{search.unwritten.paths[0]}: cannot write ({search.unwritten.reason})"]
+        if unsaved:
+            fix = "make room, and give --opt-restore to go on from what was saved before"
+            return PreemptedWithoutCheckpoint(f"{stopped}, and its latest work could not be saved: {unsaved[0]}: {fix}")
+        return Preempted(f"{stopped}: --opt-restore goes on from there")
     if search.best is None:
         reasons = [search.trials[number].reason for number in search.ended]
         return TrainingError(f"no trial ended well, the last one: {reasons[-1] if reasons else 'none began'}")

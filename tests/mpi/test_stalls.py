@@ -54,8 +54,9 @@ def test_work_that_hangs_ends_the_process(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT], cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=240
     )
-    assert list(map(int, done.stdout.split())) == [-signal.SIGKILL, -signal.SIGKILL, 85], done.stderr
+    assert list(map(int, done.stdout.split())) == [-signal.SIGKILL, -signal.SIGKILL, 1], done.stderr
     for name in ("set-up", "validation"):
         status = read_status(tmp_path / name)
         assert (status["state"], status["cause"]) == ("failed", "stall") and name in status["error"]
-    assert read_status(tmp_path / "preempted")["state"] == "preempted"
+    status = read_status(tmp_path / "preempted")
+    assert (status["state"], status["cause"]) == ("preempted", "stall") and "in a stuck validation" in status["error"]

@@ -130,7 +130,7 @@ class FunctionTrainer(TrialTrainer):
         return ending
 
     def _note_error(self, ending: RankEnding, error: BaseException) -> None:
-        if isinstance(error, Preempted) or (isinstance(error, SystemExit) and error.code == Preempted.exit_code):
+        if _find_cause(error, Preempted) or (isinstance(error, SystemExit) and error.code == Preempted.exit_code):
             self.signals.caught = self.signals.caught or "a signal"  # which a training with checkpoints has caught
         if self.signals.caught:  # which may have killed a loader's process
             ending.signal = self.signals.caught

@@ -12,7 +12,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import NnloError
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
-from nnlo.roles.coordinator.checkpointer import Checkpointer, preemption_error
+from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.coordinator.step_log import StepLog
@@ -194,7 +194,7 @@ class Coordinator(ABC):
     async def _preempt(self) -> None:
         """End the run because of a signal, once the checkpoint under way is on disk."""
         await self.checkpointer.wait_until_written()
-        self.failure = preemption_error(self._signals.caught or "a signal", self.checkpointer.newest)
+        self.failure = self.checkpointer.make_preemption_error(self._signals.caught or "a signal", self.samples_done)
 
     def state_dict(self) -> Tree:
         """Rank 0's part of a checkpoint. The keys are part of the file format."""

@@ -10,14 +10,18 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from nnlo.comm.base import Task, Transport
 from nnlo.errors import (
+    Cause,
     DataError,
+    NnloError,
     PeerLost,
     Preempted,
     PreemptedWithoutCheckpoint,
+    RanksLost,
     Superseded,
     TrainingError,
     describe_error,
@@ -35,6 +39,9 @@ from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, MetricMonitor, make_monitor
 from nnlo.version import __version__
+
+#: The folders whose latest checkpoint this process has failed to write, and why. A preempted search asks for them.
+UNSAVED_FOLDERS: dict[Path, str] = {}
 
 
 @dataclass(eq=False)
@@ -87,6 +94,7 @@ class Checkpointer:
         self._task: Task[None] | None = None
         self.best = math.nan
         self.last = None
+        self._newest_samples: int | None = None
         if self._store:
             self.last = next(reversed(self._store.list_names()), None)
         self._monitor = keep_best_monitor(self.job, self.context)
@@ -254,6 +262,7 @@ class Checkpointer:
             if best:
                 self._store.mark_best(name)
             self.last = self.newest = name
+            self._newest_samples = about["samples"]
             self.owner.guard.report_checkpoint(name, about["samples"], seconds)
             self._store.prune()
         except Superseded:
@@ -262,10 +271,12 @@ class Checkpointer:
         except DataError as error:
             draft.discard()
             self.fault = error
+            UNSAVED_FOLDERS[self._store.base] = str(error)
             remark = f"checkpoint {self.last} stays" if self.last else "there is no checkpoint yet"
             LOG.error("%s; %s", error, remark)
         else:
             self.fault = None
+            UNSAVED_FOLDERS.pop(self._store.base, None)
             LOG.info("checkpoint %s: epoch %.4g", path, about["epoch"])
 
     async def wait_until_written(self) -> None:
@@ -278,6 +289,26 @@ class Checkpointer:
             await self.transport.wait([self._task])
             self._task.result()
             self._task = None
+
+    def make_preemption_error(self, signal: str, samples: int, is_stuck: bool = False) -> NnloError:
+        """Make the error with which a preempted job ends. Its exit code is 85 only if a checkpoint has all the work.
+
+        Args:
+            signal: What has stopped the job.
+            samples: The samples that are done.
+            is_stuck: Whether a validation that does not end keeps the job from its checkpoint.
+        """
+        if self.fault is None and self._newest_samples == samples:
+            return Preempted(f"stopped by {signal} after checkpoint {self.newest}: --restore auto goes on from there")
+        fallback = f"go on from checkpoint {self.last}" if self.last else "begin anew"
+        problem = f"stopped by {signal}, and no checkpoint could be written"
+        if is_stuck:
+            error = PreemptedWithoutCheckpoint(f"{problem} in a stuck validation: give --restore auto to {fallback}")
+            error.cause = Cause.STALL
+            return error
+        if self.fault is None:
+            return RanksLost(f"{problem}, as a worker is lost: give --restore auto to {fallback}")
+        return PreemptedWithoutCheckpoint(f"{problem}: {self.fault}: make room, and give --restore auto to {fallback}")
 
     def report_start(self, progress: dict[str, Any]) -> None:
         """Say in status.json that training begins, with the samples and seconds that it has restored."""
@@ -308,13 +339,6 @@ def load_callback_states(callbacks: Sequence[Callback], states: Sequence[Sequenc
         if saved is not None:
             unused.remove(saved)
             load_object_state(callback, saved[1])
-
-
-def preemption_error(signal: str, checkpoint: str | None) -> Preempted:
-    """The error with which a job ends after a signal has preempted it."""
-    if checkpoint is None:
-        return PreemptedWithoutCheckpoint(f"stopped by {signal}, and no checkpoint could be written")
-    return Preempted(f"stopped by {signal} after checkpoint {checkpoint}: --restore auto goes on from there")
 
 
 def keep_best_monitor(job: Job, context: RankContext) -> MetricMonitor | None:

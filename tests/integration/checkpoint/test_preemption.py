@@ -73,28 +73,6 @@ def test_without_a_checkpoint_there_is_nothing_to_go_on_from(
     assert "no space left; there is no checkpoint yet" in caplog.text
 
 
-def test_a_preempted_job_has_not_failed_if_its_last_checkpoint_finds_no_room(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It goes on from the one before, also if nothing else holds the weights."""
-    finish = CheckpointDraft.finish
-
-    def full(draft: CheckpointDraft, about: Any, name: str) -> Path:
-        if name != "000001":
-            raise DataError("no space left")
-        return finish(draft, about, name)
-
-    monkeypatch.setattr(CheckpointDraft, "finish", full)
-    made = MPIManager(
-        None, Rows(*labelled(40), 8), Algo("sgd"), Built(network), 4, ["all"], None, output=tmp_path, save_model=False,
-        checkpoint=tmp_path / "cp", checkpoint_interval=1, callbacks=[Told(60)],
-    )  # fmt: skip
-    with pytest.raises(Preempted, match="after checkpoint 000001"):
-        made.train()
-    told = json.loads((tmp_path / "cp" / "status.json").read_text())
-    assert (told["state"], told["checkpoint"], told["exit_code"]) == ("preempted", "000001", 85)
-
-
 @pytest.mark.parametrize("samples", [20, 40, 64, 72])
 @pytest.mark.parametrize("mode", ["easgd", "gem"])
 def test_a_worker_that_has_to_wait_computes_nothing_that_is_dropped(mode: str, samples: int, tmp_path: Path) -> None:

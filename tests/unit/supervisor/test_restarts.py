@@ -103,6 +103,11 @@ def test_a_failing_launcher_is_tried_again_with_growing_pauses(capsys: pytest.Ca
     [
         pytest.param("say running; kill $PPID; await_request; say preempted", 85, id="saves"),
         pytest.param("say running; kill $PPID; await_request; exit 137", 1, id="dies"),
+        pytest.param(
+            """say running; kill $PPID; await_request; say preempted ', "checkpoint": "000001", "cause": "storage"' """,
+            1,
+            id="finds no room",
+        ),
         pytest.param("kill $PPID; sleep 60", 1, id="has not begun"),
         pytest.param(
             """say running; beat 1 1; (await_request; say preempted; echo '{"job": "'$job'"}' > cp/lock) &
