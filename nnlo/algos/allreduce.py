@@ -35,7 +35,7 @@ class AllreduceOptions(SyncEveryOptions, CompressOptions):
     bucket_mib: float | None = option(
         None,
         help="size of the parts of the gradient that are summed while the backward pass is still running; 0: sum "
-        "the whole gradient afterwards (default 25 on GPUs, 0 if workers share memory, else 1 for each host, up to 32)",
+        "the whole gradient afterwards (default 25 on GPUs, 0 if workers share memory, else 1 to 32, by the hosts)",
         metavar="MIB",
         at_least=0,
     )

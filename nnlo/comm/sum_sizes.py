@@ -9,21 +9,32 @@ from __future__ import annotations
 
 import math
 
-#: A step takes about 32 us, in which a link of 65 Gbit/s carries this much.
-STEP_BYTES = 256 << 10
+#: A step takes about 32 us, in which a link of 33 Gbit/s carries this much.
+STEP_BYTES = 128 << 10
 #: A shorter segment is not worth a step even where the ring takes no more steps than MPI.
 MIN_SEGMENT_BYTES = 16 << 10
 MAX_SEGMENT_BYTES = 1 << 20
-#: Larger buckets would leave too late to overlap with the backward pass.
+#: More hosts than this are on a fabric, which the model does not fit.
+MAX_MEMBERS = 64
+#: With fewer buckets, or larger ones, too much of a gradient would leave only after the backward pass.
+MIN_BUCKETS = 4
 MAX_BUCKET_BYTES = 32 << 20
 
 
 def suits_ring(nbytes: int, members: int) -> bool:
     """Whether a collective on `nbytes` in all goes by segments among so many hosts or ranks."""
+    return 1 < members <= MAX_MEMBERS and nbytes >= _count_least_bytes(members)
+
+
+def choose_bucket_bytes(hosts: int, gradient_bytes: float = math.inf) -> int:
+    """The default size of a bucket, which gives each host a whole segment unless the gradient is too short for that.
+
+    A bucket of a short gradient still suits the ring, also as 16 bits.
+    """
+    for_short_gradient = max(gradient_bytes / MIN_BUCKETS, 2 * _count_least_bytes(hosts))
+    return int(min(hosts * MAX_SEGMENT_BYTES, MAX_BUCKET_BYTES, for_short_gradient))
+
+
+def _count_least_bytes(members: int) -> int:
     further_steps = members - 1 - math.ceil(math.log2(members))
-    return members > 1 and nbytes >= max(members * MIN_SEGMENT_BYTES, further_steps * STEP_BYTES)
-
-
-def choose_bucket_bytes(hosts: int) -> int:
-    """The default size of a bucket, which gives each host a whole segment."""
-    return min(hosts * MAX_SEGMENT_BYTES, MAX_BUCKET_BYTES)
+    return max(members * MIN_SEGMENT_BYTES, further_steps * STEP_BYTES)

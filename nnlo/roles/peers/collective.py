@@ -179,7 +179,9 @@ class CollectiveWorker(PeerWorker):
             return DEVICE_BUCKET_BYTES
         if self._workers.has_shared_memory:
             return 0
-        return max(self._plan.bucket_bytes, choose_bucket_bytes(self._workers.hosts))
+        layout = self._context.optimized.layout
+        default = choose_bucket_bytes(self._workers.hosts, layout.numel * layout.dtype.itemsize)
+        return max(self._plan.bucket_bytes, default)
 
     # Batches.
 
