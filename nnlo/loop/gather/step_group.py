@@ -12,7 +12,7 @@ from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import IteratorState
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.rendezvous import name_loader
-from nnlo.loop.roles.step_rendezvous import RECORD, Call, Rows
+from nnlo.loop.roles.step_rendezvous import RECORD, Rows
 
 
 class LoopStepGroup:
@@ -67,14 +67,16 @@ class LoopStepGroup:
         iterator = collectives.begin_call(call)
         if worker := driver.allreduce:
             worker.rendezvous.loader = name_loader(iterator)
-            rows = driver.ask(partial(worker.rendezvous.call, Call.NORM, record=[place, len(vector)]))
+            rows = driver.ask(partial(worker.rendezvous.call_layer, place, vector))
             if rows is not None:
                 _check_places(rows[:, RECORD : RECORD + 2])
+                if (total := worker.rendezvous.read_sum(vector)) is not None:
+                    return total
                 if not vector.is_cpu:
                     vector = vector.clone()
                     driver.ask(partial(worker.rendezvous.attempt, partial(worker.mean.add_up, vector)))
                     return vector
-                total: Tensor | None = driver.ask(partial(worker.rendezvous.add_up, vector))
+                total = driver.ask(partial(worker.rendezvous.add_up, vector))
                 return vector if total is None else total
         elif (total := collectives.all_reduce(call, vector, len(collectives.exchange(call)))) is not None:
             return total

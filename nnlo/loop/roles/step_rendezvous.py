@@ -33,8 +33,10 @@ Rows = NDArray[np.float64]
 
 #: The columns of a row: the worker's weight, its call, the loader whose batch it has, and what else the call needs.
 WEIGHT, CALL, LOADER, RECORD = range(4)
-#: The last column of a row: whether the worker has postponed an end, and whether the row has the record of that end.
+#: The column after the records: whether the worker has postponed an end, and whether the row has that end's record.
 _NOT_POSTPONED, _HELD_BACK, _ENCLOSED = range(3)
+#: A row ends with room for a short vector, which saves its sum a collective. All rows together have at most this room.
+_MOST_TERMS = 8192
 #: If collectives take longer than this on a device without streams, the host finds out whether that device hangs.
 _PATIENCE_SECONDS = 0.5
 
@@ -94,6 +96,7 @@ class StepRendezvous:
         watchdog: This worker's watchdog.
         record_size: The most numbers that `meet` is given.
         distributed: The models that torch distributes. With any, no micro-step can be aborted.
+        longest_sum: The length of the longest vector that `call_layer` is expected to get.
 
     Attributes:
         loader: Stands for the loader whose batch the script has; 0 without one.
@@ -112,6 +115,7 @@ class StepRendezvous:
         watchdog: Watchdog,
         record_size: int,
         distributed: DistributedModels,
+        longest_sum: int = 0,
     ) -> None:
         self._distributed = distributed
         self.transport = transport
@@ -119,9 +123,12 @@ class StepRendezvous:
         self.waiting = engine.waiting
         self._deadlock_watch = DeadlockWatch(transport, watchdog)
         self._padding = [0.0] * record_size
-        self._row = torch.zeros(RECORD + 2 * record_size + 1, dtype=torch.float64, device="cpu")
+        width = RECORD + 2 * record_size + 1
+        room = min(longest_sum, _MOST_TERMS // transport.size)
+        self._row = torch.zeros(width + room, dtype=torch.float64, device="cpu")
+        self._own_head, self._own_terms = np.split(self._row.numpy(), [width])
         self._table = torch.zeros(transport.size, len(self._row), dtype=torch.float64, device="cpu")
-        columns = self._table.numpy()
+        columns, self._terms = np.split(self._table.numpy(), [width], axis=1)
         self._rows: Rows = columns[:, : RECORD + record_size]
         self._postponed_records = columns[:, RECORD + record_size : -1]
         self._postponed_states = columns[:, -1]
@@ -203,15 +210,16 @@ class StepRendezvous:
             row = [*row, *self.postponed.record, _ENCLOSED]
         else:
             row = [*row, *self._padding, _HELD_BACK if self.postponed else _NOT_POSTPONED]
+        self._own_head[:] = row
         if transport.size == 1:
-            self._table.numpy()[0] = row
+            self._table[0] = self._row
         elif self.short_gradient and transport.averaging:
             if row[CALL] == Call.AVERAGE:
                 self.short_gradient.pack()
             vector = self.short_gradient.vector
-            await self.wait([transport.averaging.gather_and_average(row, self._table, vector, row[WEIGHT])])
+            record = [*row, *self._own_terms]
+            await self.wait([transport.averaging.gather_and_average(record, self._table, vector, row[WEIGHT])])
         else:
-            self._row.numpy()[:] = row
             await self.wait([transport.all_gather(self._row, self._table)])
         await self._commit_postponed()
         return self._rows
@@ -243,6 +251,19 @@ class StepRendezvous:
     async def call(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> Rows | None:
         """The rows of `meet`; None if the micro-step is aborted."""
         return await self.attempt(lambda: self.meet(call, weight, record))
+
+    async def call_layer(self, place: int, vector: Tensor) -> Rows | None:
+        """The `call` of a synchronised layer, whose record is its `place` and the length of the vector to add up."""
+        if self._fits_row(vector):
+            self._own_terms[: len(vector)] = vector.numpy()
+        return await self.call(Call.NORM, record=[place, len(vector)])
+
+    def _fits_row(self, vector: Tensor) -> bool:
+        return vector.is_cpu and vector.dtype is torch.float64 and len(vector) <= len(self._own_terms)
+
+    def read_sum(self, vector: Tensor) -> Tensor | None:
+        """After `call_layer`, the sum of the workers' vectors if they have come with the rows; else None."""
+        return torch.from_numpy(self._terms[:, : len(vector)].sum(0)) if self._fits_row(vector) else None
 
     async def add_up(self, vector: Tensor) -> Tensor | None:
         """After a `call`, the sum of the workers' vectors on the CPU; None if the micro-step is aborted."""

@@ -8,6 +8,7 @@ workers can add on their GPUs, the backward pass does, and so waits no more than
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -107,10 +108,12 @@ def _measure(x: Tensor) -> Tensor:
     zeros = x.new_zeros(2, x.shape[1], dtype=torch.promote_types(x.dtype, torch.float32))
     if not x.numel():
         return zeros
-    try:  # The kernel answers in the type of the running statistics that it is given.
-        return torch.stack(torch.batch_norm_update_stats(x, zeros[0], zeros[1], 0.0))
-    except NotImplementedError:  # MPS lacks it. On a CPU, var_mean is several times slower.
-        return torch.stack(torch.var_mean(x.to(zeros.dtype), [0, *range(2, x.dim())], correction=0)[::-1])
+    if not x.is_cpu:  # On a CPU, this kernel takes three times as long as the passes below. MPS lacks it.
+        with suppress(NotImplementedError):  # It answers in the type of the running statistics that it is given.
+            return torch.stack(torch.batch_norm_update_stats(x, zeros[0], zeros[1], 0.0))
+    axes = [0, *range(2, x.dim())]
+    mean = x.mean(axes, dtype=zeros.dtype)
+    return torch.stack([mean, (x - _along_channels(mean, x)).square_().mean(axes)])
 
 
 @np.errstate(all="ignore")  # inf and nan are found in the gradient, as in any other layer
