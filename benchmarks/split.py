@@ -7,7 +7,7 @@ python benchmarks/split.py --rows 24-layers 96-layers     # sums that have to tr
 
 A perceptron of 4 MB trains on 32 samples for each rank, and each batch sleeps, as if an accelerator computed it. In the
 rows of layers, one of 96 MB trains with SGD on 2 samples for each rank, and the time lies in its layers: together they
-sleep for 1.44 s forwards and 2.88 s backwards. These rows time a fifth of the steps.
+sleep for 1.44 s forwards and 2.88 s backwards. These rows time a third of the steps.
 
 The programs take turns within one job. A figure is the median step on the slowest rank, without the first steps, and
 then the median of the rounds. The hosts are network namespaces (`hosts.py`). One host uses the environment's own MPI.
@@ -141,7 +141,7 @@ def run_rank(names: list[str], fields: list[Any], steps: int, folder: str) -> No
 
 def run_job(row: Row, mpi: str, arguments: argparse.Namespace) -> list[tuple[str, dict[str, float]]]:
     with tempfile.TemporaryDirectory() as folder:
-        steps = math.ceil(arguments.steps / 5) if row.sleeping_layers else arguments.steps
+        steps = math.ceil(arguments.steps / 3) if row.sleeping_layers else arguments.steps
         task = json.dumps([arguments.programs, row, steps, folder])
         if row.hosts == 1:
             return list(ranks_of(__file__, row.ranks, task).items())

@@ -88,7 +88,8 @@ class GradientMean(Exchange):
         self._nbytes = layout.numel * dtype.itemsize
         is_short = self._averaging is not None and not self._averaging.uses_slices(self._nbytes)
         takes_turns = self._averaging is not None and not is_short
-        runs = split_into_runs(layout, _SHARED_BUCKET_BYTES if takes_turns else self._bucket_bytes or self._nbytes + 1)
+        nbytes = _SHARED_BUCKET_BYTES if takes_turns else self._bucket_bytes or self._nbytes + 1
+        runs = split_into_runs(layout, nbytes, tapers=self._bucket_bytes > 0)
         size = max(sum(slots[index].size for index in run) for run in runs) if takes_turns else layout.numel
         if parameters[0].is_cpu:
             memory = self._transport.alloc(size * dtype.itemsize).view(dtype)

@@ -10,6 +10,8 @@ from torch import Tensor
 from nnlo.model.backward.linear_grad import AutogradGraph
 from nnlo.tensors.flat import Layout
 
+_LEAST_TAPERED_BYTES = 1 << 20
+
 
 class GradientTracker:
     """Hooks into the backward pass, behind the hooks that write the flat gradient; see `FlatGradients.track`.
@@ -21,7 +23,7 @@ class GradientTracker:
     Args:
         parameters: The parameters that are trained.
         layout: Their layout.
-        nbytes: A part ends with the parameter that brings it to this size.
+        nbytes: The size of a part; see `split_into_runs`.
         on_gradient: Called with the index of each parameter that gets a gradient.
 
     Attributes:
@@ -107,15 +109,22 @@ class GradientTracker:
         on_gradient(index)
 
 
-def split_into_runs(layout: Layout, nbytes: int) -> list[range]:
-    """The indices of the parameters in each part, from the end of the vector to its start."""
+def split_into_runs(layout: Layout, nbytes: int, tapers: bool = True) -> list[range]:
+    """The indices of the parameters in each part, from the end of the vector to its start.
+
+    A part ends with the parameter that brings it to `nbytes`. If the parts taper, the last ones get smaller, since the
+    backward pass ends before they have travelled.
+    """
+    least = min(nbytes, max(nbytes // 4, _LEAST_TAPERED_BYTES)) if tapers else nbytes
+    remaining = layout.numel * layout.dtype.itemsize
     runs = []
     stop = len(layout.parameters)
     size = 0
     for index in reversed(range(stop)):
         size += layout.parameters[index].size * layout.dtype.itemsize
-        if size >= nbytes or index == 0:
+        if size >= max(least, min(nbytes, remaining // 3)) or index == 0:
             runs.append(range(index, stop))
             stop = index
+            remaining -= size
             size = 0
     return runs
