@@ -170,6 +170,9 @@ class ProgressEngine:
         if self.thread.error is not None:
             error, self.thread.error = self.thread.error, None
             raise error
+        self._poll()
+
+    def _poll(self) -> None:
         if self.host is not None:
             self.host.wait(0)
         while self._test() and self.pipelines:  # the next steps may find their segments there already
@@ -281,13 +284,10 @@ class ProgressEngine:
     def pause(self, backoff: Backoff) -> None:
         """One step of a polling loop outside `wait`: sleep a little, make progress, and check for lost ranks."""
         backoff.pause()
-        self._poll(backoff)
-        self.liveness.check()
-
-    def _poll(self, backoff: Backoff) -> None:
         if self.host is not None:
             self.host.wait(0)
         self._test(backoff)
+        self.liveness.check()
 
     def flush(self, spin: bool) -> None:
         """Wait until all sends of this rank are complete, and all collectives that still can be."""

@@ -7,13 +7,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from nnlo.comm.background import BackgroundExecutor
-from nnlo.comm.backoff import Backoff
 from nnlo.comm.base import BackgroundProgress
 from nnlo.comm.mpi.lifecycle import MPI
 from nnlo.comm.mpi_access import PROGRESS_LOCK, is_mpi_private
 from nnlo.errors import PeerLost
 from nnlo.logs import warn_once
 
+#: More frequent polls take the cores and the GIL from the computation. A poll can move a segment of each open piece.
+POLL_SECONDS = 1.5e-3
 _TOO_LOW = (
     "gradients travel only after the backward pass, since {cause}: to overlap the two, set "
     "MPI4PY_RC_THREAD_LEVEL=multiple if your MPI library supports it"
@@ -31,7 +32,7 @@ class ProgressThread(BackgroundProgress):
         error: What a poll has raised. The rank's own thread has to raise it at its next wait.
     """
 
-    def __init__(self, poll: Callable[[Backoff], None], warns: bool) -> None:
+    def __init__(self, poll: Callable[[], None], warns: bool) -> None:
         self._poll = poll
         self._warns = warns
         self._level = MPI.Query_thread()
@@ -85,22 +86,20 @@ class ProgressThread(BackgroundProgress):
 
     def _keep_polling(self) -> None:
         """The lock is free only within `wait`, so whoever takes it knows that this thread is not within MPI."""
-        backoff = Backoff(spin=False)
         with self._changed:
             try:
                 while (is_done := self._is_done) and self._is_allowed and self.error is None:
                     if self._pauses or _has_ended(is_done):
                         self._changed.wait()
-                        backoff = Backoff(spin=False)
                     else:
-                        self._poll(backoff)
-                        self._changed.wait(backoff.seconds())
+                        self._poll()
+                        self._changed.wait(POLL_SECONDS)
             except BaseException as error:
                 self.error = error
 
     def close(self) -> None:
         """End the thread, and drop `poll`, whose cycle with its owner would hold the memory that ranks have shared."""
-        self._poll = lambda backoff: None
+        self._poll = lambda: None
         self._executor.close()
 
 

@@ -311,8 +311,7 @@ def test_sums_move_in_the_background_only_during_a_backward_pass_even_if_that_fa
 
 
 def test_the_last_buckets_get_smaller() -> None:
-    with torch.device("meta"):
-        layout = Layout.of(nn.Sequential(*(nn.Linear(512, 512, bias=False) for _ in range(40))))  # of 1 MiB each
+    layout = Layout.of(nn.Sequential(*(nn.Linear(512, 512, bias=False) for _ in range(40))))  # of 1 MiB each
     assert list(map(len, split_into_runs(layout, 8 << 20))) == [8, 8, 8, 6, 4, 2, 2, 2]
     assert list(map(len, split_into_runs(layout, 8 << 20, tapers=False))) == [8] * 5
     assert list(map(len, split_into_runs(layout, 1 << 20))) == [1] * 40
