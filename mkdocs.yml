@@ -44,7 +44,7 @@ nav:
   - Coming from NNLO: coming-from-nnlo.md
   - Bring your code:
       - Train with fit: howto/pytorch.md
-      - Keep your own loop: howto/loop.md
+      - Keep a custom loop: howto/loop.md
       - Evaluate and log in your loop: howto/evaluate.md
       - Convert other loops: howto/loop-patterns.md
       - Convert a DDP script: howto/ddp.md
@@ -92,7 +92,7 @@ nav:
       - Python: reference/python.md
       - Exceptions by symptom: reference/exceptions.md
       - Rules of fit: reference/pytorch.md
-      - Rules of own loops: reference/loop.md
+      - Rules of custom loops: reference/loop.md
       - Rules of the check: reference/check.md
       - Rules of searches: reference/search.md
       - Rules of jobs: reference/jobs.md

@@ -3,7 +3,7 @@
 python benchmarks/cures.py                       # all rows
 python benchmarks/cures.py --rows norm --rounds 5
 
-Each row trains without and with its cure, by `fit` and by an own loop. All take turns within one job, and no
+Each row trains without and with its cure, by `fit` and by a custom loop. All take turns within one job, and no
 batch sleeps. A time is the median step on the slowest rank, without the first steps. A figure is the median, over the
 rounds, of the ratio of the two times. Kept activations are the bytes that a forward pass saves for its backward pass.
 """
@@ -145,7 +145,7 @@ def train_by_loop(row: Row, is_cured: bool, model: nn.Module, loader: DataLoader
                 optimizer.step()
 
 
-PROGRAMS = {"fit": train_by_fit, "own loop": train_by_loop}
+PROGRAMS = {"fit": train_by_fit, "custom loop": train_by_loop}
 
 
 def measure(row: Row, program: str, is_cured: bool, batch: int, steps: int) -> dict[str, float]:
@@ -192,11 +192,11 @@ def main() -> None:
     for name in arguments.rows:
         step = medians(results)[name_contender(name, "fit", False)]["seconds"]
         cells = [ROWS[name].title, f"{1000 * step:.1f}"]
-        for program, key in (("fit", "seconds"), ("own loop", "seconds"), ("own loop", "bytes")):
+        for program, key in (("fit", "seconds"), ("custom loop", "seconds"), ("custom loop", "bytes")):
             each = ratios(results, name_contender(name, program, True), name_contender(name, program, False), key)
             cells.append(f"{statistics.median(each):.2f}")
         lines.append(cells)
-    print(table(["cure", "step of fit without it, ms", "time of fit", "of an own loop", "kept activations"], lines))
+    print(table(["cure", "step of fit without it, ms", "time of fit", "of a custom loop", "kept activations"], lines))
     if arguments.out:
         arguments.out.write_text(json.dumps(results, indent=1))
 

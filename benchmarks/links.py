@@ -1,4 +1,4 @@
-"""Speed between hosts: `fit` and an own loop with both MPIs, against DDP over gloo and its fp16 hook. Needs root.
+"""Speed between hosts: `fit` and a custom loop with both MPIs, against DDP over gloo and its fp16 hook. Needs root.
 
 python benchmarks/links.py                                  # both tables
 python benchmarks/links.py --tables two --burst 256kb       # with links that take less of the processor
@@ -76,18 +76,18 @@ def make_perceptron(layers: int, samples: int) -> Workload:
 
 PROGRAMS = {
     "fit": Program(train_by_fit),
-    "own loop": Program(train_by_loop),
+    "custom loop": Program(train_by_loop),
     "DDP": Program(train_by_ddp),
     "fit, gloo": Program(partial(train_by_fit, collective_backend="torch")),
     "fit, fp16": Program(partial(train_by_fit, compress="fp16")),
     "DDP, fp16 hook": Program(partial(train_by_ddp, hook=fp16_compress_hook)),
-    "own loop, fp16": Program(partial(train_by_loop, compress="fp16")),
+    "custom loop, fp16": Program(partial(train_by_loop, compress="fp16")),
     ALONE: Program(train_alone),
     "fit, local": Program(partial(train_by_fit, mode="local", sync_every=4), ALONE, 4),
     "fit, 8 bits": Program(partial(train_by_fit, compress="bins:bits=8")),
     "fit, 8 bits, gloo": Program(partial(train_by_fit, compress="bins:bits=8", collective_backend="torch")),
 }
-_ONLY_TWO = ("own loop", "own loop, fp16", ALONE, "fit, local")
+_ONLY_TWO = ("custom loop", "custom loop, fp16", ALONE, "fit, local")
 TABLES = {
     "two": Table(2, "1gbit", make_transformer, [name for name in PROGRAMS if "8 bits" not in name]),
     "eight": Table(8, "100mbit", make_perceptron, [name for name in PROGRAMS if name not in _ONLY_TWO]),

@@ -1,4 +1,4 @@
-"""Speed and memory of an own loop, against torch's DDP over gloo and against `fit`.
+"""Speed and memory of a custom loop, against torch's DDP over gloo and against `fit`.
 
 python benchmarks/loop.py                   # on one host, and on two hosts at 1 Gbit/s, which needs root
 python benchmarks/loop.py --links local     # on one host only
@@ -34,7 +34,7 @@ SPEED = "samples/s"
 
 Rounds = dict[str, list[dict[str, float]]]
 
-PROGRAMS = {"DDP": train_by_ddp, "fit": train_by_fit, "own loop": train_by_loop}
+PROGRAMS = {"DDP": train_by_ddp, "fit": train_by_fit, "custom loop": train_by_loop}
 
 
 def run_rank(program: str, layers: int, words: int, tied: bool, steps: int, folder: str) -> None:

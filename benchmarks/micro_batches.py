@@ -102,7 +102,7 @@ def train_by_loop(model: nn.Module, loader: DataLoader[Any], loss: Loss, size: i
                 optimizer.step()
 
 
-PROGRAMS: dict[str, Callable[..., None]] = {"by hand": train_by_hand, "fit": train_by_fit, "own loop": train_by_loop}
+PROGRAMS: dict[str, Callable[..., None]] = {"by hand": train_by_hand, "fit": train_by_fit, "custom loop": train_by_loop}
 
 
 class Activations(torch.autograd.graph.saved_tensors_hooks):
@@ -160,7 +160,7 @@ def main() -> None:
         for loss, program in times:
             times[loss, program].append(train(program, loss, batch, size, arguments.steps))
     lines = []
-    for loss, program in product(LOSSES, ("fit", "own loop")):
+    for loss, program in product(LOSSES, ("fit", "custom loop")):
         by_hand = times[loss, "by hand"]
         ratios = [own / other for own, other in zip(times[loss, program], by_hand, strict=True)]
         with_option, without = (train(program, loss, batch, most, 0, counts=True) for most in (size, None))

@@ -1,4 +1,4 @@
-"""One epoch with fused AdamW on all ranks: by plain torch, by DDP, by `fit` and by an own loop."""
+"""One epoch with fused AdamW on all ranks: by plain torch, by DDP, by `fit` and by a custom loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Speed, memory and weights of an own loop with FSDP2, against the same script in plain FSDP2.
+"""Speed, memory and weights of a custom loop with FSDP2, against the same script in plain FSDP2.
 
 python benchmarks/sharded.py
 

@@ -1,4 +1,4 @@
-"""Speed with split batches: `fit` and an own loop against DDP, with the same ranks and the same global batch.
+"""Speed with split batches: `fit` and a custom loop against DDP, with the same ranks and the same global batch.
 
 python benchmarks/split.py                                # all rows; those with hosts need root
 python benchmarks/split.py --rows two four                # one host
@@ -45,7 +45,7 @@ PART = 32
 LAYERS = 6
 SLEEPING_PARAMETERS = 24_000_000
 #: The loss is a mean of torch's, which `fit` keeps local, but cannot recognise within `TimedLoss`.
-PROGRAMS = {"fit": partial(train_by_fit, gather_loss=False), "own loop": train_by_loop}
+PROGRAMS = {"fit": partial(train_by_fit, gather_loss=False), "custom loop": train_by_loop}
 
 
 class Row(NamedTuple):

@@ -66,14 +66,14 @@ SMALL_BATCH = "more workers than a full batch has samples"
 OWN_SHARDS = "data that shard themselves"
 NO_ROWS = "ready batches whose first axis is not the batch size"
 TWO_READINGS = "a list in a batch that may hold samples, or arrays with a row for each"
-UNKNOWN_SIZE = "ready batches in an own loop, without batch"
+UNKNOWN_SIZE = "ready batches in a custom loop, without batch"
 UNSPLIT_LOSS = "run.backward() with neither a prepared loader nor run.split()"
 UNSPLIT_LOADER = "training on a further stream, batch sampler or loader of small batches, without train=True"
 NO_SPLIT = "run.split() without split_batches"
 SHARE_COUNT = "a new run with more or fewer batch shares than workers"
 DISTRIBUTED_SHARES = "automatic batch shares for a model in DDP or FSDP2"
 
-# What a user's own loop may do. It is refused at the call, by `refuse`.
+# What a custom loop may do. It is refused at the call, by `refuse`.
 FIT_OPTION = "an option of fit for the data, the loss or the optimizer"
 LOOP_ACCUMULATION = "sync_every in allreduce"
 IDLE_RANK = "master_trains=False without a parameter server"
@@ -215,7 +215,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "one, or give --fixed-micro-batches instead of --sync-batchnorm for the same weights on any ranks"),
         Rule("--micro-batch", beside=MANUAL,
              message=_MANUAL + " with --micro-batch, since it would step for each micro-batch: let the step return "
-             "its loss, or use run.accumulate() in an own loop"),
+             "its loss, or use run.accumulate() in a custom loop"),
     ),
     "Modes": (
         Rule("--local-lr | --post-local-from", without="--sync-every",

@@ -1,4 +1,4 @@
-"""`nnlo.search`, which stands apart from `fit` so that a training imports neither searches nor own loops."""
+"""`nnlo.search`, which stands apart from `fit` so that a training imports neither searches nor custom loops."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ ESTIMATES = 22
 VALIDATION = 40
 #: The weights for these pieces.
 VALIDATION_WEIGHTS = 41
-#: A sync point, from rank 0 to the workers of a user's own loop.
+#: A sync point, from rank 0 to the workers of a custom loop.
 SYNC_POINTS = 50
 #: What their scripts report there, and what rank 0 answers.
 SCRIPT_REPORTS = 51

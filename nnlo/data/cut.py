@@ -149,7 +149,7 @@ class BatchCut:
 
 
 class ShareSchedule:
-    """The shares by round, for a user's own loop, whose batches have no common numbers.
+    """The shares by round, for a custom loop, whose batches have no common numbers.
 
     Attributes:
         is_automatic: Whether the shares follow the workers' speeds.

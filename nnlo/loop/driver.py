@@ -1,4 +1,4 @@
-"""Runs this process's roles for a user's own loop: opens the world, sets the training up, and resumes the worker."""
+"""Runs this process's roles for a custom loop: opens the world, sets the training up, and resumes the worker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The two states of the global random generators in an own loop: the script's, and this worker's own."""
+"""The two states of the global random generators in a custom loop: the script's, and this worker's own."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Describes a user's own loop as a job for the manager."""
+"""Describes a custom loop as a job for the manager."""
 
 from __future__ import annotations
 

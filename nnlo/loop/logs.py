@@ -1,4 +1,4 @@
-"""What a user's own loop logs: weighted means, by name."""
+"""What a custom loop logs: weighted means, by name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The objects that a user's own loop has prepared, and their state for checkpoints."""
+"""The objects that a custom loop has prepared, and their state for checkpoints."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The optimizers of a user's own loop, as algorithms and parameter servers see them."""
+"""The optimizers of a custom loop, as algorithms and parameter servers see them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which of the options of `fit` a user's own loop takes; the loop itself does what the others are for."""
+"""Which of the options of `fit` a custom loop takes; the loop itself does what the others are for."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The progress of a user's own loop: its start, its micro-steps, the ends of its passes and epochs, and its end."""
+"""The progress of a custom loop: its start, its micro-steps, the ends of its passes and epochs, and its end."""
 
 from __future__ import annotations
 

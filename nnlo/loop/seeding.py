@@ -1,4 +1,4 @@
-"""The seeds of a user's own loop, and the start of each worker's random stream."""
+"""The seeds of a custom loop, and the start of each worker's random stream."""
 
 from __future__ import annotations
 

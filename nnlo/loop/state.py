@@ -28,7 +28,7 @@ class Gradients(Enum):
 
 @dataclass(eq=False)
 class LoopState:
-    """The state of a user's own loop on one worker.
+    """The state of a custom loop on one worker.
 
     Attributes:
         objects: What the script has prepared.

@@ -139,7 +139,7 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     seed = derive_seed(job.seed, SeedPurpose.LOADERS, 0 if collates_whole else data.worker)
     await run_on_all(transport, partial(data.processes.set_seed, seed))
     shares = job.config.ranks.first_shares(job.batch_parts if job.splits_batches else 1)
-    way = f"drop --collate-whole if collate_fn neither pads nor mixes samples, or in an own loop {UNPREPARED}"
+    way = f"drop --collate-whole if collate_fn neither pads nor mixes samples, or in a custom loop {UNPREPARED}"
     layout = BatchLayout(way, data.stacks_samples, warns=not transport.rank)
     size = None if collates_whole else job.config.ranks.micro_batch
     reading = await run_on_all(

@@ -1,4 +1,4 @@
-"""What makes a training a job that can be left alone, whether a driver, `fit` or a user's own loop runs it."""
+"""What makes a training a job that can be left alone, whether a driver, `fit` or a custom loop runs it."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ _PLACE_BYTES = 16 << 10
 def with_provenance(job: Job, context: RankContext) -> RankContext:
     """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that.
 
-    Samples are read only in a run that writes files, and under a user's own loop only from arrays.
+    Samples are read only in a run that writes files, and under a custom loop only from arrays.
     """
     config = job.config
     layout = context.layout

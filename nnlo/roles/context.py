@@ -63,7 +63,7 @@ class RankContext:
         common_weights: On rank 0 and the worker in its process, the weights, if the two hold them once.
         torch_group: The workers' group in torch.distributed, if their collectives go that way.
         slices: The slice of each server, if there are several.
-        substitutes: What a user's own loop builds in the place of classes of the roles.
+        substitutes: What a custom loop builds in the place of classes of the roles.
         provenance: On rank 0, a description of the model and the data, which is stored with the results.
         shares_cores: Whether the job has more threads than cores where this rank runs.
         read_ahead: With automatic batch shares, the most batches that any worker requests before it needs them.

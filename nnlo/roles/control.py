@@ -60,7 +60,7 @@ class Control:
         return self.schedule_factor
 
     def with_loop_settings(self, job: Job, groups: Groups) -> Control:
-        """A copy of this control with the optimizer's settings from the user's own loop."""
+        """A copy of this control with the optimizer's settings from a custom loop."""
         assert job.loop is not None
         return replace(self, groups=groups, lr_ratio=job.loop.rate_ratio(groups))
 

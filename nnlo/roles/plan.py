@@ -80,7 +80,7 @@ class ExchangePlan:
         backend: How an update reaches the centre weights.
         backup_workers: The number of updates that a synchronous step does not wait for.
         may_pace: Synchronous steps stop waiting for all workers if these differ in speed; see `roles.server.pacer`.
-        idles_at_sync_points: `Flag.EXHAUSTED` says that a worker waits for a sync point, as under a user's own loop.
+        idles_at_sync_points: `Flag.EXHAUSTED` says that a worker waits for a sync point, as under a custom loop.
         reply_into_weights: A reply may arrive in the memory that the model computes with.
         weights_stay_fixed: A worker leaves its weights as the last reply has set them.
         keeps_update: `receive` needs the update that was sent, which must stay unchanged until the reply.

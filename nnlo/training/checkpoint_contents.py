@@ -240,7 +240,7 @@ def catch_malformed_checkpoint(folder: Path) -> Iterator[None]:
 
 
 def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
-    """Whether an own loop has changed its batch size along with its workers; `drop_last` then leaves other samples."""
+    """Whether a custom loop has changed its batch size with its workers; `drop_last` then leaves other samples."""
     is_resized = saved.get("loop_workers") not in (None, current.get("loop_workers"))
     if not is_resized or ANY in (saved["batch"], current["batch"]) or saved["batch"] == current["batch"]:
         return False

@@ -66,7 +66,7 @@ class Job:
         auto_scale: The request to fit the job to its number of workers; None if there is none.
         scale: What `scaled` has made of it; None if nothing has changed.
         seeds: What its random numbers follow from.
-        loop: The user's own loop, if that computes the gradients.
+        loop: A custom loop, if that computes the gradients.
         generator_state: The first state of the user's generator that orders split batches, in base64.
         loss_rule: Which samples the loss sees.
         earlier_loss: The `LossRule.decision` of the run that the job continues; "unrecorded" for one of version 0.4.0.

@@ -1,4 +1,4 @@
-"""All that the set-up and the roles know of a user's own loop; `nnlo.loop` implements it."""
+"""All that the set-up and the roles know of a custom loop; `nnlo.loop` implements it."""
 
 from __future__ import annotations
 

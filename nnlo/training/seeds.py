@@ -18,7 +18,7 @@ from nnlo.tensors.structure import is_array, map_leaves
 
 #: torch does not tell whether it was seeded. The seed that it draws itself has 64 bits, and those of nnlo have 63.
 _SCRIPT_SEED_LIMIT = 2**44
-#: How often `fit` or an own loop has trained each model, and the seed that has divided its samples.
+#: How often `fit` or a custom loop has trained each model, and the seed that has divided its samples.
 EARLIER_FITS: WeakKeyDictionary[object, tuple[int, int]] = WeakKeyDictionary()
 
 

@@ -1,4 +1,4 @@
-"""A user's own loop on a device trains as on the CPU."""
+"""A custom loop on a device trains as on the CPU."""
 
 import sys
 from pathlib import Path

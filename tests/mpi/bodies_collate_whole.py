@@ -1,4 +1,4 @@
-"""Bodies for test_collation.py: with `collate_whole`, own loops on three ranks get the batches of one process."""
+"""Bodies for test_collation.py: with `collate_whole`, custom loops on three ranks get the batches of one process."""
 
 import signal
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-"""Bodies for test_loop.py: own loops whose code sees the whole batch, on three ranks, against the unchanged script."""
+"""Bodies for test_loop.py: custom loops whose code sees the whole batch, on 3 ranks, against the unchanged script."""
 
 import dataclasses
 from unittest import mock

@@ -1,4 +1,4 @@
-"""Bodies for test_habits.py: own loops with split batches on up to five ranks, against the unchanged script."""
+"""Bodies for test_habits.py: custom loops with split batches on up to five ranks, against the unchanged script."""
 
 import itertools
 import random

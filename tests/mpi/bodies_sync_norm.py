@@ -1,4 +1,4 @@
-"""Bodies for test_sync_norm.py: own loops with `sync_batchnorm`, against the unchanged script."""
+"""Bodies for test_sync_norm.py: custom loops with `sync_batchnorm`, against the unchanged script."""
 
 import copy
 import io

@@ -34,7 +34,7 @@ IMPORTED = (
     "nnlo.drivers.ExperimentDriver",
     "nnlo.drivers.OptimizationDriver",
     "nnlo.drivers.TrainingDriver",
-    "nnlo.search_api",  # with own loops and searches
+    "nnlo.search_api",  # with custom loops and searches
     "pytest",
     "sklearn.datasets",
     "skopt",

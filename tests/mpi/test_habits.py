@@ -1,4 +1,4 @@
-"""Own loops that are composed of common habits, on one to five real ranks, against plain torch."""
+"""Custom loops that are composed of common habits, on one to five real ranks, against plain torch."""
 
 from tests.mpi.bodies import bodies_test
 

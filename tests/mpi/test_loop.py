@@ -1,4 +1,4 @@
-"""A user's own loop over real MPI."""
+"""A custom loop over real MPI."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Schedules in an own loop on real ranks."""
+"""Schedules in a custom loop on real ranks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""BatchNorm over the global batch in own loops, under real mpirun."""
+"""BatchNorm over the global batch in custom loops, under real mpirun."""
 
 from tests.mpi.bodies import bodies_test
 

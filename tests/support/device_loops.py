@@ -1,4 +1,4 @@
-"""A program for mpirun -np 2, with a device as its argument: own loops with a process group, against plain torch."""
+"""A program for mpirun -np 2, with a device as its argument: custom loops with a process group, against plain torch."""
 
 import sys
 

@@ -104,7 +104,7 @@ def train(run, make=loops.network, gathers=False, by_steps=False, accumulates=1,
 
 
 def measure_loop(comm, options, is_exact=True, **habits):
-    """A step of an own loop. If it `is_exact`, its weights have to be those of plain torch on the CPU."""
+    """A step of a custom loop. If it `is_exact`, its weights have to be those of plain torch on the CPU."""
     running = sharded.running if habits.get("shards") else loops.running
     with running(comm, device=DEVICE, split_batches=True, **options) as run:
         probe, weights = train(run, **habits)

@@ -23,7 +23,7 @@ from nnlo.tensors.structure import list_non_tensors
 
 
 class Collations(NamedTuple):
-    """A batch for a user's own loop, and its micro-batches. A DataLoader pins the tensors in a named tuple."""
+    """A batch for a custom loop, and its micro-batches. A DataLoader pins the tensors in a named tuple."""
 
     whole: Any
     micro_batches: list[Any]
@@ -39,7 +39,7 @@ class MicroBatchReading:
         collates_apart: Whether `collate_fn` gets the micro-batches, and not the batch.
         takes_batches: Whether the dataset is indexed with all keys of a batch at once, as for `batch_size=None`.
         has_getitems: Whether the dataset reads several samples in one call, and so gets a seed for each micro-batch.
-        keeps_whole: Whether `collate_fn` gets the batch as well, as a user's own loop needs it.
+        keeps_whole: Whether `collate_fn` gets the batch as well, as a custom loop needs it.
     """
 
     size: int

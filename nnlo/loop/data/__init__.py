@@ -1,1 +1,1 @@
-"""The loaders of a user's own loop: which worker gets which batch, and which batch a loss belongs to."""
+"""The loaders of a custom loop: which worker gets which batch, and which batch a loss belongs to."""

@@ -1,1 +1,1 @@
-"""The warnings of a user's own loop. They observe the script, and decide nothing that is trained."""
+"""The warnings of a custom loop. They observe the script, and decide nothing that is trained."""

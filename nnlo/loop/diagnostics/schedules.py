@@ -1,4 +1,4 @@
-"""Warns of a prepared scheduler whose length does not fit a user's own loop.
+"""Warns of a prepared scheduler whose length does not fit a custom loop.
 
 The loop may step a scheduler for each batch, for several batches or for each epoch. So before the training, only a
 schedule with more steps than there are batches is known to be wrong. The others are judged by the steps they took.

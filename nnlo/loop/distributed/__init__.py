@@ -1,1 +1,1 @@
-"""A user's own loop together with torch.distributed: its process group, FSDP2 and DDP."""
+"""A custom loop together with torch.distributed: its process group, FSDP2 and DDP."""

@@ -1,1 +1,1 @@
-"""The rows of the global batch in an own loop: `Run.gather` and `nnlo.gather`."""
+"""The rows of the global batch in a custom loop: `Run.gather` and `nnlo.gather`."""

@@ -1,4 +1,4 @@
-"""The workers of a step in an own loop, for layers that need the statistics of the global batch."""
+"""The workers of a step in a custom loop, for layers that need the statistics of the global batch."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from nnlo.loop.roles.step_rendezvous import RECORD, Rows
 
 
 class LoopStepGroup:
-    """The `StepGroup` of an own loop. Its forward passes belong to a step wherever the script may be training."""
+    """The `StepGroup` of a custom loop. Its forward passes belong to a step wherever the script may be training."""
 
     def __init__(self, collectives: Collectives) -> None:
         self._collectives = collectives

@@ -1,4 +1,4 @@
-"""`nnlo.gather` in an own loop: the rows of the global batch, from the workers' parts."""
+"""`nnlo.gather` in a custom loop: the rows of the global batch, from the workers' parts."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What the roles need to train with a user's own loop: an engine that pauses, and epochs that wait for the loop."""
+"""What the roles need to train with a custom loop: an engine that pauses, and epochs that wait for the loop."""

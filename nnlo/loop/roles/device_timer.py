@@ -1,4 +1,4 @@
-"""Measures a worker's own time in a round of an own loop, by events in the queue of its GPU."""
+"""Measures a worker's own time in a round of a custom loop, by events in the queue of its GPU."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The engine of a worker whose gradients a user's own loop computes."""
+"""The engine of a worker whose gradients a custom loop computes."""
 
 from __future__ import annotations
 

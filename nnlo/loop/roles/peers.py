@@ -1,4 +1,4 @@
-"""Peers under a user's own loop. They have no batches to count: a round in which all of them idle is a sync point."""
+"""Peers under a custom loop. They have no batches to count: a round in which all of them idle is a sync point."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The progress of a user's own loop, whose epochs need not have a known length or number."""
+"""The progress of a custom loop, whose epochs need not have a known length or number."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rank 0 under a user's own loop: the scripts say where an epoch ends, and where a checkpoint is possible."""
+"""Rank 0 under a custom loop: the scripts say where an epoch ends, and where a checkpoint is possible."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sets the roles up for a user's own loop, whose step cannot be tried and whose data the roles never read."""
+"""Sets the roles up for a custom loop, whose step cannot be tried and whose data the roles never read."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`--log-every` with a user's own loop, whose rate and logged numbers rank 0 does not know.
+"""`--log-every` with a custom loop, whose rate and logged numbers rank 0 does not know.
 
 Both travel in the sums of each update, after the loss and its weight: the rate, then a total and a weight for each
 name. A worker gives a name the next free place when it is first logged, and sends rank 0 its list of names.

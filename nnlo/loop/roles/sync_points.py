@@ -1,4 +1,4 @@
-"""The sync points of a user's own loop, at which the scripts take the place of rank 0's validation.
+"""The sync points of a custom loop, at which the scripts take the place of rank 0's validation.
 
 Once all workers idle, rank 0 tells them so, with the centre weights unless they all have these, and waits. Each worker
 then pauses for its script, wherever it waits for rank 0, and answers with the script's `Report`. Rank 0 closes the

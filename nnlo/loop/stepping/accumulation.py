@@ -1,4 +1,4 @@
-"""`Run.accumulate`: the forward and backward pass of an own loop in micro-batches, as one call of `Run.backward`."""
+"""`Run.accumulate`: the forward and backward pass of a custom loop in micro-batches, as one call of `Run.backward`."""
 
 from __future__ import annotations
 

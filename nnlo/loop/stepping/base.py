@@ -1,4 +1,4 @@
-"""What the backward pass and the optimizer's step of a user's own loop have in common in all modes."""
+"""What the backward pass and the optimizer's step of a custom loop have in common in all modes."""
 
 from __future__ import annotations
 

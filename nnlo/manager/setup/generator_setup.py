@@ -305,7 +305,7 @@ def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
 def _find_full_batch(data: Data, probe: _GeneratorProbe) -> None:
     """Let the probe go by the first full batch, if there is one: a short batch looks like a batch with time first."""
     way = "" if data.guesses_batch_size else "state the true batch size (--batch), or "
-    probe.layout = BatchLayout(f"{way}in an own loop {UNPREPARED}", data.stacks_samples, warns=not data.worker)
+    probe.layout = BatchLayout(f"{way}in a custom loop {UNPREPARED}", data.stacks_samples, warns=not data.worker)
     if probe.sample and data.guesses_batch_size:
         probe.layout.count(join_sides(probe.sample.x, probe.sample.y), data.batch_size)
     for sample in chain([probe.sample], islice(read_batches(data), 1, FIRST_BATCHES)):

@@ -1,4 +1,4 @@
-"""The backward pass of gathered tensors, which adds up the workers' gradients, in `fit` and in own loops."""
+"""The backward pass of gathered tensors, which adds up the workers' gradients, in `fit` and in custom loops."""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ class RepeatedNumbers(SameNumbers):
 _OF_STEP: ContextVar[SameNumbers | None] = ContextVar("nnlo same random", default=None)
 #: Those of all such steps, the newest last. On a GPU, a backward pass runs in a thread of torch's.
 _ENTERED: list[SameNumbers] = []
-#: Those of the own loops that train, the newest last.
+#: Those of the custom loops that train, the newest last.
 LOOP_NUMBERS: list[SameNumbers] = []
 
 

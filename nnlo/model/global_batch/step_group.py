@@ -22,7 +22,7 @@ Gather = Callable[[Any], Any]
 
 
 class StepGroup(Protocol):
-    """The workers of a step, in `fit` or in an own loop. All make the same calls in the same order.
+    """The workers of a step, in `fit` or in a custom loop. All make the same calls in the same order.
 
     A call's `layer` is a number from 1, by which the group finds workers that are at different layers.
     Vectors are float64 on the CPU, and so are their sums.
@@ -48,7 +48,7 @@ class StepGroup(Protocol):
 
 #: How the step that runs in this thread gathers. None outside the steps of nnlo.
 _STEP_GATHER: ContextVar[Gather | None] = ContextVar("nnlo gather", default=None)
-#: How the open runs of own loops gather, the newest last. A script may call `gather` from any thread.
+#: How the open runs of custom loops gather, the newest last. A script may call `gather` from any thread.
 LOOP_GATHERS: list[Gather] = []
 
 
@@ -83,7 +83,7 @@ class GatherCalls(GatherContext):
 def gather(value: T) -> T:
     """The rows of the global batch, from those of this worker's part. Every worker has to make the same calls.
 
-    Call it in an own loop, in a step or in a model's `forward`, before code that relates the samples of a batch to each
+    Call it in a custom loop, in a step or in a model's `forward`, before code that relates a batch's samples to each
     other. Gradients flow back to each worker's own rows, from whatever any worker computes with them. It returns its
     argument wherever a rank has the whole batch: in one process, in the validation of `fit`, and on a loader that is
     not prepared.

@@ -1,4 +1,4 @@
-"""The passes over the micro-batches of one batch, for `fit` and own loops alike.
+"""The passes over the micro-batches of one batch, for `fit` and custom loops alike.
 
 Micro-batches are like workers that take turns: each has a seed of its own, and runs the whole step. Without a gather,
 that takes one pass. Otherwise, a first pass leaves the step at the call and collects the rows, which go into one real

@@ -108,7 +108,7 @@ class GradientEngine:
         saved_buffers: The float buffers from before the last `compute`.
         missing: On a device, notes the parameters without a gradient for this rank's optimizer.
         before_discard: Called before the gradient of a batch without weight is overwritten with zeros.
-        follow_settings: Called with the settings that a user's own loop gives its optimizer.
+        follow_settings: Called with the settings that a custom loop gives its optimizer.
     """
 
     def __init__(

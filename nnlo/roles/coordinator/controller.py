@@ -169,7 +169,7 @@ class TrainingController:
             group["lr"] = lr * (rate / rates[0]) if rates[0] else lr
 
     def follow_loop(self, groups: Groups) -> None:
-        """Take over the settings that a user's own loop has given its optimizer."""
+        """Take over the settings that a custom loop has given its optimizer."""
         if groups is not self._loop_groups:
             self._loop_groups = groups
             for group, settings in zip(self.optimizer.param_groups, groups, strict=True):

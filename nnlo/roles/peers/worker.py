@@ -179,7 +179,7 @@ class PeerWorker(ABC):
         control.configure(self.model.state)
 
     def _follow_loop(self, groups: Groups) -> None:
-        """Take over the settings that a user's own loop has given its optimizer."""
+        """Take over the settings that a custom loop has given its optimizer."""
         if groups is not self._control.groups:
             self._adopt_control(self._control.with_loop_settings(self._job, groups))
             self._set_lr_factor(self._control.lr_ratio)

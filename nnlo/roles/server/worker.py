@@ -446,7 +446,7 @@ class Worker:
         self._set_schedule_factor(factor)
 
     def _follow_loop(self, groups: Groups) -> None:
-        """Take over the settings that a user's own loop has given its optimizer."""
+        """Take over the settings that a custom loop has given its optimizer."""
         if groups is not self._control.groups:
             self._adopt_control(self._control.with_loop_settings(self._job, groups))
 

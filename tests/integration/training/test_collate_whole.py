@@ -153,5 +153,5 @@ def test_a_short_batch_of_two_samples_is_no_pair():
 
 def test_ready_lists_of_samples_are_not_counted_by_their_rows():
     loader = DataLoader([[{"image": image} for image, _ in IMAGES[:4]]] * 2, batch_size=None)
-    with pytest.raises(OptionsError, match=r"batch may hold 4 samples.* for samples, in an own loop"):
+    with pytest.raises(OptionsError, match=r"batch may hold 4 samples.* for samples, in a custom loop"):
         fit(VirtualWorld(3), loader, lambda model, batch: model(batch[0]["image"]).mean(), collate_whole=False)

@@ -1,4 +1,4 @@
-"""A user's own loop in one process: it trains as without nnlo, and its mistakes are named."""
+"""A custom loop in one process: it trains as without nnlo, and its mistakes are named."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Own loops whose schedules are sized for one process: one without `run.epochs`, and one with a server."""
+"""Custom loops whose schedules are sized for one process: one without `run.epochs`, and one with a server."""
 
 import torch
 from torch.utils.data import DataLoader
