@@ -1,4 +1,4 @@
-"""Unequal workers with `batch_shares="auto"`: `fit` and a custom loop, and DDP, with the same ranks and global batch.
+"""Unequal workers with `batch_shares="auto"`: `fit` and a custom loop against DDP, with the same ranks and batch.
 
 python benchmarks/shares.py                      # all rows; the row with hosts needs root
 python benchmarks/shares.py --rows busy equal    # one host with two free cores

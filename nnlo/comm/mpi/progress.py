@@ -172,11 +172,14 @@ class ProgressEngine:
             raise error
         self._poll()
 
-    def _poll(self) -> None:
+    def _poll(self) -> bool:
+        """Advance all communication; returns whether an operation of MPI has ended."""
         if self.host is not None:
             self.host.wait(0)
-        while self._test() and self.pipelines:  # the next steps may find their segments there already
+        has_ended = self._test()
+        while has_ended and self.pipelines and self._test():  # the next steps may find their segments there already
             pass
+        return has_ended
 
     def _test(self, backoff: Backoff | None = None) -> bool:
         """Complete operations of MPI that have ended, and return whether any has; `backoff` says how often to look."""

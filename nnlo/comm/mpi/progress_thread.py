@@ -15,6 +15,8 @@ from nnlo.logs import warn_once
 
 #: More frequent polls take the cores and the GIL from the computation. A poll can move a segment of each open piece.
 POLL_SECONDS = 1.5e-3
+#: The pause after a transfer has ended. Short messages, as those of Open MPI over TCP, move only a few at a time.
+BUSY_POLL_SECONDS = 0.3e-3
 _TOO_LOW = (
     "gradients travel only after the backward pass, since {cause}: to overlap the two, set "
     "MPI4PY_RC_THREAD_LEVEL=multiple if your MPI library supports it"
@@ -25,14 +27,14 @@ class ProgressThread(BackgroundProgress):
     """Polls on a second thread, and only while the rank's own thread has promised to leave the transport alone.
 
     Args:
-        poll: Advances all communication once, without waiting.
+        poll: Advances all communication without waiting; returns whether a transfer has ended.
         warns: Whether this rank tells the user if MPI's thread level rules the thread out.
 
     Attributes:
         error: What a poll has raised. The rank's own thread has to raise it at its next wait.
     """
 
-    def __init__(self, poll: Callable[[], None], warns: bool) -> None:
+    def __init__(self, poll: Callable[[], bool], warns: bool) -> None:
         self._poll = poll
         self._warns = warns
         self._level = MPI.Query_thread()
@@ -92,14 +94,13 @@ class ProgressThread(BackgroundProgress):
                     if self._pauses or _has_ended(is_done):
                         self._changed.wait()
                     else:
-                        self._poll()
-                        self._changed.wait(POLL_SECONDS)
+                        self._changed.wait(BUSY_POLL_SECONDS if self._poll() else POLL_SECONDS)
             except BaseException as error:
                 self.error = error
 
     def close(self) -> None:
         """End the thread, and drop `poll`, whose cycle with its owner would hold the memory that ranks have shared."""
-        self._poll = lambda: None
+        self._poll = lambda: False
         self._executor.close()
 
 
