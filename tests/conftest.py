@@ -40,7 +40,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--device", help="the accelerator that trainings use: standin, or a real one such as cuda")
     parser.addoption("--tier", choices=("quick", "slow"), help="only the tests of `make test`, or only the others")
     parser.addoption("--first-rows", action="store_true", help="of the conformance table, only each mode's first row")
-    parser.addoption("--all-cases", action="store_true", help="all combinations of the tests that are marked `sampled`")
+    parser.addoption("--all-cases", action="store_true", help="also tests marked `sweep`, and all of `sampled` ones")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -81,7 +81,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)  # before -k and -m, which must not change the first test of a group
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Thins out the tests that are marked `sampled`, and keeps those of the tier."""
+    """Thins out the tests that are marked `sampled` or `sweep`, and keeps those of the tier."""
     rows = {item: list_params(item).get("row") for item in items if "conformance" in item.path.parts}
     rows = {item: row for item, row in rows.items() if row is not None}
     if config.getoption("--first-rows"):

@@ -14,6 +14,7 @@ from __future__ import annotations
 import ast
 import functools
 import importlib
+import re
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
@@ -65,18 +66,23 @@ def bodies_test(
     seconds: float = 20.0,
     others: Sequence[int] | None = None,
     sampled: bool = False,
+    sweeps: str | None = None,
 ) -> Callable[..., None]:
     """A pytest function over every MPI, number of ranks and body of `module`, a file in this folder.
 
     `seconds` is what one body may take before it fails; the bodies after it still run, in a new job.
-    If `sampled`, the bodies take turns with the MPIs, unless pytest has --all-cases.
+    If `sampled`, the bodies take turns with the MPIs, unless pytest has --all-cases. Only then do the bodies run whose
+    names match the pattern `sweeps`.
     """
     path = HERE / module
     bodies = [Body(path, name, seconds) for name in body_names(path)]
     jobs = [(mpi, np) for mpi in IMPLEMENTATIONS for np in (ranks if others is None or mpi == "mpich" else others)]
 
+    left_out = [body for body in bodies if sweeps and re.fullmatch(sweeps, body.name)]
+    cases = [pytest.param(body, marks=pytest.mark.sweep if body in left_out else ()) for body in bodies]
+
     @pytest.mark.timeout(LONGEST)
-    @pytest.mark.parametrize("body", bodies, ids=lambda body: body.name)
+    @pytest.mark.parametrize("body", cases, ids=lambda body: body.name)
     @pytest.mark.parametrize(("mpi", "np"), jobs, indirect=["mpi"])
     def test(mpi: str, np: int, body: Body, request: pytest.FixtureRequest) -> None:
         report = run_job(request.session, mpi, np)[body]

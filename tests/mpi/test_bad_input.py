@@ -17,7 +17,7 @@ SOON = 5.0
 """Seconds from the moment that a fault is told until every process is gone."""
 DRIVER = "TrainingDriver"
 
-test_ranks_refuse_alike = bodies_test("bodies_bad_input.py", ranks=(3,))
+test_ranks_refuse_alike = bodies_test("bodies_bad_input.py", ranks=(3,), sampled=True)
 test_the_driver_refuses = bodies_test("bodies_driver.py", ranks=(3,), others=())
 
 

@@ -14,6 +14,8 @@ from tests.mpi.launch import IMPLEMENTATIONS, available, forking_prefix, launch
 FOLDER = Path(__file__).parents[2] / "benchmarks"
 PROGRAMS = {path.stem for path in FOLDER.glob("*.py") if '__name__ == "__main__"' in path.read_text()}
 SCRIPTS = sorted(PROGRAMS - {"scaling_ranks"})  # the ranks of master_scaling.py
+#: The scripts behind the README's figures, and those that check nnlo's results.
+HEADLINES = ("split", "shares", "links", "faults", "sharded")
 NEED_HOSTS = ("bandwidth", "links", "restarts", "servers")
 #: What a script prints last, if that is not a row of a table.
 RESULTS = {
@@ -35,7 +37,14 @@ def run_quickly(name, folder, *arguments):
     return result.stdout
 
 
-@pytest.mark.parametrize("name", [name for name in SCRIPTS if name not in ("kills", "regression")])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name in HEADLINES else pytest.mark.sweep)
+        for name in SCRIPTS
+        if name not in ("kills", "regression")
+    ],
+)
 def test_script_prints_its_results(name, tmp_path):
     if name in NEED_HOSTS and (reason := missing()):
         pytest.skip(reason)
@@ -45,18 +54,21 @@ def test_script_prints_its_results(name, tmp_path):
     assert re.search(RESULTS.get(name, TABLE_ROW), output, re.MULTILINE), output
 
 
+@pytest.mark.sweep
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
 def test_kills_loses_a_worker(tmp_path):
     output = run_quickly("kills", tmp_path, "--mpirun", IMPLEMENTATIONS["openmpi"].mpirun)
     assert re.search(r"\| downpour \| (\d+) \| \1 \| 1 \|", output), output
 
 
+@pytest.mark.sweep
 def test_regression_compares_with_another_checkout(tmp_path):
     (tmp_path / ".venv").symlink_to(forking_prefix())
     (tmp_path / "benchmarks").symlink_to(FOLDER)
     assert "| tiny | downpour | " in run_quickly("regression", tmp_path, tmp_path)
 
 
+@pytest.mark.sweep
 def test_convergence_measures_the_shapes(tmp_path):
     assert re.search(r"votes +3 bits +1 workers", run_quickly("convergence", tmp_path, "--shapes"))
 

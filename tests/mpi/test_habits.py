@@ -2,5 +2,7 @@
 
 from tests.mpi.bodies import bodies_test
 
-test_habits = bodies_test("bodies_habits.py", ranks=(3,), seconds=90.0, others=())
-test_split = bodies_test("bodies_loop_split.py", ranks=(5,), seconds=90.0, others=())
+ODD_SEEDS = r"body_a_composed_loop\[\d*[13579]\]"
+
+test_habits = bodies_test("bodies_habits.py", ranks=(3,), seconds=90.0, others=(), sweeps=ODD_SEEDS)
+test_split = bodies_test("bodies_loop_split.py", ranks=(5,), seconds=90.0, others=(), sweeps=ODD_SEEDS)

@@ -52,6 +52,7 @@ def find_line(text):
     return f"{CAUSES.name}, line {number}"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("words", "place", "cure"),
     [
@@ -72,6 +73,7 @@ def test_the_cause_is_named(words, place, cure, tmp_path):
     assert cure in found_cure, result
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "words",
     ["fit features noise skip width same_random collate_noise fork torch_backend", "split noise skip never"],
@@ -146,6 +148,7 @@ def has_draws_and_loss(case):
     return case.cures == {"same_random", "gather"} and NoiseOfEachSample in case.habits and len(case.habits) <= 4
 
 
+@pytest.mark.sweep
 def test_the_answers_and_their_cures_agree_with_the_real_jobs():
     seed = next(seed for seed in count() if has_draws_and_loss(draw_case(seed, splits=True)))
     outcomes = list(compare_answers([seed]))

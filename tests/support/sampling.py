@@ -1,4 +1,6 @@
-"""Thins out the product of a test's parameters, for tests that are marked `sampled`. `--all-cases` turns that off.
+"""Thins out the product of a test's parameters if it is marked `sampled`, and leaves out tests marked `sweep`.
+
+`--all-cases` turns both off.
 
 A keyword of the mark keeps a single value of that parameter: `sampled(mpi="mpich")`.
 """
@@ -16,7 +18,7 @@ Value = tuple[str, int]
 def find_left_out(items: list[pytest.Item]) -> set[pytest.Item]:
     """The cases of marked tests that do not run."""
     tests = defaultdict(list)
-    left_out = set()
+    left_out = {item for item in items if item.get_closest_marker("sweep")}
     for item in items:
         mark = item.get_closest_marker("sampled")
         if mark is None:

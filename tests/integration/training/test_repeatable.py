@@ -67,6 +67,7 @@ def test_other_times_other_bits_in_asynchronous_training_alone() -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.slow
+@pytest.mark.sweep
 def test_a_thousand_ranks_train_in_one_process() -> None:
     """The ready-made mlp on the digits: one epoch of small batches dealt to 999 workers, half of them slow."""
     x, y = load_digits(return_X_y=True)
