@@ -1,4 +1,4 @@
-"""What a dataset holds, as far as that shows without reading a sample, which might open files or draw numbers."""
+"""Fingerprints a dataset's lists and arrays without reading a sample, which might open files or draw numbers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _COMPARED_ROWS = 16
 
 
 def describe_contents(dataset: Any) -> Contents:
-    """A fingerprint of each list, array and DataFrame that the dataset is or holds, which depends on the order."""
+    """Return an order-sensitive fingerprint of each list, array and DataFrame in the dataset, by attribute path."""
     contents = {}
     for member in walk({"dataset": dataset}, _list_parts):
         if rows := _pick_rows(member.value):
@@ -44,7 +44,7 @@ def _pick_rows(table: Any) -> list[Any]:
 
 
 def find_differences(first: Mapping[str, Sequence[float]], second: Mapping[str, Sequence[float]]) -> list[str]:
-    """The names under which both have numbers, and these differ by more than rounding."""
+    """Return the keys that both mappings have, and whose numbers differ by more than rounding."""
     return [
         name
         for name, numbers in first.items()

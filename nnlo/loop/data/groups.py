@@ -1,4 +1,4 @@
-"""Tells a loop that fetches its batches in groups from a loop that fetches ahead.
+"""Distinguishes a loop that fetches several batches and then trains on them all from a loop that prefetches.
 
 Both fetch several batches before their first loss. After that, a prefetcher fetches one batch at a time.
 """
@@ -12,7 +12,7 @@ from nnlo.loop.data.queue import WATCHED_BATCHES, FetchedBatch
 
 
 class Grouping(Enum):
-    """The values are part of the file format."""
+    """Whether a loop fetches batches in groups, and what a loss then covers. Checkpoints store these values."""
 
     UNKNOWN = "unknown"
     NONE = "none"
@@ -22,14 +22,14 @@ class Grouping(Enum):
 
 @dataclass(eq=False)
 class Groups:
-    """How a loop alternates between fetches from one loader and losses.
+    """Detects whether a loop fetches from a loader in groups, from the order of its fetches and backward passes.
 
     Attributes:
         has_stated_depth: Whether the script has given `ahead`.
-        kind: The verdict.
+        kind: The pattern that was detected.
         fetches: The batches that were fetched for training since the last loss.
-        first: Until the verdict, the batches that were fetched before the first loss.
-        losses: Until the verdict, the number of losses.
+        first: While `kind` is unknown, the batches that were fetched before the first loss.
+        losses: While `kind` is unknown, the number of losses.
     """
 
     has_stated_depth: bool
@@ -43,7 +43,7 @@ class Groups:
         return self.kind in (Grouping.LOSS_PER_BATCH, Grouping.LOSS_PER_GROUP)
 
     def note_loss(self, batch: FetchedBatch) -> None:
-        """A loss belongs to this batch, which the queue is about to give up or has given up."""
+        """Record a backward pass for `batch`, and rule out grouped fetching if the pattern so far contradicts it."""
         if self.kind is Grouping.UNKNOWN:
             if not self.losses:
                 self.first = list(batch.queue.waiting)
@@ -56,10 +56,10 @@ class Groups:
         self.fetches = 0
 
     def decide(self) -> list[FetchedBatch]:
-        """After its first losses, the loop fetches twice in a row.
+        """Set `kind`. Call this when the loop fetches twice in a row after its first losses.
 
         Returns:
-            If the first batches were a group, its batches that no loss has taken.
+            If the first batches were a group, all of them except the batch that a loss took last; else nothing.
         """
         taken = self.first[0].queue.taken
         if self.losses == len(self.first):

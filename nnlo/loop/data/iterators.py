@@ -1,4 +1,4 @@
-"""The iterators over prepared loaders that are under way, and the batches that a backward pass belongs to.
+"""Tracks the open iterators over prepared loaders, and finds the batches that a backward pass belongs to.
 
 An iterator only reads until `run.backward` follows one of its batches. Only then does its pass count as training: the
 next pass gets another order, and checkpoints hold the iterator's position.
@@ -37,7 +37,7 @@ class IteratorState(Enum):
 
 
 class Use(Enum):
-    """What the script does with the batches of an iterator."""
+    """Whether the script trains on an iterator's batches, or only reads them, as for an evaluation."""
 
     READING = auto()
     RESUMING = auto()  # it has trained on the pass before the checkpoint, and not yet since
@@ -45,7 +45,7 @@ class Use(Enum):
 
 
 class Padding(IntEnum):
-    """When a worker that has run out of batches gets a padding batch."""
+    """When a worker that has run out of batches gets a dummy batch, so that it can join the others' collectives."""
 
     IF_EMPTY = 0  # only a worker without any batch asks whether the others wait for it
     IF_AWAITED = 1  # every worker asks, since a model that needs all workers has run on a batch
@@ -54,21 +54,21 @@ class Padding(IntEnum):
 
 @dataclass(eq=False)
 class LoaderIterator:
-    """One pass over a prepared loader.
+    """The state of one pass over a prepared loader, that is, of one `iter(loader)`.
 
     Attributes:
         source: The loader.
         epoch: The epoch of `Run.epochs` in which the script has asked for the iterator; None outside `Run.epochs`.
         shard: This worker's batches, from the first fetch on.
-        seeds: Decide the order and the dataset's random numbers.
+        seeds: The seeds of the batch order and of the dataset's random numbers.
         queue: The batches that the script has fetched.
         is_threaded: Whether another thread than the script's fetches.
         evaluates: Whether the pass has begun without gradients, or on a loader that is not known to be trained on.
         earlier_reads: The passes over the same loader that have begun before this pass in its epoch.
         settled_depth: The prefetch depth when the script first asked about a batch; None before that.
-        is_joined: Whether the script has joined or logged a result within the pass.
+        is_joined: Whether the script has logged a result, or combined one across workers, within the pass.
         stepped: The shard's position after the batches of the last optimizer step.
-        contents: The dataset when training on the pass began, to compare with other workers and a resumed run.
+        contents: The dataset's fingerprint when training on the pass began, to compare workers and resumed runs.
     """
 
     source: LoaderSource
@@ -101,7 +101,7 @@ class LoaderIterator:
 
     @property
     def is_active(self) -> bool:
-        """Whether the script may yet come to another batch of this iterator."""
+        """Whether the script may still use a batch of this iterator: it is open, or prefetched batches remain."""
         return self.is_open or (self.is_exhausted and bool(self.queue.waiting))
 
     @property
@@ -111,12 +111,12 @@ class LoaderIterator:
 
     @property
     def has_group_losses(self) -> bool:
-        """Whether a loss belongs to all batches that wait."""
+        """Whether each loss covers all batches that were fetched since the previous loss."""
         return self.is_grouped and self.source.groups.kind is Grouping.LOSS_PER_GROUP
 
     @property
     def is_position_known(self) -> bool:
-        """False while the first batches may be a group, or fetched ahead."""
+        """Whether a checkpoint could tell which batches are done: not until grouping and prefetching are told apart."""
         return not (self.is_active and self.source.groups.kind is Grouping.UNKNOWN)
 
     @property
@@ -133,22 +133,22 @@ class LoaderIterator:
 
     @property
     def current(self) -> FetchedBatch:
-        """The batch that the script works on."""
+        """The batch that the script is working on, which with prefetching is not the latest batch fetched."""
         is_oldest = self.is_exhausted or self.is_threaded or self.is_grouped
         return self.queue.find_current(ANY_DEPTH if is_oldest else self.prefetch_depth)
 
     def ask_current(self) -> FetchedBatch:
-        """The script asks about its current batch, which settles the prefetch depth of the pass."""
+        """Return the script's current batch, and fix the guessed prefetch depth so that later answers agree with it."""
         self.settled_depth = self.prefetch_depth
         return self.current
 
     def note_join(self) -> None:
-        """The script joins or logs a result of its current batch."""
+        """Record that the script has logged a result of its current batch, or combined one across workers."""
         self.is_joined = True
         self.ask_current()
 
     def review_groups(self) -> None:
-        """Before a loss: a single fetch within a pass shows a prefetcher, whose skipped batch looked like a group."""
+        """Before a backward pass, revoke the guess that the loop fetches in groups if it now acts like a prefetcher."""
         groups = self.source.groups
         is_within_pass = self.is_trained and self.is_open and self.shard.position != self.shard.steps
         if self.is_threaded:
@@ -158,7 +158,7 @@ class LoaderIterator:
             self.queue.put_back(self.prefetch_depth)
 
     def pad_every_step(self) -> None:
-        """The workers make a collective call for each batch, so every worker needs a batch in every step."""
+        """Give every worker a batch in every step of this pass, a dummy if need be, as each step has a collective."""
         if self.padding is not Padding.ALWAYS:
             self.padding = Padding.ALWAYS
             self.shard.cut_last_step(self.source.least_part)
@@ -168,17 +168,17 @@ class LoaderIterator:
             self.contents = describe_contents(self.source.loader.dataset)
 
     def note_caches(self) -> None:
-        """Tell the source which tables of the dataset have changed in this pass, unless the pass has ended."""
+        """Record in `source.caches` which of the dataset's lists and arrays have changed in this unfinished pass."""
         if self.contents and not self.is_exhausted:
             self.source.caches.update(find_differences(self.contents, describe_contents(self.source.loader.dataset)))
 
     def list_steady_contents(self) -> Contents:
-        """The `contents` without the tables that reading changes."""
+        """Return the dataset's fingerprint without the lists and arrays that reading changes, such as caches."""
         self.note_caches()
         return {name: numbers for name, numbers in self.contents.items() if name not in self.source.caches}
 
     def state_dict(self) -> Tree:
-        """The position before the batches that wait in the queue. The keys are part of the file format."""
+        """Return this pass's position for a checkpoint, not counting prefetched batches. The keys are a file format."""
         waiting = len(self.queue.waiting)
         return {
             "loader": self.source.key,
@@ -196,10 +196,10 @@ class LossBatches(NamedTuple):
     """The batches that a backward pass belongs to.
 
     Attributes:
-        new: The batch of each iterator that no backward pass has taken yet. The first weights the loss.
+        new: For each iterator, the batch that no backward pass has taken yet. The first of them weights the loss.
         ended: Iterators that the script has read and left since the last backward pass, as `next(iter(loader))`.
-        samples: What the history counts.
-        weight: What the loss counts with, in means over the workers.
+        samples: The number of samples that the history counts.
+        weight: The weight of the loss in means over the workers.
         is_known: Whether the batches are from a prepared loader or from `Run.split`.
         is_summed: Whether the workers' losses are added, instead of averaged by `weight`.
     """
@@ -213,29 +213,29 @@ class LossBatches(NamedTuple):
 
 
 def _count_samples(iterator: LoaderIterator, new: dict[LoaderIterator, FetchedBatch]) -> int:
-    """The samples that a loss takes from the loader of an iterator. A group may reach into the next pass."""
+    """Return how many samples a loss covers from `iterator`'s loader. A group of batches may span two passes."""
     if not iterator.has_group_losses:
         return new[iterator].samples
     return sum(batch.samples for other in new if other.source is iterator.source for batch in other.queue.waiting)
 
 
 class Iterators:
-    """The prepared loaders and their iterators.
+    """Tracks all prepared loaders and their iterators, and matches each backward pass with its batches.
 
     Attributes:
         sources: The loaders by their keys, as long as the script has them.
         open: The iterators that have begun, and have neither ended nor been closed.
         trained: The iterators that the script trains on.
-        lead: The trained iterator whose batches weight the losses, and whose end is a sync point.
+        lead: The main training iterator: its batches weight the losses, and the workers meet at its end.
         latest: The iterator that has yielded the last batch, or has just ended.
         draining: The exhausted iterator whose batch a prefetcher has given the script, until the next fetch.
-        unjoined: The last iterator that was only read, to its end, as long as its results have not been joined.
+        unjoined: The last iterator that was read to its end without training, until the workers combine its results.
         of_last_loss: The iterators of the last backward pass.
-        drawn: The parts that `Run.split` has returned for training.
-        drawn_size: The largest batch that `Run.split` has got for training.
+        drawn: The queue of the batch slices that `Run.split` has returned for training.
+        drawn_size: The size of the largest global batch that `Run.split` has got for training.
         reads: How many passes over each loader have begun in this epoch.
         resumed: For each loader, the saved positions from which passes go on.
-        padding_tracker: Runs while the script holds both a padding batch and a real one; else None.
+        padding_tracker: Runs while the script holds both a padding (dummy) batch and a real batch; else None.
     """
 
     def __init__(self) -> None:
@@ -274,7 +274,7 @@ class Iterators:
     # Fetches.
 
     def advance(self, iterator: LoaderIterator) -> None:
-        """The script has asked an iterator for its next batch."""
+        """Record that the script has asked `iterator` for a batch, which the next backward pass may then take."""
         self.latest = iterator
         if iterator.is_trained:
             self._latest_trained = iterator
@@ -287,7 +287,7 @@ class Iterators:
         self._advanced[iterator] = None
 
     def append(self, queue: BatchQueue, batch: Any, metadata: BatchMetadata) -> FetchedBatch:
-        """The script gets this batch."""
+        """Add a batch that the script is about to get to `queue`, index it by its tensors, and return its entry."""
         if Observer.current and metadata.rows:
             Observer.current.see_batch(batch, metadata.rows, metadata.global_samples)
         arrays = list_arrays(batch)
@@ -299,7 +299,7 @@ class Iterators:
 
     @outside_compiler
     def track_padding(self) -> None:
-        """Start or stop the `padding_tracker`, by the batches that the script may hold."""
+        """Run the `padding_tracker` if the script may hold both a dummy batch and a real batch; otherwise stop it."""
         held = list(self.drawn.waiting)
         for iterator in {*self.open, *self.trained}:
             if iterator.is_active and iterator.queue.fetched:
@@ -316,7 +316,10 @@ class Iterators:
             self.padding_tracker = None
 
     def end_group(self, iterator: LoaderIterator) -> list[FetchedBatch]:
-        """Before a fetch, remove the batches of the last group that no loss has taken; returns those to count."""
+        """Before a fetch, dequeue the batches of the previous group that had no backward pass of their own.
+
+        Return them if they are from the main training loader, so that their samples are still counted.
+        """
         groups = iterator.source.groups
         if groups.kind is Grouping.NONE or iterator.evaluates:
             return []
@@ -331,14 +334,14 @@ class Iterators:
         return left if self.lead and self.lead.source is iterator.source else []
 
     def forget_reading(self, keeps_training_loaders: bool = True) -> None:
-        """A new micro-step begins, to which batches that were only read before it do not belong."""
+        """Forget the iterators that were only read, so that the next loss is not attributed to their batches."""
         for iterator in list(self._advanced):
             if not (iterator.is_trained or (keeps_training_loaders and iterator.source.trains and iterator.is_active)):
                 del self._advanced[iterator]
 
     @property
     def repeated(self) -> LoaderIterator | None:
-        """The exhausted iterator whose batches the script is taken to repeat, if it trains on without a fetch."""
+        """The exhausted iterator whose batches the script presumably reuses, as by `itertools.cycle`; else None."""
         for iterator in self.trained:
             has_just_ended = iterator is self._latest_trained and iterator.is_exhausted and iterator.queue.fetched > 1
             if has_just_ended or iterator.state is IteratorState.REPEATED:
@@ -348,7 +351,7 @@ class Iterators:
     # Backward passes.
 
     def list_advanced(self) -> list[LoaderIterator]:
-        """The iterators that have a new batch for the next backward pass, those of training loaders first."""
+        """Return the iterators that have a new batch for the next backward pass, with training loaders first."""
         found = []
         for iterator in self.trained:
             takes_next = iterator.queue.is_advanced or iterator.is_threaded or iterator.is_grouped
@@ -365,7 +368,7 @@ class Iterators:
         return found
 
     def select(self, batch: Any, samples: float | None) -> LossBatches:
-        """The batches of a backward pass, given these arguments of `Run.backward`. `take` has to follow."""
+        """Return the batches that a backward pass belongs to, given `Run.backward`'s arguments. Call `take` next."""
         named = None if batch is None else self._identify(batch)
         new = {}
         for iterator in self.list_advanced():
@@ -405,7 +408,10 @@ class Iterators:
         )
 
     def find_batch(self, batch: Any) -> FetchedBatch | None:
-        """Find the batch that an object is or belongs to. If it also has a tensor of all batches, take the oldest."""
+        """Return the queue entry of a fetched batch, given the batch or any of its tensors; None if it is unknown.
+
+        A tensor that all batches share points to the newest batch, so the oldest match is taken.
+        """
         arrays = list_arrays(batch)
         found: list[FetchedBatch] = [self._batches[array] for array in arrays if array in self._batches]
         if found:
@@ -419,7 +425,7 @@ class Iterators:
     def _put_first(
         self, named: FetchedBatch, new: dict[LoaderIterator, FetchedBatch]
     ) -> dict[LoaderIterator, FetchedBatch]:
-        """Replace what the rule has chosen from a loader by the batch that the script has named."""
+        """Return `new` with the batch from `Run.backward(batch=)` first, in place of the guess for its loader."""
         iterator = next((other for other in (*self.trained, *self._advanced) if other.queue is named.queue), None)
         if iterator is None or iterator.state is IteratorState.CLOSED:
             return new
@@ -439,7 +445,7 @@ class Iterators:
         return [iterator for iterator in advanced if not (iterator.is_active or iterator.is_trained)]
 
     def take(self, batches: LossBatches) -> None:
-        """Take the batches of a backward pass from their queues."""
+        """Remove the batches of a backward pass from their queues, and mark their iterators as trained on."""
         self._saved_draws = self._saved_draws and {}  # loaders that are prepared from now on are new
         for iterator in batches.ended:
             iterator.source.count_training(iterator.seeds)
@@ -461,14 +467,14 @@ class Iterators:
             self.unjoined = None  # the script trains on `list(loader)`
 
     def note_step(self) -> None:
-        """An optimizer has stepped for all batches that were taken."""
+        """Record that an optimizer has stepped, so that all batches taken by backward passes so far are done."""
         for iterator in self.trained:
             iterator.stepped = iterator.shard.position - len(iterator.queue.waiting)
         if self.drawn.waiting:
             self.drawn.take(self.drawn.waiting[-1])
 
     def begin_training(self, iterator: LoaderIterator, partners: Sequence[LoaderIterator] = ()) -> None:
-        """Count an iterator as trained. It replaces earlier iterators over its loader, except its `partners`."""
+        """Mark `iterator` as trained on. It replaces earlier iterators over the same loader, except its `partners`."""
         source = iterator.source
         iterator.use = Use.TRAINING
         iterator.stepped = max(0, iterator.shard.position - len(iterator.queue.waiting) - 1)
@@ -494,7 +500,10 @@ class Iterators:
         self.resumed = {key: states for key, states in self.resumed.items() if states[0]["spans_epochs"]}
 
     def state_dict(self) -> Tree:
-        """The keys are part of the file format. Without "draws", orders follow the run's seed and no generator."""
+        """Return all loaders' positions and shuffle states for a checkpoint. The keys are part of the file format.
+
+        If "draws" is None, batch orders follow the run's seed, and not the loaders' generators.
+        """
         sources = dict(self._saved_sources)
         groups = dict(self._saved_groups)
         for key, source in self.sources.items():
@@ -516,19 +525,22 @@ class Iterators:
         return {key: source.save_draws() for key, source in self.sources.items()}
 
     def follow_draws(self, first: dict[str, Tree]) -> None:
-        """Let the next passes have the first worker's orders, given its `save_draws`."""
+        """Adopt the first worker's shuffle states, from its `save_draws`, so that all workers' next orders agree."""
         for key, source in self.sources.items():
             if key in first:
                 source.follow_draws(first[key])
 
     def load_draws(self, state: Tree) -> None:
-        """Give the loaders the generators and the counts of evaluations that they had in `state`."""
+        """Restore each loader's generator and its count of evaluation passes from the checkpoint's `state`."""
         self._saved_draws = state.get("draws")
         for source in list(self.sources.values()):
             source.load_draws(self._saved_draws)
 
     def load_state_dict(self, state: Tree, all_passes: Sequence[Tree], is_own: bool) -> None:
-        """Go on from `state`, which `is_own` if the workers are the same; `all_passes` are those of all workers."""
+        """Restore the loaders' saved positions; `all_passes` are the unfinished passes of all workers.
+
+        `is_own` says that the workers are the same as in the saved run, so that `state` is this worker's own.
+        """
         self._saved_sources = dict(state["loaders"])
         self._saved_groups = dict(state.get("groups", {}))
         self.drawn_size = state.get("drawn_size", 0)

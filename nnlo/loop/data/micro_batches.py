@@ -1,4 +1,4 @@
-"""Lets nnlo's copy of a user's DataLoader make the micro-batches of each batch too, also in its processes."""
+"""Makes nnlo's copy of a DataLoader also collate each batch's micro-batches, for gradient accumulation."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from nnlo.tensors.placement import deep_copy
 
 @dataclass
 class MicroBatchCollator:
-    """Stands for a `collate_fn`, and returns `Collations` if the rows of its batches cannot be cut.
+    """Wraps a `collate_fn`. If its batches cannot be sliced by rows, it also collates each micro-batch by itself.
 
     Attributes:
-        can_cut: Whether they can; None until a batch has had more than `size` samples.
+        can_cut: Whether the batches can be sliced; None until a batch has had more than `size` samples.
     """
 
     collate: Collate
@@ -38,7 +38,7 @@ class MicroBatchCollator:
 
 
 class CollatingDataset:
-    """Stands for a loader's dataset, whose attributes it has, and returns collated batches, also of `PartKeys`."""
+    """Wraps a dataset, forwarding its attributes, so that indexing returns a collated batch, also for `PartKeys`."""
 
     def __init__(self, dataset: Any, collate: Collate) -> None:
         vars(self).update(_wrapped=dataset, _collate=collate)
@@ -66,5 +66,5 @@ class CollatingDataset:
 
 
 def keep_batch(batch: Any) -> Any:
-    """The `collate_fn` for a `CollatingDataset`."""
+    """Return `batch` unchanged. This is the `collate_fn` for a `CollatingDataset`, which has collated already."""
     return batch

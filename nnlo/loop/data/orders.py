@@ -1,4 +1,4 @@
-"""The batches of each pass over a map-style DataLoader, which every worker works out alike and by itself."""
+"""Computes the batch order of each pass over a map-style DataLoader, alike on all workers and without messages."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from nnlo.errors import DataError
 from nnlo.runtime.rng import isolated_rng
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
-#: A sampler is listed up to so many keys, or so many for each sample of its dataset.
+#: At most this many of a sampler's keys are listed at once, or this many per sample of the dataset if that is more.
 _LISTED_KEYS = 1 << 18
 _LISTED_KEYS_PER_SAMPLE = 4
 _COMPARED_BATCHES = 8
@@ -43,10 +43,10 @@ _TORCHS_SAMPLERS = (RandomSampler, WeightedRandomSampler, DistributedSampler)
 
 @dataclass(frozen=True)
 class PassOrder:
-    """The keys of each batch of a pass. The dataset's random draws for a batch follow from `seed` and `number`.
+    """The sample indices of each batch in one pass. `seed` and the pass's `number` seed the dataset's random draws.
 
-    `noise` tells evaluations apart that have the same order. Of a sampler that is too long to be listed, `batches` are
-    only the first, and `later` yields further lists.
+    `noise` varies these draws between evaluations that have the same order. If a sampler is too long to be listed,
+    `batches` holds only the first batches, and `later` yields further lists.
     """
 
     batches: Sequence[Any]
@@ -60,17 +60,17 @@ class PassOrder:
 
 
 def count_keys(keys: Any) -> int:
-    """The samples of a batch. With `batch_size=None`, a single key stands for a whole batch, and counts as one."""
+    """Return the number of samples in a batch's `keys`. A single key, as with `batch_size=None`, counts as 1."""
     return len(keys) if isinstance(keys, list | np.ndarray) else 1
 
 
 def find_batch_sampler(loader: DataLoader[Any]) -> Any:
-    """The sampler that yields the keys of each batch, for all workers together."""
+    """Return the sampler that yields the keys of each batch, with any sharding by a `DistributedSampler` undone."""
     return without_shards(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
 
 
 def find_rows(loader: DataLoader[Any]) -> Rows | None:
-    """The samples of a loader that takes each of them once, in order or shuffled; None for any other sampler."""
+    """Return the sample indices of a loader that reads each once, in order or shuffled; None for other samplers."""
     if type(loader.batch_sampler) is not BatchSampler:
         return None
     sampler: Any = loader.batch_sampler.sampler
@@ -84,13 +84,13 @@ def find_rows(loader: DataLoader[Any]) -> Rows | None:
 
 
 class LoaderOrders:
-    """Draws the order of a pass from the run's seed and the number of the pass.
+    """Computes the batch order of each pass over a loader from the run's seed and the number of the pass.
 
     Without a generator, nnlo shuffles by itself, as `fit` does. Any other sampler is asked anew for each pass.
 
     Attributes:
-        epochs: The length of the training, once it is known.
-        loader_generator: The generator from which `iter()` of the loader draws, before a sampler that has it too.
+        epochs: The number of epochs of the training, once it is known.
+        loader_generator: The generator from which `iter(loader)` draws a seed, before a sampler that shares it draws.
     """
 
     epochs: int | None = None
@@ -116,7 +116,7 @@ class LoaderOrders:
         return not (is_in_order or self._has_torchs_sampler)
 
     def describe_start(self) -> list[float]:
-        """A digest of the first batches of a copy of the sampler; empty if it cannot be copied."""
+        """Return a digest of the sampler's first batches, drawn from a copy of it; empty if it cannot be copied."""
         dataset = self._loader.dataset
         try:
             sampler = copy.deepcopy(find_batch_sampler(self._loader), {id(dataset): dataset})
@@ -127,7 +127,7 @@ class LoaderOrders:
         return list(digest_batches(batches).to_bytes(4))
 
     def draw(self, seed: int, number: int, generator: torch.Generator | None = None) -> PassOrder:
-        """The batches of all workers. `generator` stands for that of a sampler of torch's."""
+        """Return all workers' batches for pass `number`. A given `generator` replaces the sampler's own."""
         seed = derive_seed(seed, SeedPurpose.SHUFFLE)
         if generator is not None:
             return self._list_order(with_generator(find_batch_sampler(self._loader), generator), seed, number)
@@ -139,14 +139,14 @@ class LoaderOrders:
         return self._ask_sampler(seed, number)
 
     def preview(self, seed: int, generator: torch.Generator | None) -> Sequence[Any] | None:
-        """The batches of the first pass; None for a sampler of the user's own, which may count its passes."""
+        """Return the batches of the first pass; None for an endless sampler, or a custom one, which may have state."""
         order = self.draw(seed, 0, generator) if self._has_torchs_sampler else None
         return order.batches if order and not order.later else None
 
     def draw_repetition(self, whole: PassOrder, repetition: int) -> PassOrder:
-        """The order for a node of a graph that is ahead of the pass `whole`, or behind it, to give to `draw_parts`.
+        """Return the order of pass `repetition`, for a gossip worker that is ahead of or behind the pass `whole`.
 
-        The sampler stays as it is. A sampler of the user's own may count its passes, so it is not asked again.
+        The result is for `draw_parts`. The sampler is not changed, and a custom sampler is not iterated again.
         """
         number = repetition if self.epochs is None else min(repetition, self.epochs - 1)
         if number == whole.number or find_rows(self._loader) is not None or not self._has_torchs_sampler:
@@ -166,7 +166,7 @@ class LoaderOrders:
             return PassOrder(list(batching), whole.seed, repetition)
 
     def draw_parts(self, whole: PassOrder, seed: int, split: DataSplit, workers: int) -> list[PassOrder]:
-        """The batches of each worker, if each has samples of its own. Raises DataError if a worker has no batch."""
+        """Partition the samples, and return each worker's batch order. Raise DataError if a worker gets no batch."""
         rows = find_rows(self._loader)
         number = whole.number
         if rows is None:
@@ -223,7 +223,7 @@ class LoaderOrders:
         return PassOrder(batches, seed, number, None if is_all else (batches for batches, _ in lists if batches))
 
     def _list_batches(self, sampler: Any) -> Iterator[tuple[list[Any], bool]]:
-        """The sampler's batches in lists of a limited size, each with whether it is the last."""
+        """Yield the sampler's batches in lists of a limited size, each with a flag that is true for the last list."""
         dataset = self._loader.dataset
         limit = max(_LISTED_KEYS, _LISTED_KEYS_PER_SAMPLE * len(dataset) if isinstance(dataset, Sized) else 0)
         batches: list[Any] = []
@@ -239,10 +239,10 @@ class LoaderOrders:
 
 
 def count_graph_batches(parts: Sequence[PassOrder], samples: float, passes: int, sync_every: int) -> int:
-    """The batches that each node of a graph takes in so many passes.
+    """Return how many batches each worker of a gossip mode takes in `passes` passes over the data.
 
-    A node cannot sit a round out, so it goes through its part again and again. A pass ends with the round in which all
-    nodes together have reached another `samples` samples.
+    A worker cannot skip an exchange, so it cycles through its partition. A pass ends with the round in which all
+    workers together have reached another `samples` samples.
     """
     totals = [[0, *accumulate(map(count_keys, part.batches))] for part in parts]
 

@@ -1,4 +1,4 @@
-"""Tells which tensors come from a padding batch, while a worker holds such a batch beside a real one."""
+"""Tracks which tensors derive from a padding (dummy) batch, while a worker holds both a dummy and a real batch."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from nnlo.torch_compat import is_compiler_imported
 
 
 class PaddingTracker(TorchFunctionMode):
-    """Passes a mark from each tensor of a batch to all that torch computes from it.
+    """Propagates a "dummy batch" or "real batch" mark from a batch's tensors to every tensor computed from them.
 
-    That slows torch down, so it runs only in the rare steps in which the last fetch does not tell: from its
-    creation until `running` is closed.
+    That slows torch down, so it is used only in the rare steps in which a worker holds both kinds. It is active from
+    its creation until `running` is closed.
     """
 
     def __init__(self) -> None:
@@ -30,16 +30,16 @@ class PaddingTracker(TorchFunctionMode):
             self.running.enter_context(torch.compiler.set_stance("force_eager"))
 
     def add(self, tensors: Iterable[tuple[Any, bool]]) -> None:
-        """Mark the tensors of batches, given whether each belongs to a padding batch."""
+        """Mark each tensor, given as a pair of the tensor and whether it belongs to a padding (dummy) batch."""
         for tensor, is_padding in tensors:
             self._marks[tensor] = {is_padding}
 
     def read(self, value: Any) -> set[bool]:
-        """For each kind of batch from which the tensors of a structure are computed, whether it is a padding batch."""
+        """Return the marks of the tensors in `value`: True if derived from a dummy batch, False if from a real one."""
         return set().union(*(self._marks.get(tensor, ()) for tensor in _list_tensors(value)))
 
     def forget(self, tensors: Iterable[Tensor]) -> None:
-        """Remove the marks of tensors that all workers have alike."""
+        """Remove the marks of tensors that are the same on all workers, such as the results of a gather."""
         for tensor in tensors:
             self._marks.pop(tensor, None)
 

@@ -25,22 +25,22 @@ from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 
 #: A prefetch depth that is larger than any prefetcher's, so that the oldest batch is the current batch.
 ANY_DEPTH = 1024
-#: `guess_prefetch_depth` looks at so many of the first batches of a pass.
+#: The number of batches at the start of a pass that `guess_prefetch_depth` looks at.
 WATCHED_BATCHES = 8
 
 
 @dataclass(eq=False, slots=True)
 class FetchedBatch:
-    """What a queue knows of a batch, whose memory it never holds.
+    """The metadata of a batch that the script has fetched. It does not keep the batch's tensors alive.
 
     Attributes:
         queue: The queue that the batch was appended to.
         index: The number of the batch among this worker's batches of the pass, from 0.
-        samples: The size of the batch; 0 for a padding batch.
+        samples: The size of the batch; 0 for a padding (dummy) batch.
         share: The size relative to the mean of all workers in the same step.
         identity: The `id` of the object that the loader has yielded.
-        storages: The memory of its tensors, for `guess_prefetch_depth`.
-        rows: Its rows in the global batch, with split batches; those of a padding batch too.
+        storages: Weak references to its tensors' storages, for `guess_prefetch_depth`.
+        rows: With `split_batches`, its rows in the global batch; a padding batch has rows too.
         collate: Makes its micro-batches, for a batch whose rows cannot be cut or must not be; else None. It
             holds memory, so it is dropped once the script has gone on to another batch.
     """
@@ -56,7 +56,7 @@ class FetchedBatch:
 
 
 class BatchQueue:
-    """The batches of one pass over a loader, between their fetch and their backward pass.
+    """Tracks the batches of one pass over a loader from their fetch until their backward pass.
 
     Attributes:
         waiting: The batches that are neither taken nor skipped.
@@ -92,7 +92,7 @@ class BatchQueue:
         return entry
 
     def find_current(self, depth: int) -> FetchedBatch:
-        """The batch that the script works on, if it fetches `depth` batches before it needs them."""
+        """Return the batch that the script is working on, assuming that it prefetches `depth` batches."""
         if self.is_advanced and self.waiting:
             return self.waiting[max(0, len(self.waiting) - 1 - depth)]
         return self.taken
@@ -109,18 +109,18 @@ class BatchQueue:
         self.is_advanced = False
 
     def drop_micro_batches(self, trains: bool) -> None:
-        """Before a fetch, free the micro-batches of the taken batch. An evaluation takes none, and keeps a few."""
+        """Before a fetch, free the last used batch's micro-batches. An evaluation frees those of an older batch."""
         self.taken.collate = None
         if not trains and len(self.waiting) >= WATCHED_BATCHES:
             self.waiting[-WATCHED_BATCHES].collate = None
 
     def put_back(self, count: int) -> None:
-        """Let the last `count` batches that `take` has removed wait again."""
+        """Return the last `count` batches that `take` has removed to the front of the queue."""
         for _ in range(min(count, len(self._removed))):
             self.waiting.appendleft(self._removed.pop())
 
     def renumber(self, offset: int) -> None:
-        """The pass has moved by so many batches, after a resume or the loss of a worker."""
+        """Shift the batch indices by `offset`, after a resume or a lost worker has moved the position in the pass."""
         self.fetched += offset
         for batch in self.waiting:
             batch.index += offset
@@ -131,9 +131,9 @@ class BatchQueue:
             self.waiting.popleft()
 
     def guess_prefetch_depth(self, trains: bool) -> int:
-        """The number of batches that follow the oldest of the last consecutive batches that the script holds.
+        """Estimate the prefetch depth from the fetched batches whose tensors the script still references.
 
-        A prefetcher and a loop that skips its first batches make the same calls, so no rule can tell them apart.
+        This is a guess: a prefetcher and a loop that skips its first batches make the same calls.
         """
         if not 1 < len(self.waiting) <= WATCHED_BATCHES:
             return 0

@@ -37,14 +37,14 @@ _END = object()
 
 
 class BatchMetadata(NamedTuple):
-    """A batch that is assigned to this worker.
+    """Describes a batch that is assigned to this worker.
 
     Attributes:
-        number: Its place among the batches of the pass.
-        samples: Its samples; 0 for a padding batch, which only keeps the worker in step with the others.
-        share: Its samples, relative to the mean of all workers in that step.
+        number: Its index among the batches of the pass.
+        samples: Its size; 0 for a padding (dummy) batch, which only keeps the worker in step with the others.
+        share: Its size, relative to the mean of all workers in that step.
         rows: The part of the batch that this worker gets; None for all of it.
-        order: Has its keys; None in a stream.
+        order: The order of the pass, which holds the batch's keys; None in a stream.
         global_samples: With `rows`, the samples of the whole batch.
         micro_batches: Once the batch is read, its micro-batches if they were collated apart.
     """
@@ -71,7 +71,7 @@ class BatchMetadata(NamedTuple):
         return self.order.batch_seed(self.number) + (self.rows.start if self.rows else 0)
 
     def count_padding(self) -> int:
-        """The samples in a padding batch that is a whole batch; 0 unless its keys tell."""
+        """Return the number of samples that an unsliced dummy batch really holds; 0 if its keys do not tell."""
         keys = self.order.batches[self.number] if self.order else None
         return len(keys) if isinstance(keys, list | np.ndarray) else 0
 
@@ -80,7 +80,7 @@ class BatchMetadata(NamedTuple):
 
 
 class _Request(NamedTuple):
-    """The keys of a batch on their way to a loader process, where unpickling them prepares the process for them."""
+    """A batch's keys, sent to a DataLoader process. Unpickling seeds that process, and leaves only the keys."""
 
     keys: Any
     seed: int
@@ -104,7 +104,10 @@ def _receive_request(keys: Any, seed: int, info: WorkerInfo, new_epoch: int | No
 
 
 def _start_process(users_function: Callable[[int], None] | None, number: int) -> None:
-    """A launcher signals all processes of a job, and the worker needs batches until it has saved its checkpoint."""
+    """Initialise a DataLoader process: ignore a launcher's stop signals, then call the user's `worker_init_fn`.
+
+    A launcher signals all processes of a job, but the worker needs batches until it has saved its checkpoint.
+    """
     gc.freeze()  # a collection would run the finalizers of the worker's garbage, such as other loaders
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     if hasattr(signal, "sigwaitinfo"):
@@ -121,7 +124,7 @@ def _exit_when_told(parent: int) -> None:
 
 
 def _collate_as(dtype: torch.dtype, collate_fn: Callable[[Any], Any], samples: Any) -> Any:
-    """Collate as torch does by default, but give the floats of numpy the model's type, as `fit` does."""
+    """Collate `samples` with `collate_fn`, and cast floats that came from NumPy to `dtype`, as `fit` does."""
     collated = collate_fn(samples)
     if not any(isinstance(array, NumpyFloats) for array in list_arrays(collated)):
         return collated
@@ -130,7 +133,7 @@ def _collate_as(dtype: torch.dtype, collate_fn: Callable[[Any], Any], samples: A
 
 
 def copy_loader(loader: DataLoader[Any], dtype: torch.dtype | None, **changes: Any) -> DataLoader[Any]:
-    """A shallow copy of the loader, with other attributes. `dtype` is that for floats of numpy; None keeps theirs."""
+    """Return a shallow copy of `loader` with `changes` applied. It casts NumPy floats to `dtype`, unless None."""
     twin = copy.copy(loader)
     forget_iterator(twin)
     vars(twin).update(changes, in_order=True, worker_init_fn=partial(_start_process, loader.worker_init_fn))
@@ -140,12 +143,12 @@ def copy_loader(loader: DataLoader[Any], dtype: torch.dtype | None, **changes: A
 
 
 def is_plain(loader: DataLoader[Any]) -> bool:
-    """Whether the loader yields its batches as torch's own class does."""
+    """Return whether the loader's class has not overridden `DataLoader.__iter__`."""
     return type(loader).__iter__ is DataLoader.__iter__
 
 
 def find_arrays(loader: DataLoader[Any]) -> DatasetData | None:
-    """What reads the loader's batches as rows of arrays; None if code of the user's has a part in them."""
+    """Return a reader that gets the loader's batches by indexing arrays; None if user code shapes the batches."""
     if not is_plain(loader) or loader.batch_sampler is None:
         return None
     data = DatasetData(loader.dataset, 1, loader)
@@ -153,7 +156,7 @@ def find_arrays(loader: DataLoader[Any]) -> DatasetData | None:
 
 
 class Feed:
-    """The sampler of a copy of the user's loader: it yields the keys that a `BatchReader` asks for."""
+    """A sampler for nnlo's copy of a DataLoader, which yields exactly the indices that a `BatchReader` requests."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         self.keys: Iterator[Any] | None = None
@@ -175,15 +178,15 @@ class Feed:
 
 @dataclass(eq=False)
 class BatchReader:
-    """Reads the batches of one pass. Loader processes read ahead, and start anew if the plan changes meanwhile.
+    """Reads planned batches through a DataLoader. Its processes prefetch, and restart if the plan changes.
 
     Args:
         loader: The copy of the user's loader whose sampler is `feed`.
-        feed: Passes the keys to it; with persistent processes, all passes share both.
+        feed: Passes the keys to `loader`; with persistent processes, all passes share both.
         original: The user's loader.
         info: What `get_worker_info` tells the dataset for the first batch.
-        isolates: Whether the dataset draws random numbers of its own for each batch, also in this process.
-        collates_whole: Whether the samples of a whole batch are read also where the plan has some of its rows.
+        isolates: Whether each batch gets its own RNG seed also when it is read in this process.
+        collates_whole: Whether to read the whole global batch even if the plan has only some of its rows.
         reading: How the loader, which then has a `CollatingDataset`, reads fixed micro-batches; None without them.
     """
 
@@ -203,13 +206,13 @@ class BatchReader:
 
     @property
     def depth(self) -> int:
-        """The batches that are requested before they are needed."""
+        """The number of batches that the DataLoader's processes prefetch."""
         return 0 if self._arrays else self.loader.num_workers * (self.loader.prefetch_factor or 0)
 
     def read(self, plan: list[BatchMetadata], position: int) -> tuple[Any, list[Any] | None]:
-        """The batch at `position` of the plan, and its micro-batches if they are collated apart.
+        """Read and return the batch `plan[position]`, with its micro-batches if they are collated separately.
 
-        The following batches are likely to be read next.
+        The following batches of the plan are prefetched.
         """
         metadata = self._widen(plan[position])
         if self._arrays is not None:
@@ -228,7 +231,7 @@ class BatchReader:
         return batch if isinstance(batch, Collations) else (batch, None)
 
     def finish(self) -> None:
-        """Let the loader's iterator come to its end, after the last batch."""
+        """Exhaust the loader's iterator after the last batch. Raise OptionsError if it yields an unrequested batch."""
         is_at_end = self._start == self.feed.starts and not any(self._requested)
         if is_at_end and next(self._batches, _END) is not _END:
             refuse(OWN_ITERATOR, loader=type(self.loader).__name__)
@@ -239,11 +242,11 @@ class BatchReader:
         self._requested = deque([None])
 
     def _widen(self, metadata: BatchMetadata) -> BatchMetadata:
-        """The samples to read for a batch of the plan."""
+        """Return the metadata of what to read for a planned batch: with `collates_whole`, the entire global batch."""
         return metadata._replace(rows=None) if self.collates_whole else metadata
 
     def _list_keys(self, metadata: BatchMetadata) -> Any:
-        """What the loader's sampler yields for a batch of the plan."""
+        """Return the keys that the loader's sampler has to yield for a planned batch."""
         order = metadata.order
         if self.reading and order and isinstance(order.batches[metadata.number], list | np.ndarray):
             rows = metadata.rows or ALL_ROWS

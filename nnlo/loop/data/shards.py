@@ -21,21 +21,21 @@ from nnlo.tensors.structure import count_samples
 
 #: The orders of two workers are compared by about so many batches.
 _COMPARED_BATCHES = 16
-#: Asks rank 0 for batches, given how many are assigned in turn and how many there are. It answers with the first of
-#: these numbers as the fastest worker has given it, and with the places of the next batches.
+#: Asks rank 0 for more batches, given how many are assigned round-robin and how many there are. The answer is the
+#: round-robin count that the fastest worker has given, and the positions of this worker's next batches.
 Claim = Callable[[int, int], tuple[int, range]]
 
 
 class WorkerRank(NamedTuple):
-    """This worker's number among the workers, and the number of workers."""
+    """This worker's rank among the workers, and the number of workers."""
 
     rank: int
     world_size: int
 
 
 def list_pool(state: Tree, batches: int) -> list[int]:
-    """The batches that a saved pass assigns, given the number of all its batches."""
-    if "spans" in state:  # commit 88aec3ff numbers the batches share by share, for `stride` workers
+    """Return the indices of the batches that a saved pass shares out, given the pass's total number of `batches`."""
+    if "spans" in state:  # before version 0.2.0, batches are numbered share by share, for `stride` workers
         stride = state["stride"]
         numbers = (number for first, count in state["spans"] for number in range(first, min(first + count, batches)))
         places = (find_share(number, batches, stride) for number in numbers)
@@ -46,12 +46,12 @@ def list_pool(state: Tree, batches: int) -> list[int]:
 
 
 class Shard(ABC):
-    """This worker's batches of one pass.
+    """This worker's share of the batches in one pass over a loader.
 
     Attributes:
-        worker: This worker among those that share the pass.
-        position: The batches that this worker has taken.
-        is_split: Whether the worker gets a part of every batch.
+        worker: This worker's rank among the workers that share the pass.
+        position: The number of batches that this worker has taken.
+        is_split: Whether the worker gets a slice of every batch, instead of whole batches.
     """
 
     is_split = False
@@ -60,20 +60,20 @@ class Shard(ABC):
 
     @abstractmethod
     def take(self) -> tuple[Any, BatchMetadata] | None:
-        """The next batch; None if this worker has no more."""
+        """Read and return the next batch and its metadata; None if this worker has no more."""
 
     @abstractmethod
     def take_padding(self) -> tuple[Any, BatchMetadata]:
-        """A batch that counts for nothing, for a step in which only other workers have samples."""
+        """Return a padding (dummy) batch with the weight 0, for a step in which only other workers have samples."""
 
     @property
     @abstractmethod
     def steps(self) -> int | None:
-        """The most batches that any worker gets; None while that is unknown."""
+        """The largest number of batches that any worker gets in this pass; None while that is unknown."""
 
     @property
     def is_short(self) -> bool:
-        """Whether some worker gets no batch at all."""
+        """Whether the pass has so few batches that some worker gets none."""
         return False
 
     @property
@@ -88,36 +88,36 @@ class Shard(ABC):
 
     @abstractmethod
     def describe_order(self) -> list[float]:
-        """Numbers that are the same on all workers if they share the same batches."""
+        """Return a digest of the batch order, which is equal on all workers if they shard the same batches."""
 
     @abstractmethod
     def state_dict(self, done: int) -> Tree:
-        """The position after `done` of this worker's batches. The keys are part of the file format."""
+        """Return the position after `done` of this worker's batches, for a checkpoint. The keys are a file format."""
 
     @abstractmethod
     def load_state_dict(self, states: Sequence[Tree], own: Tree | None) -> None:
-        """Go on from the positions of all workers; `own` is this worker's, if the workers are the same as then."""
+        """Resume from all workers' saved `states`. `own` is this worker's state; None if the workers have changed."""
 
     @abstractmethod
     def close(self) -> None:
-        """Stop reading."""
+        """Stop reading, and release the DataLoader's iterator."""
 
     def ends_within(self, fetches: int) -> bool:
-        """Whether so many fetches have shown the end of the pass to the worker with the fewest batches."""
+        """Return whether `fetches` fetches are enough for the worker with the fewest batches to see the pass end."""
         return self.steps is not None and fetches >= self.steps + self.has_equal_counts
 
     def convert_states(self, states: Sequence[Tree], old_size: int, new_size: int) -> Sequence[Tree]:
-        """The saved positions for another batch size. A batch of which only a part was done is taken again."""
+        """Convert saved positions to another batch size. A batch that was only partly done is taken again."""
         return states
 
     def cut_last_step(self, least: float) -> None:  # noqa: B027
-        """Cut the batches of the last step into a part for each worker, as far as parts keep `least` samples."""
+        """Slice the last step's batches so that idle workers get samples too, with at least `least` in each slice."""
 
     def begin_training(self) -> None:  # noqa: B027
-        """The loop has trained on a batch of this pass."""
+        """React to the script's first backward pass on a batch of this pass. By default, do nothing."""
 
     def regroup(self, worker: WorkerRank, steps: int) -> None:  # noqa: B027
-        """After a worker is lost, assign all that follows the first `steps` steps to the workers that are left."""
+        """After a worker is lost, reassign the batches after the first `steps` steps to the remaining workers."""
 
 
 class MapShard(Shard):
@@ -167,13 +167,13 @@ class MapShard(Shard):
 
 
 class RoundRobinShard(MapShard):
-    """Workers take the batches in turn, or after `share_by_speed` as they get to them."""
+    """Deals whole batches to the workers round-robin or, after `share_by_speed`, as fast as each asks for them."""
 
     def __init__(self, order: PassOrder, reader: BatchReader, worker: WorkerRank) -> None:
         super().__init__(order, reader, worker)
         self._least: float | None = None
         self._claim: Claim | None = None
-        self._in_turn: int | None = None  # the batches of each worker before the first that is claimed
+        self._in_turn: int | None = None  # each worker's round-robin batches before its first claimed batch
         self._assign(list(range(len(order.batches))))
 
     def _assign(self, pool: list[int]) -> None:
@@ -222,7 +222,7 @@ class RoundRobinShard(MapShard):
             ]
 
     def share_by_speed(self, claim: Claim) -> None:
-        """From now on, ask rank 0 for the batches that are not being read yet."""
+        """Switch to dynamic load balancing: get all batches that are not yet prefetched from rank 0, by `claim`."""
         self._claim = claim
         self._claim_batches(claim)
 
@@ -248,14 +248,17 @@ class RoundRobinShard(MapShard):
         self._assign(rest)
 
     def fit_rest(self, drops_last_step: bool) -> int:
-        """After a resume with other workers; returns the steps that these would have taken to come this far."""
+        """After a resume with other workers, return how many steps they would have taken to reach this position.
+
+        With `drops_last_step`, also drop the final batches that do not fill a step.
+        """
         workers = self.worker.world_size
         if drops_last_step:
             self._assign(self._pool[: len(self._pool) // workers * workers])
         return -(-len(self._order.batches) // workers) - self.steps
 
     def list_done(self, samples: float) -> list[int]:
-        """The batches that this worker has taken, as far as they lie within its first `samples` samples."""
+        """Return the indices of this worker's batches so far that lie wholly within its first `samples` samples."""
         done = []
         for metadata in self._plan[: self.position]:
             samples -= metadata.samples
@@ -264,7 +267,7 @@ class RoundRobinShard(MapShard):
         return done
 
     def take_over(self, worker: WorkerRank, done: Collection[int], lost_samples: int) -> bool:
-        """Share what lost workers have left: all but the batches `done` and their first `lost_samples` samples.
+        """Reassign the batches that lost workers have left: all but `done`, and the first `lost_samples` of the rest.
 
         Returns:
             Whether there is any such batch.
@@ -301,7 +304,7 @@ class RoundRobinShard(MapShard):
 
 
 class EndlessShard(RoundRobinShard):
-    """Workers take the batches of an endless or very long sampler in turn, one list of them after another."""
+    """Deals the batches of an endless or very long sampler round-robin, listing a limited number at a time."""
 
     _lists = 0
     _left = 0
@@ -312,7 +315,7 @@ class EndlessShard(RoundRobinShard):
         return super().take()
 
     def _take_list(self, left: int | None = None) -> bool:
-        """Go on with the next list, if there is one, after the last `left` batches of this one."""
+        """Load the sampler's next list of batches, after the last `left` of the current list. Return False if none."""
         order = self._order
         batches = next(order.later or iter(()), None)
         if batches is None:
@@ -335,7 +338,7 @@ class EndlessShard(RoundRobinShard):
 
 
 class PartitionShard(MapShard):
-    """Each worker takes the batches of its own part of the samples."""
+    """A shard in which each worker reads the batches of its own fixed partition of the samples."""
 
     def __init__(self, parts: Sequence[PassOrder], reader: BatchReader, worker: WorkerRank) -> None:
         super().__init__(parts[worker.rank], reader, worker)
@@ -367,9 +370,9 @@ class PartitionShard(MapShard):
 
 
 class GraphShard(PartitionShard):
-    """A node of a graph goes through its part again and again, and trains on the batches `span` of that sequence.
+    """The shard of a gossip worker, which cycles through its partition and trains on the batches at `span`.
 
-    A pass that is only read begins with the same batch, and has each sample of the part once.
+    A pass that is only read begins with the same batch, and has each sample of the partition once.
     """
 
     def __init__(
@@ -401,5 +404,5 @@ class GraphShard(PartitionShard):
             return
         self.begin_training()
         self.position = own["position"]
-        if "repetition" in own:  # commit 88aec3ff stores the place within the node's part
+        if "repetition" in own:  # versions before 0.2.0 store the position within the node's partition
             self.position += own["repetition"] * self._length - self._span.start

@@ -1,4 +1,4 @@
-"""A user's DataLoader as the source of passes: how a pass is sharded, and what the passes so far have shown."""
+"""Wraps a user's DataLoader: seeds and shards each pass over it, and remembers how the script uses it."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ FIRST = "0"
 
 @dataclass(frozen=True)
 class ShardingOptions:
-    """How the workers share the batches.
+    """The options that decide how batches are divided among the workers.
 
     Attributes:
-        split: Gives each worker its own part of the first loader; None if workers take the batches in turn.
-        worker: This worker's part, which stays the same when others are lost.
-        graph_batches: On a graph, the batches of a round; else 0.
-        splitter: Cuts every batch, with `split_batches`; else None.
+        split: Gives each worker a fixed partition of the first loader's samples; None for round-robin batches.
+        worker: This worker's initial rank, which selects its partition and stays the same when others are lost.
+        graph_batches: In a gossip mode, the number of batches between two exchanges; else 0.
+        splitter: Cuts each global batch into the workers' slices, with `split_batches`; else None.
         micro_batch: The option `micro_batch`.
     """
 
@@ -69,7 +69,7 @@ class ShardingOptions:
 
 @dataclass
 class PassSeeds:
-    """What the order of a pass and the dataset's random numbers follow from.
+    """The seeds that determine the batch order of one pass over a loader, and the dataset's random numbers.
 
     Attributes:
         seed: The seed of the run.
@@ -85,32 +85,32 @@ class PassSeeds:
     draws: GeneratorPass | None = None
 
     def state_dict(self) -> Tree:
-        """The keys are part of the file format."""
+        """Return the seeds, except the run's seed, for a checkpoint. The keys are part of the file format."""
         generator = self.draws and [self.draws.start, self.draws.drawn]
         return {"number": self.number, "evaluated": self.evaluated, "generator": generator}
 
 
 class LoaderSource:
-    """A prepared DataLoader.
+    """nnlo's state for one prepared DataLoader, from which it opens this worker's shard of each pass.
 
     Args:
         loader: The user's loader.
         key: Names the loader alike on all workers, and in checkpoints.
-        trains: Whether the loop trains on the loader; None until that shows.
-        prefetch_depth: How many batches the loop fetches before it needs them; None until that shows.
-        groups: Whether the loop fetches its batches in groups.
+        trains: Whether the loop trains on the loader; None until that is known.
+        prefetch_depth: How many batches the loop fetches before it needs them; None until that is known.
         options: How the workers share the batches.
         is_like_torchrun: Whether the script may count on the batches that it would get under torchrun.
 
     Attributes:
         passes: The number of the next pass.
+        groups: Detects whether the loop fetches its batches in groups.
         stacks: Whether torch's `default_collate` makes the batches.
         is_zipped: Whether a pass has begun together with a pass over a training loader, and so is sharded alike.
-        least_part: The smallest part into which a last step is cut. A loop with `drop_last` expects whole batches.
+        least_part: The smallest slice into which a last step's batches are cut; infinite with `drop_last`.
         last_batch: The batch that was fetched last.
-        spans_epochs: Whether the loop has carried a pass from one epoch into the next; None until that shows.
-        caches: The tables of the dataset that have changed within a pass, and so may differ between workers.
-        generator: Stands for the loader's generator; None if the order follows from the run's seed.
+        spans_epochs: Whether the loop has carried a pass from one epoch into the next; None until that is known.
+        caches: The dataset's lists and arrays that have changed within a pass, and so may differ between workers.
+        generator: Keeps the loader's generator alike on all workers; None if the order follows the run's seed.
         first_generator: A copy of the generator as it was prepared.
     """
 
@@ -151,12 +151,16 @@ class LoaderSource:
 
     @property
     def is_stream(self) -> bool:
-        """Whether the batches are known only by reading them."""
+        """Whether the batches are known only by reading them: an IterableDataset, or a sampler that shards itself."""
         return isinstance(self.loader.dataset, IterableDataset) or self.sharding.kind is Sharding.BY_GROUP
 
     @property
     def splitter(self) -> Splitter | None:
-        """What cuts this loader's batches. An evaluation takes whole batches in turn, unless they are easy to cut."""
+        """The `Splitter` that slices this loader's batches; None if the workers get whole batches in turn.
+
+        With `split_batches`, that is the case only for an evaluation on a stream, or on batches that are smaller than
+        the number of workers or of unknown size.
+        """
         splitter = self.options.splitter
         if splitter is None or self.trains or self.is_zipped:
             return splitter
@@ -166,25 +170,25 @@ class LoaderSource:
 
     @property
     def drops_last_step(self) -> bool:
-        """Whether a last step is left out unless it has a batch for each worker."""
+        """Whether the final batches are dropped unless each worker gets one, as with `drop_last` under torchrun."""
         drops_last = getattr(self.loader.batch_sampler, "drop_last", False)
         return drops_last and self._is_like_torchrun and not (self.is_stream or self.options.split)
 
     @property
     def kept_sampler(self) -> DistributedSampler[Any] | None:
-        """The `DistributedSampler` of a validation loader whose shards stay as they are under torchrun."""
+        """A validation loader's `DistributedSampler`, if nnlo keeps the shards it gives under torchrun; else None."""
         if self.trains or self.is_zipped or not self._is_like_torchrun:
             return None
         return find_distributed_sampler(self.loader.batch_sampler, self.options.worker.world_size)
 
     @property
     def batch_size(self) -> int:
-        """The samples of a full batch; 0 if the loader does not say."""
+        """The loader's batch size; 0 if its batch sampler does not state one."""
         size = getattr(self.loader.batch_sampler, "batch_size", None)
         return size if isinstance(size, int) else 0
 
     def count_batches(self, worker: WorkerRank) -> int:
-        """The batches of this worker; for training, the most that any worker gets."""
+        """Return `len()` of the prepared loader: this worker's batches, or for training the most of any worker."""
         batches = len(self.loader if self.is_stream else find_batch_sampler(self.loader))
         is_settled = self.passes or self._evaluated or not self.sharding.first_batches  # on all workers
         if self.splitter or (self.sharding.kind is Sharding.BY_GROUP and is_settled):
@@ -197,9 +201,9 @@ class LoaderSource:
         return len(range(0 if self.trains else worker.rank, batches, worker.world_size))
 
     def follow_group(self, workers: int, is_scripts: bool) -> None:
-        """A stream or a sampler may take its share by torch.distributed; all workers call this.
+        """Detect, or prepare to detect, whether the dataset or sampler shards itself by its torch.distributed rank.
 
-        `is_scripts` is False for a group that nnlo has started later, of which the script may know nothing.
+        All workers call this. `is_scripts` is False for a group that nnlo has started, unknown to the script.
         """
         dataset = self.loader.dataset
         if workers == 1 or count_group_ranks() != workers:
@@ -215,7 +219,7 @@ class LoaderSource:
     # Random numbers.
 
     def share_generator(self, others: Iterable[LoaderSource], gather: GatherStates) -> None:
-        """Follow the loader's generator, which `others` may have too."""
+        """Adopt the loader's `torch.Generator`, which `others` may share. If it shuffles, agree on its state."""
         ordering = find_generator(self.loader)
         original = ordering or (None if self.orders.has_users_sampler else self.loader.generator)
         if self.options.split and self.key == FIRST:  # each worker shuffles its own part
@@ -228,20 +232,20 @@ class LoaderSource:
                 self.first_generator = self.generator.clone(self.generator.get_state())
 
     def note_iterator(self, iterator: object) -> None:
-        """The script has called `iter()`, which draws a seed from the generator unless the processes persist."""
+        """Record a call of `iter(loader)`, which draws a seed from the generator unless the processes persist."""
         if self.generator:
             has_processes = self.loader.persistent_workers and (self.passes or self._evaluated)
             draws_seed = self.loader.generator is self.generator.original and not has_processes
             self.generator.note_iterator(iterator, draws_seed)
 
     def seed_pass(self, iterator: object, seed: int, number: int, evaluates: bool, gather: GatherStates) -> PassSeeds:
-        """The seeds of a new pass. If it `evaluates`, they differ from those of earlier evaluations."""
+        """Return the seeds for a new pass. If it `evaluates`, they differ from the seeds of earlier evaluations."""
         sampler = find_batch_sampler(self.loader) if self.first_generator else None
         draws = self.generator.begin(iterator, self.key, sampler, gather) if self.generator else None
         return PassSeeds(seed, number, self._evaluated.get(number, (0, 0)) if evaluates else None, draws)
 
     def resume_pass(self, iterator: object, seed: int, saved: Tree) -> PassSeeds:
-        """The seeds of a pass that goes on from a checkpoint."""
+        """Return the seeds for a pass that resumes from the checkpointed position `saved`."""
         seeds = PassSeeds(seed, saved["number"], saved.get("evaluated"))
         sampler = find_batch_sampler(self.loader) if self.first_generator else None
         if self.generator and saved.get("generator"):
@@ -249,7 +253,10 @@ class LoaderSource:
         return seeds
 
     def count_fetch(self, seeds: PassSeeds, earlier: int, step_batches: int | None, is_trained: bool) -> None:
-        """Follow a fetch after `earlier` ones. `step_batches` is None if the workers fetch at their own pace."""
+        """Advance the loader's generator and evaluation count for a fetch that follows `earlier` fetches in its pass.
+
+        `step_batches` is the number of batches that all workers take per step; None if each fetches at its own pace.
+        """
         if self.generator and seeds.draws:
             requested = earlier + 1 + self.loader.num_workers * (self.loader.prefetch_factor or 0)
             batches = requested * step_batches if step_batches else seeds.draws.length + 1
@@ -258,7 +265,7 @@ class LoaderSource:
             self._evaluated = {seeds.number: (seeds.evaluated[0], seeds.evaluated[1] + earlier)}
 
     def count_whole_pass(self, seeds: PassSeeds) -> None:
-        """A pass has come to its end, and so was no preview."""
+        """Record that a pass was read to its end, so that its random draws count, unlike those of a brief preview."""
         if self.generator and seeds.draws:
             self.generator.advance(seeds.draws, seeds.draws.length + 1, None)
             self.generator.keep()
@@ -266,23 +273,23 @@ class LoaderSource:
             self._evaluated = {seeds.number: (seeds.evaluated[0] + 1, 0)}
 
     def count_training(self, seeds: PassSeeds) -> None:
-        """The script trains on a pass, so the next pass gets another order."""
+        """Record that the script trains on the pass with these `seeds`, so that the next pass is shuffled anew."""
         self.passes = max(self.passes, seeds.number + 1)
         if self.generator:
             self.generator.keep(self.key)
 
     def save_draws(self) -> Tree:
-        """The keys are part of the file format."""
+        """Return the generator's state and the count of evaluation passes. The keys are part of the file format."""
         return {"evaluated": self._evaluated, "generator": self.generator and self.generator.state_dict()}
 
     def follow_draws(self, first: Tree) -> None:
-        """Adopt the first worker's `save_draws`, which a pass that only some workers have read makes differ."""
+        """Adopt the first worker's `save_draws`, since the states diverge if only some workers have read a pass."""
         self._evaluated = first["evaluated"]
         if self.generator and not torch.equal(self.generator.get_state(), first["generator"]["state"]):
             self.generator.set_state(first["generator"]["state"])
 
     def load_draws(self, draws: dict[str, Tree] | None) -> None:
-        """Load this loader's entry, if there is one. With None, a run of an earlier release keeps its order."""
+        """Restore this loader's entry of the saved `draws`. With None, from an old release, ignore its generator."""
         if draws is None:
             self.generator = self.orders.loader_generator = None
             return
@@ -294,7 +301,7 @@ class LoaderSource:
     # Passes.
 
     def read_epoch(self) -> int | None:
-        """The epoch that the sampler was last given, if it tells."""
+        """Return the `epoch` attribute of the sampler or batch sampler; None if neither has one."""
         epochs = (getattr(sampler, "epoch", None) for sampler in (self.loader.sampler, self.loader.batch_sampler))
         return next((epoch for epoch in epochs if isinstance(epoch, int)), None)
 
@@ -305,17 +312,17 @@ class LoaderSource:
         set_dataset_epoch(loader.dataset, epoch)
 
     def end_processes(self) -> None:
-        """Let persistent processes end; a later pass starts new ones."""
+        """Shut down the loader's persistent worker processes; a later pass starts new processes."""
         if self._copy is not None:
             forget_iterator(self._copy[0])
 
     def open_shard(self, seeds: PassSeeds, info: WorkerInfo, dtype: torch.dtype, may_seed: bool) -> Shard:
-        """This worker's batches of a pass.
+        """Open and return this worker's shard of a new pass over the loader.
 
         Args:
-            seeds: Decide the order.
+            seeds: The seeds of the batch order.
             info: The worker, and where the pass begins in the training.
-            dtype: The model's type, which the first training loader gives to floats of numpy.
+            dtype: The model's dtype, to which the first training loader casts NumPy floats.
             may_seed: False on the thread of a prefetcher, which shares the global generators with the training.
         """
         worker = WorkerRank(info.id, info.num_workers)
@@ -357,7 +364,7 @@ class LoaderSource:
         return RowsShard(partial(open_shard, alone), worker, splitter, full, self._layout, is_first=not self.passes)
 
     def _warn_of_collation(self, splitter: Splitter, worker: WorkerRank, may_seed: bool) -> None:
-        """The option is not refused, since the script may yet prepare a loader that needs it."""
+        """Warn if `collate_whole` has no effect or cannot seed. It is no error, as a later loader may need it."""
         if not splitter.has_collation:
             warn_once("collate_whole=True has no effect on loaders of a TensorDataset without a collate_fn: drop it")
         elif self._collates_whole and worker.world_size > 1 and not (may_seed or self.loader.num_workers):
@@ -367,7 +374,7 @@ class LoaderSource:
             )
 
     def _choose_reading(self, may_seed: bool) -> MicroBatchReading | None:
-        """How to read fixed micro-batches; None without them, or if every worker reads the same or plain arrays."""
+        """Return how to read fixed micro-batches; None without them, with `collate_whole`, or for plain arrays."""
         loader = self.loader
         size = self.options.splitter and self.options.splitter.fixed_size
         if not size or self._collates_whole or find_arrays(loader) is not None:
@@ -416,7 +423,7 @@ class LoaderSource:
         return BatchReader(*self._copy, self.loader, info, isolates, collates_whole, reading)
 
     def _adapt_copy(self, loader: DataLoader[Any], reading: MicroBatchReading | None) -> None:
-        """Let the copy of the user's loader read `PartKeys`, and make micro-batches, as far as that is needed."""
+        """Wrap the dataset or `collate_fn` of the loader's copy, if micro-batches or `nnlo check` need that."""
         if reading:
             vars(loader).update(dataset=CollatingDataset(loader.dataset, loader.collate_fn), collate_fn=keep_batch)
             return

@@ -1,4 +1,4 @@
-"""With `split_batches`, a worker's shard of a pass is a part of each batch that one process would get."""
+"""Shards for `split_batches`: each worker gets a slice (its part) of every global batch that the loader yields."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ _DONE = BatchMetadata(0, 0)
 
 @dataclass(eq=False)
 class Splitter:
-    """Cuts global batches.
+    """Divides each global batch into one slice of rows per worker.
 
     Attributes:
-        ready_size: The option `batch`, which states the size of batches that a loader does not collate itself.
-        schedule: The shares of the workers.
+        ready_size: The option `batch`: the global (effective) batch size, where no loader's `batch_size` states it.
+        schedule: The workers' relative shares of a batch.
         collates_whole: The option `collate_whole`.
         fixed_size: The size of fixed micro-batches; None without them.
-        has_collation: Whether code of the user's makes the batches of some prepared loader.
+        has_collation: Whether `collates_whole` applies to any prepared loader, as user code makes its batches.
     """
 
     ready_size: int | None
@@ -43,25 +43,25 @@ class Splitter:
     has_collation: bool = False
 
     def with_shares(self, shares: Shares) -> Splitter:
-        """A splitter that always cuts by these shares."""
+        """Return a copy of this splitter that always divides batches in the proportions `shares`."""
         return replace(self, schedule=ShareSchedule(shares))
 
     def for_evaluation(self, full: int, workers: int) -> Splitter:
-        """A splitter that gives each worker a part of a full batch, also if it has too few fixed micro-batches."""
+        """Return this splitter, or a copy without fixed micro-batches if `full` samples make fewer than `workers`."""
         if self.fixed_size and len(cut_micro_batches(full, self.fixed_size)) < workers:
             return replace(self, fixed_size=None)
         return self
 
     def warn_of_uneven_parts(self, full: int, worker: WorkerRank) -> None:
-        """On the first worker, say once what it costs if fixed micro-batches do not divide among the workers."""
+        """Warn once, on the first worker, if a batch's fixed micro-batches do not divide evenly among the workers."""
         if self.fixed_size and full and not worker.rank:
             shares = (1,) * worker.world_size if self.schedule.is_automatic else self.schedule.current
             warn_of_uneven_parts(full, shares, self.fixed_size)
 
     def choose_full_size(self, samples: int, largest: int, workers: int) -> int:
-        """The `full` by which to cut a batch of `Run.split`, given the `largest` batch before it.
+        """Return the nominal batch size by which to slice a `Run.split` batch, given the `largest` batch so far.
 
-        A first batch may be short, so it gets parts of one sample only if it has exactly one for each worker.
+        A first batch may be short, so it gets slices of one sample only if it has exactly one for each worker.
         """
         if self.ready_size:
             return self.ready_size
@@ -69,14 +69,17 @@ class Splitter:
         return max(samples, largest if is_known else LEAST_PART * workers)
 
     def cut(self, samples: int, full: int, worker: WorkerRank) -> list[slice]:
-        """The rows of all workers in a batch, if a full batch has `full` samples. Raises OptionsError for too few."""
+        """Return each worker's slice of a batch of `samples` rows; `full` is the size of a full batch.
+
+        Raises OptionsError if a full batch is too small for the workers.
+        """
         shares = self.schedule.current
         if len(shares) != worker.world_size:  # a pass and the training may learn of a lost worker at different times
             shares = (1,) * worker.world_size
         return _cut_parts(samples, shares, full, self.fixed_size)
 
     def describe_part(self, samples: int, full: int, worker: WorkerRank) -> BatchMetadata:
-        """This worker's part of a batch. An empty part has the first rows, for a padding batch."""
+        """Return the metadata of this worker's slice of a batch. An empty slice gets the first rows, as a dummy."""
         rows = self.cut(samples, full, worker)[worker.rank]
         size = rows.stop - rows.start
         share = size * worker.world_size / max(1, samples)
@@ -85,13 +88,13 @@ class Splitter:
 
 
 def count_rows(batch: Any, layout: BatchLayout) -> int:
-    """The samples of a collated batch, or of a list of indices; `layout` is that of its loader."""
+    """Return the number of samples in a collated batch or a list of indices; `layout` is its loader's layout."""
     guess = len(batch) if isinstance(batch, Sequence) and not list_arrays(batch) else count_samples(batch)
     return layout.count(batch, guess)
 
 
 class SplitShard(MapShard):
-    """Cuts the keys of each batch, so that a worker reads and collates only its own samples."""
+    """Slices the indices of each global batch, so that a worker reads and collates only its own samples."""
 
     is_split = True
 
@@ -110,13 +113,13 @@ class SplitShard(MapShard):
         return part._replace(number=number, order=order)
 
     def _cut_again(self, start: int, shares: Shares) -> None:
-        """Plan the batches from position `start` on with these shares."""
+        """Recompute this worker's slices of the batches from position `start` on, in the proportions `shares`."""
         splitter = self._splitter.with_shares(shares)
         parts = self._plan[start:]
         self._plan[start:] = [self._describe(part.order, part.number, splitter) for part in parts if part.order]
 
     def _follow_shares(self) -> None:
-        """Cut the planned batches by the shares of their rounds. If a cut was mispredicted, the reader starts anew."""
+        """Update the planned slices if the workers' shares have changed or will. Outdated prefetches are redone."""
         schedule = self._splitter.schedule
         for part in self._plan[self.position : self.position + 1]:
             if part.order and part != self._describe(part.order, part.number, self._splitter):
@@ -126,7 +129,7 @@ class SplitShard(MapShard):
             self._cut_again(self.position + schedule.delay, schedule.coming)
 
     def _extend_plan(self) -> None:
-        """List more batches of an endless sampler, and forget those of all but the last two lists."""
+        """Plan further batches of an endless sampler, and free the batches of all but its last two lists."""
         while self._order.later and self.position + self._reader.depth + 1 >= len(self._plan):
             done = len(self._plan) - len(self._order.batches)
             batches = next(self._order.later, None)
@@ -151,7 +154,10 @@ class SplitShard(MapShard):
         return self.steps == 1 and not self.has_equal_counts
 
     def take(self) -> tuple[Any, BatchMetadata] | None:
-        """An empty part of the last batch is left to `take_padding`, since an evaluation may not need it."""
+        """Read this worker's slice of the next batch; return None at the end, or if its last slice is empty.
+
+        `take_padding` then supplies a dummy batch, unless an evaluation needs none.
+        """
         self._extend_plan()
         self._follow_shares()
         if self.position == self.steps - 1 and not self._plan[-1].samples:
@@ -176,7 +182,7 @@ class SplitShard(MapShard):
 
 
 class CollatedShard(SplitShard):
-    """With `collate_whole`, its reader collates each whole batch, of which the worker keeps its rows."""
+    """The shard for `collate_whole`: each worker collates the whole global batch, then keeps its own rows."""
 
     def __init__(self, *arguments: Any, layout: BatchLayout) -> None:
         super().__init__(*arguments)
@@ -199,14 +205,14 @@ class CollatedShard(SplitShard):
 
 
 class RowsShard(Shard):
-    """Reads every batch whole, as one process does, and keeps this worker's rows.
+    """Reads every global batch whole and keeps this worker's rows, for streams and for already batched data.
 
     Args:
-        open_whole: Begins the pass of one process.
-        worker: This worker.
+        open_whole: Opens the unsharded pass, as a single process would read it.
+        worker: This worker's rank.
         splitter: Cuts the batches.
         full: The size of a full batch.
-        layout: What the loader's earlier passes have shown.
+        layout: Which tensors of a batch have a row per sample, as learned in earlier passes.
         is_first: Whether the script has not trained on the loader yet, also before a resume.
     """
 
@@ -258,17 +264,17 @@ class RowsShard(Shard):
         return self._layout.take(batch, part.rows, samples), part
 
     def _read_ahead(self) -> bool:
-        """Read a further batch; returns whether there is one."""
+        """Read one more whole batch into the look-ahead buffer; return False at the end of the pass."""
         taken = self._whole.take()
         if taken is not None:
             self._ahead.append(taken[0])
         return taken is not None
 
     def _learn_layout(self) -> None:
-        """Read up to the first full batch, since a short batch looks like a batch with time first.
+        """Learn the batch layout from the first full batch, since a short batch could pass for a time-first batch.
 
         Raises:
-            OptionsError: If a first pass has none, unless the pass is a single short batch.
+            OptionsError: If a first pass has no full batch, unless the pass is a single short batch.
         """
         while len(self._ahead) < FIRST_BATCHES and self._read_ahead():
             if fits(self._ahead[-1], self._full):

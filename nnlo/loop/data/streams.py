@@ -1,4 +1,4 @@
-"""A worker's shard of a stream, and whether the stream yields only that shard by itself."""
+"""Shards an IterableDataset among the workers, and detects whether it shards itself."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from nnlo.tensors.structure import count_samples
 from nnlo.torch_compat import forget_iterator
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
-#: A first worker that reads on without training waits so long for the others. After that, it is taken to read alone.
+#: How long the first worker waits for the others' first batches before it assumes that it reads the stream alone.
 _PREVIEW_SECONDS = 20.0
 
 
 class Sharding(Enum):
-    """Who gives each worker its own batches."""
+    """Who shards a loader's batches among the workers: nnlo, or the dataset or sampler itself."""
 
     UNKNOWN = auto()
     BY_NNLO = auto()
@@ -40,12 +40,13 @@ class Sharding(Enum):
 
 
 class SelfSharding:
-    """What is known of how a loader is sharded.
+    """What is known about whether a loader's dataset or sampler shards itself across the workers.
 
     Attributes:
-        kind: The verdict.
-        first_batches: Compares the workers, if there is a process group.
-        must_repeat: Whether a stream that is merely unseeded counts as not sharded, as the script knows of no group.
+        kind: Who shards the batches.
+        first_batches: Compares the workers' first batches, if there is a process group.
+        must_repeat: Whether differing first batches count as sharding only if a second read repeats them. If the script
+            knows of no process group, the stream may merely be unseeded.
     """
 
     def __init__(self, dataset: Any, first_batches: FirstBatches | None = None, must_repeat: bool = False) -> None:
@@ -56,7 +57,7 @@ class SelfSharding:
 
     @property
     def has_own_batches(self) -> bool:
-        """Whether each worker's loader yields other batches."""
+        """Whether the dataset or sampler shards itself, so that each worker's loader yields different batches."""
         return self.kind in (Sharding.BY_DATASET, Sharding.BY_GROUP)
 
 
@@ -65,7 +66,7 @@ class StreamShard(Shard):
 
     Args:
         loader: A copy of the user's loader.
-        sharding: Is decided at the first fetch, if it is unknown.
+        sharding: Whether the stream shards itself; detected from the first batch if unknown.
         info: The worker, and where the pass begins in the training.
         seeds: The seed of the loader, and the number of the pass.
         may_seed: False on the thread of a prefetcher, which shares the global generators with the training.
@@ -120,7 +121,7 @@ class StreamShard(Shard):
             return fingerprint(list(islice(loader, 1)))
 
     def _decide(self, seconds: float | None = None) -> None:
-        """Wait for the other workers' first batches, if the verdict depends on them."""
+        """Decide whether the stream shards itself, waiting up to `seconds` for the other workers' first batches."""
         sharding = self._sharding
         if self._unread is None:
             return
@@ -142,7 +143,7 @@ class StreamShard(Shard):
 
     @property
     def _reader(self) -> WorkerRank:
-        """This worker among those that read the same batches."""
+        """This worker's rank among the workers that read the same stream; rank 0 of 1 if it has its own."""
         return WorkerRank(0, 1) if self._sharding.has_own_batches or self._unread is not None else self.worker
 
     @property

@@ -1,4 +1,4 @@
-"""Warns of what a script does with the batches of its prepared loaders."""
+"""Warns of likely mistakes in how a script uses the batches of its prepared loaders."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from nnlo.storage.checkpoint.serialize import Tree
 
 
 class BatchWarnings:
-    """Is told of fetches, backward passes and collective calls.
+    """Watches the script's fetches, backward passes and collective calls, and warns of misused loaders.
 
     Attributes:
         has_read: Whether this worker has read a loader to its end since the last collective call, without training.
@@ -33,7 +33,7 @@ class BatchWarnings:
         self.measured: set[str] = set()
 
     def warn(self, text: str, everywhere: bool = False) -> None:
-        """Warn once. Only the first worker does, unless the cause may be on other workers alone (`everywhere`)."""
+        """Log a warning once, on the first worker only, or on whichever worker calls this if `everywhere` is set."""
         if text not in self._given and self._driver.group and (everywhere or self._driver.worker.rank == 0):
             self._given.add(text)
             LOG.warning(text)
@@ -72,7 +72,7 @@ class BatchWarnings:
             )
 
     def note_guess(self, iterator: LoaderIterator) -> None:
-        """The first backward pass on a loader has fixed its prefetch depth, which the script has not stated."""
+        """Prepare a warning that the loader's prefetch depth was guessed. `check_guess` issues it if that matters."""
         if len(iterator.queue.waiting) > 1:
             self._guesses[iterator.source.key] = (
                 f"the loop has fetched {len(iterator.queue.waiting)} batches before its first run.backward(), and nnlo "
@@ -82,12 +82,12 @@ class BatchWarnings:
             )
 
     def check_guess(self, iterator: LoaderIterator) -> None:
-        """A result depends on which batch of this iterator is the current batch."""
+        """Warn if the loader's prefetch depth was guessed. Call this when a result depends on the current batch."""
         if text := self._guesses.pop(iterator.source.key, None):
             self.warn(text)
 
     def check_training(self, iterator: LoaderIterator) -> None:
-        """The script begins to train on an iterator."""
+        """Warn, when training on `iterator` begins, if a guessed prefetch depth matters or `len(loader)` was wrong."""
         source = iterator.source
         if self.has_checkpoints or not iterator.shard.has_equal_batches:
             self.check_guess(iterator)
@@ -98,7 +98,10 @@ class BatchWarnings:
             )
 
     def check_part(self, share: float, shares: Shares) -> None:
-        """The script gets its part of a batch that is cut by `shares`; `share` is its size relative to the mean."""
+        """Warn if the workers' slices of a batch are unequal while the script has a process group of its own.
+
+        `share` is the size of this worker's slice relative to the mean, and `shares` are all workers' proportions.
+        """
         if self._driver.has_asked_for_group and (share != 1 or min(shares) != max(shares)):
             self.warn(
                 "the workers' parts of a batch differ in size, so collectives of your own that assume equal parts, "
@@ -107,7 +110,7 @@ class BatchWarnings:
             )
 
     def check_drawn_size(self) -> None:
-        """The script has given `Run.split` a batch for training."""
+        """Warn if the training batches that `Run.split` gets have fewer samples than there are workers."""
         size = self._iterators.drawn_size
         workers = self._driver.worker.world_size
         if size < workers and self._iterators.drawn.fetched == FIRST_BATCHES:
@@ -117,7 +120,10 @@ class BatchWarnings:
             )
 
     def check_loss(self, batches: LossBatches, has_weight: bool) -> None:
-        """A backward pass has taken these batches; `has_weight` if the script has given `samples` or `batch`."""
+        """Warn if a loss mixes unequally sharded loaders, or comes from batches kept after their loader ended.
+
+        `has_weight` says whether the script has passed `samples` or `batch` to `Run.backward`.
+        """
         shares = [batch.share for batch in batches.new.values()]
         if not has_weight and any(abs(share - shares[0]) > 1e-9 for share in shares):
             self.warn(
@@ -144,7 +150,7 @@ class BatchWarnings:
                 )
 
     def check_joined(self) -> None:
-        """The script has left the place where it could join the results of an evaluation."""
+        """Warn if the script has evaluated on a sharded loader without combining the workers' results."""
         if self._iterators.unjoined is not None:
             self._iterators.unjoined = None
             self.warn(

@@ -1,4 +1,4 @@
-"""At the end of an epoch, the workers compare what their scripts have to keep alike: samples and weights."""
+"""Checks at the end of each epoch that all workers have the same data and the same weights."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from nnlo.loop.diagnostics.batches import BatchWarnings
 from nnlo.loop.objects import LoopObjects, sum_tensors
 from nnlo.storage.checkpoint.serialize import Tree
 
-#: The sums of two workers' weights may differ by this share of the sum of their magnitudes, for rounding.
+#: The sums of two workers' weights may differ by this fraction of their L1 norm, for rounding.
 _TOLERANCE = 1e-5
-#: The workers compare so many of the passes of an epoch.
+#: The workers compare at most this many of an epoch's passes.
 _COMPARED_PASSES = 8
 OWN_SHUFFLE = (
     "nnlo gives each worker other global random numbers, so shuffle with a generator of your own, as "
@@ -22,7 +22,7 @@ OWN_SHUFFLE = (
 
 
 class Comparison:
-    """Describes this worker's epoch, and checks the descriptions of all workers."""
+    """Computes checksums of this worker's data and weights, and compares them with those of the other workers."""
 
     def __init__(self, objects: LoopObjects, warnings: BatchWarnings) -> None:
         self._objects = objects
@@ -30,7 +30,7 @@ class Comparison:
         self._orders: dict[LoaderIterator, list[float]] = {}
 
     def note_pass(self, iterator: LoaderIterator) -> None:
-        """The script begins to train on a pass."""
+        """Record the batch order and the dataset's fingerprint when training on a pass begins, for `describe`."""
         if len(self._orders) < _COMPARED_PASSES:
             self._orders[iterator] = iterator.shard.describe_order()
             iterator.note_contents()
@@ -48,7 +48,7 @@ class Comparison:
         }
 
     def end_epoch(self, descriptions: Sequence[Tree]) -> None:
-        """Warn of differences between the workers."""
+        """Warn if the workers' `describe` results differ in their data, or in tensors attached to parameters."""
         self._orders = {}
         first = descriptions[0]
         for other in descriptions[1:]:
@@ -67,7 +67,7 @@ class Comparison:
                 )
 
     def check_weights(self, descriptions: Sequence[Tree]) -> None:
-        """Raises TrainingError if the workers differ in the sums of a parameter."""
+        """Raise TrainingError if the workers' `describe` results show different weights for a parameter."""
         trained = self._objects.list_replicated()
         for worker, description in enumerate(descriptions):
             rows = zip(trained, descriptions[0]["weights"], description["weights"], strict=False)

@@ -1,4 +1,4 @@
-"""Notices a schedule of the learning rate that begins again after a resume, because no checkpoint holds its count.
+"""Detects a learning-rate schedule that restarts after a resume, because no checkpoint holds its step count.
 
 A jump of the rate proves nothing, since a step decay jumps too. The sign of a restart is that the first change after
 the resume leads back to a rate with which the training began. After a jump down, the rate also has to rise again as in
@@ -32,12 +32,12 @@ Jump = tuple[float, float]
 
 @dataclass
 class _Course:
-    """What checkpoints keep of the rates of one parameter group.
+    """The learning-rate history of one parameter group, as far as checkpoints keep it.
 
     Attributes:
         rate: The rate of the last step.
         is_rising: Whether the last change was upwards.
-        first_rates: The first different rates of the training.
+        first_rates: The first distinct rates of the training.
         first_steps: The number of steps that had each of these rates.
         changes: How often the rate has changed.
         cycle_ends: For each of the first rates, the last rate from which the schedule has gone back to it by itself.
@@ -62,22 +62,22 @@ class _Course:
             self.first_steps[-1] += 1
 
     def find_return(self, rate: float) -> int | None:
-        """The index of the first rate to which a change to `rate` leads back; None if there is none."""
+        """Return the index of the initial learning rate to which a change to `rate` jumps back; None if none."""
         if rate == self.rate or (self.is_rising and rate > self.rate):
             return None
         most = _TOLERANCE * abs(rate - self.rate)
         return next((index for index, first in enumerate(self.first_rates) if abs(rate - first) <= most), None)
 
     def ends_cycle(self, rate: float, index: int) -> bool:
-        """Whether the schedule has made a jump like this jump to `rate`, the first rate of that `index`, before."""
+        """Return whether the schedule has made this jump back to initial rate `index` before, as a cyclic one does."""
         return abs(self.rate - self.cycle_ends[index]) <= _TOLERANCE * abs(rate - self.rate)
 
 
 class _GroupWatch:
-    """Follows the rate of a parameter group, which a checkpoint may have restored to `saved_rate`.
+    """Watches one parameter group's learning rate for a restart; `saved_rate` is its rate after a resume.
 
     Attributes:
-        suspect: A jump down that is a restart unless the rate stays low.
+        suspect: A downward jump that counts as a restart if the rate then rises again.
         steps_to_rise: The steps that a restarted warm-up has left at this low rate; negative if it is overdue.
     """
 
@@ -89,7 +89,7 @@ class _GroupWatch:
         self._patience = 0
 
     def note_step(self, rate: float) -> Jump | None:
-        """Take in the rate of a step; returns the jump of a restart, once it is certain enough."""
+        """Record the learning rate of a step. Return the rates before and after the jump if the schedule restarted."""
         course = self.course
         restart = self._settle_suspect(rate)
         is_first_change = self.saved_rate not in (None, rate)
@@ -118,17 +118,17 @@ class _GroupWatch:
 
 
 class RateWatch:
-    """Follows the learning rates of a script's optimizers from step to step, and through checkpoints."""
+    """Watches the learning rates of the script's optimizers for a schedule that starts over after a resume."""
 
     def __init__(self) -> None:
         self._groups: dict[tuple[int, int], _GroupWatch] = {}  # by the numbers of the optimizer and of the group
         self._last_epoch = 0  # in which a schedule that goes by epochs may show its restart
 
     def note_step(self, number: int, optimizer: Optimizer, epoch: int, prepared: Sequence[Any]) -> list[Jump]:
-        """Take in the rates of a step; returns the jumps by which schedules have begun again.
+        """Record the learning rates of a step, and return the (before, after) rates of schedules that restarted.
 
         Args:
-            number: The optimizer's place among those of the script.
+            number: The optimizer's index among the prepared optimizers.
             optimizer: The optimizer that has stepped.
             epoch: The current epoch.
             prepared: Objects that checkpoints hold, among which may be a scheduler.
@@ -146,14 +146,14 @@ class RateWatch:
         return restarts
 
     def list_suspects(self) -> list[Jump]:
-        """The jumps down after which the rate has had no time to rise."""
+        """Return the downward jumps of a learning rate that may be a restarted warm-up, but are not yet confirmed."""
         return [watch.suspect for watch in self._groups.values() if watch.suspect and watch.steps_to_rise >= 0]
 
     def state_dict(self) -> Tree:
         return [[*key, asdict(watch.course)] for key, watch in self._groups.items()]
 
     def load_state_dict(self, state: Tree, optimizers: Sequence[Optimizer], epoch: int) -> None:
-        """Go on from a checkpoint of this `epoch`, which the `optimizers` have loaded already."""
+        """Restore the learning-rate histories from a checkpoint of `epoch`. Call this after loading `optimizers`."""
         rates = {(number, index): rate for number, one in enumerate(optimizers) for index, rate in _read_rates(one)}
         self._last_epoch = epoch + 1
         self._groups = {
@@ -163,7 +163,7 @@ class RateWatch:
 
 
 def _read_rates(optimizer: Optimizer) -> Iterator[tuple[int, float]]:
-    """The number and the rate of each group, except rates on an accelerator, for which the host would have to wait."""
+    """Yield the index and learning rate of each group, except GPU tensors, whose reading would need a device sync."""
     for index, group in enumerate(optimizer.param_groups):
         rate = group.get("lr")
         if isinstance(rate, Real) or (isinstance(rate, Tensor) and rate.is_cpu and rate.numel() == 1):
@@ -171,6 +171,6 @@ def _read_rates(optimizer: Optimizer) -> Iterator[tuple[int, float]]:
 
 
 def _is_scheduled(optimizer: Optimizer, index: int, prepared: Sequence[Any]) -> bool:
-    """Whether the present rate of a group may come from a prepared scheduler."""
+    """Return whether the current learning rate of group `index` may come from a prepared scheduler."""
     schedules = [read_scheduled_rates(part) for part in prepared if drives_any(part, [optimizer])]
     return any(rates is None or optimizer.param_groups[index]["lr"] in rates for rates in schedules)

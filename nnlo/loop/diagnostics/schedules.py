@@ -18,10 +18,10 @@ from nnlo.optim.scheduler_length import SchedulerLength, find_length
 
 @contextmanager
 def check_schedulers(state: LoopState, length: Length, batches: int, workers: int, is_paced: bool) -> Iterator[None]:
-    """A context around the first worker's training.
+    """Warn, on entry and on exit, of schedulers whose length does not fit the training that runs in this context.
 
     Args:
-        state: Has the schedulers.
+        state: Holds the prepared schedulers.
         length: The length of the training.
         batches: A worker's batches in a pass over the first loader; 0 if they are not known.
         workers: The number of workers that take the batches in turn.
@@ -46,7 +46,7 @@ def check_schedulers(state: LoopState, length: Length, batches: int, workers: in
 
 
 def _has_missed_end(state: LoopState, length: Length, workers: int, stated: SchedulerLength, steps: int) -> bool:
-    """Whether a loop's steps do not fit the schedule, for another reason than an early stop."""
+    """Return whether the `steps` that a scheduler took miss its stated length, other than through an early stop."""
     if length.steps is not None:
         return state.step >= length.steps and not stated.fits(steps)
     if stated.fits(steps, rounding=state.epoch if steps > state.epoch else 0):

@@ -17,12 +17,12 @@ from nnlo.loop.roles.setup import Length
 from nnlo.reporting.tracking.client import has_open_run
 from nnlo.torch_compat import has_scheduler
 
-#: So many steps in a row show that the script does something in every step.
+#: After this many steps in a row, the script is assumed to do the same in every step.
 _STREAK = 10
 
 
 class StepWarnings:
-    """Is told of the script's calls; `options` are those of the run."""
+    """Warns of likely mistakes in the script's steps, collective calls and logs; `options` are the run's options."""
 
     def __init__(self, progress: Progress, options: dict[str, Any]) -> None:
         self._progress = progress
@@ -58,7 +58,7 @@ class StepWarnings:
                 )
 
     def check_rates(self, optimizer: Optimizer) -> None:
-        """An optimizer has taken a step."""
+        """Warn if the learning-rate schedule has started over after a resume. Call this after each optimizer step."""
         state = self._state
         optimizers = state.objects.first_optimizers
         if self._watches_rates and optimizer in optimizers:
@@ -74,12 +74,15 @@ class StepWarnings:
             )
 
     def note_sent_step(self) -> None:
-        """The script has taken a step after which its weights are those of a server."""
+        """Record a checksum of the weights after a step whose gradient is sent away, to detect later manual changes."""
         if self._watches_weights and self._driver.handover.stage is Stage.TRAINING:
             self._after_step = (self._driver.resumes, self._state.objects.sum_weights())
 
     def check_backward(self) -> None:
-        """The script calls `Run.backward`."""
+        """Warn of lost changes to weights, a validation before the step, or an unprepared scheduler.
+
+        `Run.backward` calls this before each backward pass.
+        """
         objects = self._state.objects
         if self._after_step and self._after_step[0] == self._driver.resumes:  # else the server has changed them
             self._watches_weights = False
@@ -101,7 +104,7 @@ class StepWarnings:
                 self._warn("a scheduler is not prepared, so no checkpoint holds it: give it to run.prepare() too")
 
     def check_losses(self, losses: list[float]) -> None:
-        """These are the workers' losses in the last round. Equal losses are a sign of equal batches."""
+        """Warn if all workers' `losses` are equal for many steps in a row, a sign that they have the same batches."""
         are_equal = len(losses) > 1 and losses[0] and len(set(losses)) == 1
         is_shared = (
             self._state.has_gathered or self._state.iterators.of_last_loss or self._state.iterators.drawn.fetched
@@ -114,7 +117,7 @@ class StepWarnings:
             )
 
     def check_dropped_step(self) -> None:
-        """The script calls `Run.backward` where nothing is trained."""
+        """Warn that a `Run.backward` is ignored, because training has ended or another worker is out of batches."""
         handover = self._driver.handover
         if handover.stage is Stage.DONE and isinstance(self._progress.policy, PlainLoop):
             self._warn(
@@ -129,7 +132,7 @@ class StepWarnings:
             )
 
     def check_sync_point(self, call: str) -> None:
-        """A collective call brings about a sync point."""
+        """Warn if the script makes a collective call in every step, which synchronises workers that need not wait."""
         step = self._state.step
         self._synced_steps = range(self._synced_steps.start if step == self._synced_steps.stop else step, step + 1)
         if len(self._synced_steps) == _STREAK:
