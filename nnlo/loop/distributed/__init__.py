@@ -1,1 +1,1 @@
-"""A custom loop together with torch.distributed: its process group, FSDP2 and DDP."""
+"""Support for torch.distributed in a custom loop: the default process group, FSDP2 and DDP."""

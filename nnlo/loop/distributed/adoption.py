@@ -1,4 +1,4 @@
-"""Takes a model that torch distributes into the run: checks it, and has the workers meet before its collectives.
+"""Adds a DDP or FSDP model to the run: checks it, and has the workers compare their calls before its collectives.
 
 A worker that waits within torch.distributed notices nothing else. So the workers compare their calls first, and a
 mistake of the script is named where it would hang.
@@ -37,12 +37,12 @@ from nnlo.tensors.sharded import (
 )
 from nnlo.torch_compat import is_in_backward_pass
 
-#: Two shards are compared by so many of their first weights.
+#: The number of leading weights by which two shards are compared.
 _COMPARED_WEIGHTS = 16
 
 
 class _Hook:
-    """A hook of a module, which does nothing in a copy or a pickle of the module."""
+    """Wraps a module hook so that torch.compile skips it, and so that it does nothing in a copy or a pickle."""
 
     def __init__(self, function: Callable[..., None] | None = None) -> None:
         self._function = function and torch.compiler.disable(function)  # type: ignore[no-untyped-call]
@@ -57,7 +57,7 @@ class _Hook:
 
 @dataclass(eq=False)
 class Adoption:
-    """Adds models to `LoopObjects.distributed`; `options` are those of the run."""
+    """Checks DDP and FSDP models, and registers them in `LoopObjects.distributed`; `options` are the run's options."""
 
     driver: RoleDriver
     objects: LoopObjects
@@ -65,7 +65,7 @@ class Adoption:
     options: dict[str, Any]
 
     def adopt(self, model: nn.Module) -> None:
-        """Take the parts of a model that torch distributes, if any. Raises OptionsError if the run cannot."""
+        """Register the DDP and FSDP submodules of `model`, if any. Raise OptionsError if the run cannot use them."""
         distributed = self.objects.distributed
         if has_flat_shards(model):
             refuse(terms.FLAT_SHARDS)
@@ -85,7 +85,7 @@ class Adoption:
             self._warn_of_equal_shards(sharded)
 
     def check_at_start(self) -> None:
-        """Raises OptionsError if the script has distributed a model too late for nnlo, or for its optimizer."""
+        """Raise OptionsError if DDP or FSDP was applied after `prepare`, or FSDP after the optimizer was built."""
         objects = self.objects
         if not count_group_ranks():
             return
@@ -147,7 +147,7 @@ class Adoption:
             )
 
     def _align_replicas(self, sharded: dict[str, Any]) -> None:
-        """On a mesh that replicates, give all replicas the weights of the first: FSDP takes them to be equal."""
+        """On a mesh with replicas (HSDP), broadcast the first replica's weights, since FSDP assumes they are equal."""
         mesh = self.objects.distributed.mesh
         for parameter in sharded.values():
             local = local_part(parameter)

@@ -1,4 +1,4 @@
-"""The workers' side of a checkpoint with shards, which go straight to a folder that all of them reach."""
+"""Saves and loads the FSDP shards of a checkpoint, which each worker writes directly to a shared folder."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from nnlo.tensors.sharded import is_sharded
 
 
 async def check_shared_folder(transport: Transport, base: Path) -> None:
-    """Raises OptionsError on all ranks unless each sees what rank 0 creates in the checkpoint folder."""
+    """Raise OptionsError on all ranks unless the checkpoint folder `base` is on a file system that all share."""
     draft = CheckpointStore(base).create_draft() if transport.rank == 0 else None
     name = (await all_gather_object(transport, draft and draft.folder.name))[0]
     try:
@@ -43,7 +43,7 @@ async def save_shards(workers: Transport, base: Path, objects: LoopObjects, stat
 
 
 async def _write_shards(workers: Transport, base: Path, shards: dict[str, Tree]) -> list[Any]:
-    """Write each worker's shard. On a full disk, the first worker makes room, and those that failed try again."""
+    """Write this worker's shards, and return all workers' drafts. On a full disk, make room and try again."""
     own = write_shard(base, workers.rank + 1, shards)
     while True:
         drafts = await all_gather_object(workers, own)
@@ -56,7 +56,7 @@ async def _write_shards(workers: Transport, base: Path, shards: dict[str, Tree])
 
 
 def load_shards(index: Tree, objects: LoopObjects, saved: Tree) -> None:
-    """Give the model its shards, and replace the references in a script's `saved` state. Raises DataError."""
+    """Load this worker's FSDP shards into the model, and into the script's `saved` state. May raise DataError."""
     reader = ShardReader(index)
     for name, reference in saved.pop("sharded_weights").items():
         reader.fill(find_parameter(objects.module, name), reference)

@@ -1,4 +1,4 @@
-"""The prepared models that torch distributes, by `fully_shard` or `DistributedDataParallel`."""
+"""Tracks the prepared models that use FSDP (`fully_shard`) or `DistributedDataParallel`."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from nnlo.torch_compat import COMPILED_MODULE
 
 
 def unwrap(model: nn.Module) -> nn.Module:
-    """The model within a `DistributedDataParallel`, which may be compiled; any other model as it is."""
+    """Return the module inside a `DistributedDataParallel`, even a compiled one; return any other model unchanged."""
     wrapper = getattr(model, COMPILED_MODULE, model) if isinstance(model, nn.Module) else model
     inner: nn.Module = wrapper.module if isinstance(wrapper, DistributedDataParallel) else model
     return inner
 
 
 def find_roots(model: nn.Module) -> list[nn.Module]:
-    """The outermost submodules whose forward pass may communicate."""
+    """Return the outermost DDP or FSDP modules in `model`, whose forward passes may run collectives."""
     sharded = set(list_sharded_modules(model))
     roots: list[nn.Module] = []
     inner: set[nn.Module] = set()
@@ -40,18 +40,18 @@ def find_roots(model: nn.Module) -> list[nn.Module]:
 
 
 class DistributedModels:
-    """The parts of the prepared models whose forward and backward passes need all workers.
+    """The DDP and FSDP submodules of the prepared models, whose forward and backward passes need all workers.
 
     A worker that evaluates while others do not, as with the last batch of a validation, sends them its inputs. They
     run the same forward pass wherever they wait, and drop the result.
 
     Attributes:
-        roots: The outermost of these parts. The number of a root is its index plus 1.
+        roots: The outermost of these modules. The number of a root is its index plus 1.
         parameters: The parameters whose gradients torch averages.
         mesh: The device mesh of the sharded parameters; None if there are none.
         holds_gradients: Whether FSDP keeps gradients that are in no `.grad` yet, and so in no checkpoint.
         inputs: The arguments and keywords of the evaluation that this worker is about to run.
-        is_following: Whether this worker runs another one's evaluation.
+        is_following: Whether this worker is running a forward pass only to take part in another worker's evaluation.
     """
 
     def __init__(self) -> None:
@@ -81,13 +81,13 @@ class DistributedModels:
         self.parameters |= dict.fromkeys(own)
 
     def reshard(self) -> None:
-        """Put the sharded parameters back, for which a forward pass may leave whole ones. All workers call this."""
+        """Reshard all FSDP modules, since a forward pass may leave parameters all-gathered. All workers call this."""
         for module in self._sharded:
             module.reshard()
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """A context in which torch only accumulates the gradients."""
+        """Turn off DDP's and FSDP's gradient synchronisation within this context, for gradient accumulation."""
         with ExitStack() as contexts:
             for root in self.roots:
                 if isinstance(root, DistributedDataParallel):
@@ -98,10 +98,10 @@ class DistributedModels:
             yield
 
     async def share_evaluation(self, transport: Transport, numbers: Sequence[int]) -> bool:
-        """Have all workers take part in the first evaluation that some of them are about to run.
+        """If only some workers want to evaluate a DDP or FSDP model, have the others run that forward pass too.
 
         Args:
-            transport: The workers, all of which call this.
+            transport: The communicator of the workers, all of which call this.
             numbers: The number of the root that each worker wants to evaluate; 0 for any other call.
 
         Returns:
@@ -142,7 +142,7 @@ class DistributedModels:
 
 
 def load_on_device(message: bytes, device: torch.device) -> Any:
-    """What another worker has saved, with the tensors of its device on this worker's."""
+    """Unpickle another worker's `message`, and put the tensors that were on its GPU on `device`."""
 
     def place(storage: Any, location: str) -> Any:
         return storage if location == "cpu" else storage.to(device=device)

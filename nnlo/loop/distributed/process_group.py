@@ -1,4 +1,4 @@
-"""torch's default process group for a script. It outlives the run, as the models that use it do."""
+"""Starts torch.distributed's default process group for a script. The group outlives the run, as its models do."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ from nnlo.errors import OptionsError
 
 #: Time for gloo's threads to free their last tensors. If they do that while Python exits, the process aborts.
 _EXIT_SECONDS = 0.1
-#: The workers for which nnlo has started the present group; empty if it has not.
+#: The peer ids of the workers in the group that nnlo has started; empty if it has started none.
 _started_for: list[int] = []
 _environment = ExitStack()
 
 
 class GroupOptions(NamedTuple):
-    """The group that a script asks for.
+    """The settings of the process group that a script asks for with `nnlo.init(process_group=)`.
 
     Attributes:
         backend: As for `init_process_group`; None for the backend of the workers' devices.
-        seconds: A collective fails after this time, unless it is 0: a script that has exited no longer takes part.
+        seconds: The timeout of collectives, which ends the wait for a script that has exited; 0 for the default.
         start_timeout: The seconds that the backend may take to start.
     """
 
@@ -53,10 +53,10 @@ class GroupOptions(NamedTuple):
 async def start_process_group(
     transport: Transport, is_worker: bool, has_script: bool, device: torch.device, options: GroupOptions
 ) -> None:
-    """Start the group over the workers, unless there is one. A server's script gets a group of itself alone.
+    """Start the default process group over the workers, unless it exists. A server gets a group of size 1.
 
     Raises:
-        OptionsError: On every rank, all of which call this, if there cannot be such a group.
+        OptionsError: On every rank, all of which call this, if the group cannot be started.
     """
     kinds = await all_gather_object(transport, device.type if is_worker else None)
     workers = [peer for peer, kind in zip(transport.peers, kinds, strict=True) if kind]
@@ -91,7 +91,10 @@ async def start_process_group(
 
 
 def _parse_backend(text: str, device_type: str) -> dict[str, str]:
-    """The backend for each type of device. Raises OptionsError unless torch has them, and one is for `device_type`."""
+    """Parse a string such as "cpu:gloo,cuda:nccl" into a backend for each device type.
+
+    Raises OptionsError if torch lacks one of the backends, or if none is for `device_type`.
+    """
     reject = partial(refuse, BAD_BACKEND, backend=repr(text))
     if not re.fullmatch(r"[\w-]+|\w+:[\w-]+(,\w+:[\w-]+)*", text):
         reject(reason="it is neither a name nor a list of device:name without spaces")
@@ -112,13 +115,13 @@ def _parse_backend(text: str, device_type: str) -> dict[str, str]:
 
 
 def check_group(ranks: int, workers: int) -> None:
-    """Raises OptionsError unless a group or a mesh with so many ranks can be that of all workers."""
+    """Raise OptionsError unless a process group or device mesh of size `ranks` has one rank for each worker."""
     if ranks != workers:
         refuse(OTHER_GROUP, ranks=ranks, workers=workers)
 
 
 def _set_variables(hosts: list[str], rank: int, device: torch.device) -> None:
-    """Set torchrun's variables. On one host, further groups, such as those of a mesh, use loopback too."""
+    """Set RANK, WORLD_SIZE and their LOCAL_ forms as torchrun does. On one host, make later groups use loopback."""
     host = hosts[rank]
     local_rank = hosts[:rank].count(host) if device.index is None else device.index
     values = {"RANK": rank, "WORLD_SIZE": len(hosts), "LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": hosts.count(host)}
@@ -130,7 +133,7 @@ def _set_variables(hosts: list[str], rank: int, device: torch.device) -> None:
 
 
 def end_process_group() -> None:
-    """End the group that nnlo has started, if any."""
+    """Destroy the process group that nnlo has started, if any, and unset its environment variables."""
     if _started_for and count_group_ranks():
         dist.destroy_process_group()
     _started_for.clear()

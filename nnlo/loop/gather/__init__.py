@@ -1,1 +1,1 @@
-"""The rows of the global batch in a custom loop: `Run.gather` and `nnlo.gather`."""
+"""The differentiable all-gathers of a custom loop, `Run.gather` and `nnlo.gather`, and synchronised BatchNorm."""

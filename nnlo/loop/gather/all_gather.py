@@ -1,6 +1,6 @@
-"""`Run.gather`: the tensors of all workers, whatever they hold, as torch's all-gather gives them.
+"""Implements `Run.gather`, an all-gather of any tensors, whether or not they belong to a batch.
 
-Programs for version 0.4.0 call it where `nnlo.gather` belongs. Only for these, two rules here go by values.
+Programs for version 0.4.0 call it where `nnlo.gather` belongs. Only for their sake do two rules inspect values.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _LOSS_TOLERANCE = 1e-5
 
 
 class AllGather:
-    """Joins tensors by the `gatherer`, also outside the batches of prepared loaders."""
+    """Implements `Run.gather` with the `gatherer`'s collectives, also outside the batches of prepared loaders."""
 
     def __init__(self, collectives: Collectives, gatherer: BatchGatherer) -> None:
         self._collectives = collectives
@@ -56,11 +56,11 @@ class AllGather:
         return map_leaves(value, _is_leaf, lambda _: next(results))
 
     def _keeps_padding(self, own: list[Tensor]) -> bool:
-        """Whether a worker with a padding batch needs its own rows in the result, beside those of the global batch.
+        """Return whether a worker with a padding (dummy) batch needs its dummy rows in the result of the all-gather.
 
         A loss of a worker's own rows against all, as in `queries @ gather(keys).T`, looks for them there. The workers'
         losses then differ, whereas a loss of the gathered rows alone is the same on all. Until a step has shown which
-        it is, outputs that come together with their labels stand for the latter.
+        kind it is, gathering outputs together with labels is taken to mean a loss of the gathered rows alone.
         """
         iterator = self._collectives.fetcher.find_reading()
         if iterator is not None and iterator.use is Use.READING:
@@ -82,7 +82,7 @@ class AllGather:
 
 
 def _are_outputs_and_labels(tensors: list[Tensor]) -> bool:
-    """Whether tensors that all workers have alike are a whole batch. Whole numbers alone may be equal by chance."""
+    """Guess whether tensors that are equal on all workers are a whole batch, and not counts that agree by chance."""
     return len(tensors) > 1 and any(tensor.is_floating_point() and bool(tensor.frac().any()) for tensor in tensors)
 
 
@@ -91,7 +91,7 @@ def _is_leaf(part: Any) -> bool:
 
 
 def _list_tensors(value: Any) -> list[Tensor]:
-    """The tensors of a structure. Raises OptionsError for other leaves than these and None."""
+    """Return the tensors in a nested structure. Raise OptionsError for a leaf that is neither a tensor nor None."""
     tensors = []
 
     def collect(leaf: Any) -> Any:

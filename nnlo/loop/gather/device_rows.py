@@ -1,4 +1,4 @@
-"""Gathers tensors of any types and lengths by one collective of torch.distributed, so that they stay on the devices."""
+"""The buffer for one torch.distributed all-gather of tensors of any dtypes and lengths, which stay on the GPUs."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from torch import Tensor
 
 from nnlo.tensors.rows import count_bytes, view_tensors
 
-#: A tensor's type by its name, and its shape.
+#: The name of a tensor's dtype, and its shape.
 Description = Sequence[Any]
 #: A collective needs something to send, also if no worker has a row.
 _LEAST_BYTES = 16
 
 
 def describe(tensor: Tensor) -> Description:
-    """What the other workers need to find a tensor in the table."""
+    """Return the tensor's dtype name and shape, from which the other workers locate it in a `RowTable`."""
     return [str(tensor.dtype).removeprefix("torch."), list(tensor.shape)]
 
 
 class RowTable:
-    """Memory on a device with a row of bytes for each worker, which holds the tensors that this worker has described.
+    """A device buffer for an all-gather, with one row of bytes per worker that holds all of that worker's tensors.
 
     Attributes:
         table: The memory, uint8 of shape (workers, n).

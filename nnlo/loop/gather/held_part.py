@@ -1,4 +1,4 @@
-"""Tells whether a loop works on a part of a batch, and whether that part counts: for gathers and BatchNorm alike."""
+"""Tells gathers and BatchNorm whether the script is working on a slice of a global batch, or on a dummy batch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from nnlo.loop.handover import Stage
 
 
 class HeldPart:
-    """Goes by the script's calls, by torch's grad mode and by the modes of the models, and never by values."""
+    """Infers whether the script's current batch is this worker's slice (part) of a global batch.
+
+    It looks at the script's calls, the grad mode and the models' `training` flags, and never at tensor values.
+    """
 
     def __init__(self, collectives: Collectives) -> None:
         self._collectives = collectives
@@ -24,19 +27,19 @@ class HeldPart:
 
     @property
     def evaluation(self) -> LoaderIterator | None:
-        """The pass over a prepared loader that the script reads without training on it."""
+        """The iterator over a prepared loader that the script is reading for an evaluation; None if there is none."""
         iterator = self._fetcher.find_reading()
         return iterator if iterator and iterator.evaluates and not iterator.is_trained else None
 
     @property
     def has_training_batch(self) -> bool:
-        """Whether the script is within a pass for training, or within the step on a part from `Run.split`."""
+        """Whether the script is iterating a prepared loader, or is training on a batch from `Run.split`."""
         iterator = self._fetcher.find_reading() or self._fetcher.find_training()
         return iterator is not None or self._collectives.rendezvous.has_drawn_part
 
     @property
     def is_held(self) -> bool:
-        """Whether the script works on a part. Between two training batches, it may validate on whole ones."""
+        """Whether the script's current batch is a slice of a global batch; False if it validates on unsharded data."""
         driver = self._driver
         if driver.worker.world_size == 1 or driver.is_running or not driver.is_open:
             return False
@@ -47,12 +50,12 @@ class HeldPart:
 
     @property
     def is_trained_on(self) -> bool:
-        """Whether the script computes with gradients, and with its models in the mode of its last loss."""
+        """Whether the forward pass looks like training: gradients are on, and the model is in the mode it trains in."""
         return torch.is_grad_enabled() and (self._state.is_in_train_mode or self._state.trains_in_eval_mode)
 
     @property
     def may_be_held(self) -> bool:
-        """As `is_held`, but also for a part that the script has kept beyond its pass or step, or has cut itself."""
+        """Like `is_held`, but also true if the script may use a slice that it has stored earlier or cut by itself."""
         if self.is_held:
             return True
         if not self._is_training:
@@ -71,7 +74,10 @@ class HeldPart:
         return has_others and driver.handover.stage is not Stage.DONE and self._collectives.rendezvous.is_lockstep
 
     def is_padding(self, tensors: Sequence[Tensor], after_step: bool = False) -> bool:
-        """Whether these tensors come from a padding batch. With `after_step`, so may those of a step that has ended."""
+        """Return whether `tensors` come from a dummy batch, which a worker without samples gets to stay in step.
+
+        With `after_step`, a padding (dummy) batch from `Run.split` still counts after its optimizer step.
+        """
         tracker = self._iterators.padding_tracker
         marks = tracker.read(tensors) if tracker else set()
         if len(marks) > 1:

@@ -1,4 +1,4 @@
-"""The statistics of all workers within the forward pass of a prepared BatchNorm layer."""
+"""Synchronises the BatchNorm layers of prepared models, so that they use the statistics of the global batch."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from nnlo.torch_compat import outside_compiler
 
 
 def synchronize_norms(collectives: Collectives, model: nn.Module) -> AbstractContextManager[None]:
-    """A context in which BatchNorm has the statistics of all workers, as far as `sync_batchnorm` or its class asks."""
+    """Return a context in which the model's SyncBatchNorm layers use the statistics of all workers.
+
+    `sync_batchnorm=True` extends that to plain BatchNorm layers, and False turns it off.
+    """
     option = collectives.options.get("sync_batchnorm")
     is_local = collectives.driver.worker.world_size == 1 or option is False
     if is_local and not count_group_ranks():
@@ -30,7 +33,7 @@ def synchronize_norms(collectives: Collectives, model: nn.Module) -> AbstractCon
 
 
 class NormForward(SyncForward):
-    """The `forward` of a prepared layer, which a script may also run by itself, and beside a process group.
+    """Replaces a BatchNorm layer's `forward`, to use all workers' statistics when the input is a sharded batch.
 
     With `is_local`, the layer always normalises this worker's samples alone.
     """

@@ -1,4 +1,4 @@
-"""Joins the workers' parts of a tensor along its first axis."""
+"""Concatenates the workers' slices of a tensor along dim 0, keeping the gradient of this worker's slice."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from nnlo.errors import DataError
 
 
 class TensorParts(NamedTuple):
-    """The workers' parts of one tensor.
+    """The slices of one tensor that an all-gather has brought from all workers.
 
     Attributes:
-        rows: The part of each worker, without a gradient.
-        counts: For each worker, False if it has a padding batch.
-        worker: This worker.
+        rows: Each worker's slice, without a gradient.
+        counts: For each worker, whether its rows count: False if it has a padding (dummy) batch.
+        worker: This worker's index in these lists.
     """
 
     rows: list[Tensor]
@@ -25,20 +25,20 @@ class TensorParts(NamedTuple):
 
     @property
     def lengths(self) -> list[int]:
-        """The rows that each worker has in the global batch."""
+        """The number of rows that each worker contributes to the global batch; 0 for a padding (dummy) batch."""
         return [len(part) * is_counted for part, is_counted in zip(self.rows, self.counts, strict=True)]
 
     @property
     def are_equal(self) -> bool:
-        """Whether all workers have the same part."""
+        """Whether all workers have sent the same tensor."""
         first = self.rows[0]
         return all(other.device == first.device and torch.equal(other, first) for other in self.rows[1:])
 
     def join(self, own: Tensor, cure: str) -> Tensor:
-        """The rows of the global batch, whose gradient flows back to `own`, this worker's part.
+        """Concatenate the workers' slices along dim 0, using `own` for this worker's so that gradients reach it.
 
         Raises:
-            DataError: With the `cure`, if the parts differ in more than their length.
+            DataError: If the slices differ in another dimension than the first; `cure` is the message's advice.
         """
         filled = {worker: self.rows[worker] for worker, length in enumerate(self.lengths) if length}
         shapes = list(dict.fromkeys(part.shape[1:] for part in filled.values())) or [own.shape[1:]]
@@ -55,7 +55,7 @@ class TensorParts(NamedTuple):
         return torch.cat([filled[worker].to(own.device) for worker in sorted(filled)])
 
     def insert_padding(self, joined: Tensor) -> Tensor:
-        """Put the rows of the padding batches into their places in a result of `join`, if they fit."""
+        """Return a result of `join` with the rows of dummy batches inserted at their workers' places, if shapes fit."""
         if any(len(part) and part.shape[1:] != joined.shape[1:] for part in self.rows):
             return joined
         pieces = zip(torch.split(joined, self.lengths), self.rows, self.counts, strict=True)
@@ -63,7 +63,11 @@ class TensorParts(NamedTuple):
 
 
 def interleave_samples(rows: Tensor, lengths: list[int], samples: list[int]) -> Tensor:
-    """Put joined rows into the order of a `DistributedSampler`, if each of the workers' samples has equally many."""
+    """Reorder rows that are concatenated by worker into dataset order, undoing a `DistributedSampler`'s sharding.
+
+    `lengths` and `samples` are each worker's rows and samples. Unless all samples have equally many rows, `rows` is
+    returned unchanged.
+    """
     each = len(rows) // max(1, sum(samples))
     if not each or lengths != [each * count for count in samples]:
         return rows

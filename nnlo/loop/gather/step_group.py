@@ -1,4 +1,4 @@
-"""The workers of a step in a custom loop, for layers that need the statistics of the global batch."""
+"""The all-reduce of a custom loop's synchronised BatchNorm layers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from nnlo.loop.roles.step_rendezvous import RECORD, Rows
 
 
 class LoopStepGroup:
-    """The `StepGroup` of a custom loop. Its forward passes belong to a step wherever the script may be training."""
+    """The `StepGroup` of a custom loop: sums a synchronised layer's statistics and gradients over the workers.
+
+    A forward pass counts as part of a training step wherever the script may be training.
+    """
 
     def __init__(self, collectives: Collectives) -> None:
         self._collectives = collectives
@@ -26,7 +29,7 @@ class LoopStepGroup:
 
     @property
     def has_part(self) -> bool:
-        """Whether the script works on a part of a split batch, also in an evaluation."""
+        """Whether the script is working on its slice of a batch under `split_batches`, in training or an evaluation."""
         evaluation = self._held.evaluation
         return (evaluation.shard.is_split if evaluation else bool(self._fetcher.splitter)) and self._held.is_held
 
@@ -57,7 +60,10 @@ class LoopStepGroup:
         return self._add_up(-layer, vector)
 
     def _add_up(self, place: int, vector: Tensor) -> Tensor:
-        """The workers compare their `place`, which is the layer, or its negative in a backward pass, and then add."""
+        """Return the sum of `vector` over the workers, after checking that all are at the same layer.
+
+        `place` is the number of the layer, negated in a backward pass.
+        """
         collectives = self._collectives
         driver = collectives.driver
         if driver.worker.world_size == 1:
@@ -89,7 +95,7 @@ def _describe(place: int, length: int) -> str:
 
 
 def _check_places(records: Rows) -> None:
-    """Raises TrainingError unless all workers have the same place and the same length of their vector."""
+    """Raise TrainingError unless all workers are at the same BatchNorm layer and direction, with equally many sums."""
     for other in (records != records[0]).any(1).nonzero()[0][:1]:
         first, second = (_describe(*records[worker].astype(int).tolist()) for worker in (0, other))
         raise TrainingError(

@@ -1,4 +1,4 @@
-"""`nnlo.gather` in a custom loop: the rows of the global batch, from the workers' parts."""
+"""Implements `nnlo.gather` in a custom loop: a differentiable all-gather of the global batch along dim 0."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ _BACKWARD = "differentiates the result of a gather"
 
 
 class Exchanged(NamedTuple):
-    """What a worker has got for a gather.
+    """The raw result of an all-gather, before the workers' slices are concatenated.
 
     Attributes:
-        own: Its own tensors.
-        parts: For each of them, the parts of all workers; nothing if the worker is alone.
+        own: This worker's tensors.
+        parts: For each of these tensors, the slices of all workers; empty if the worker is alone.
         samples: The size of each worker's batch.
     """
 
@@ -43,7 +43,7 @@ class Exchanged(NamedTuple):
 
 
 class BatchGatherer:
-    """Gathers tensors in any structure, by the same few collectives as a single tensor."""
+    """All-gathers the tensors in any nested structure, differentiably, with as few collectives as for one tensor."""
 
     def __init__(self, collectives: Collectives) -> None:
         self._collectives = collectives
@@ -53,7 +53,7 @@ class BatchGatherer:
         self._held = HeldPart(collectives)
 
     def gather(self, value: Any) -> Any:
-        """See `nnlo.gather`. This involves no other worker unless the script has a part of a batch."""
+        """Return `value` with the rows of all workers, or unchanged if the batch is not sharded. See `nnlo.gather`."""
         held = self._held
         if not held.may_be_held:
             return value
@@ -70,10 +70,10 @@ class BatchGatherer:
             )
         return replace_rows(value, self.join(exchanged))
 
-    # The way of the rows.
+    # The forward pass.
 
     def exchange(self, own: list[Tensor], is_padding: bool) -> Exchanged:
-        """Get the tensors of all workers. Raises TrainingError if their numbers differ."""
+        """All-gather the tensors `own`. Raise TrainingError if the workers give different numbers of tensors."""
         answers = self._send(own, is_padding)
         if len(answers) == 1:
             return Exchanged(own, [], [])
@@ -91,7 +91,7 @@ class BatchGatherer:
         return Exchanged(own, parts, [answer.samples for answer in answers])
 
     def _send(self, own: list[Tensor], is_padding: bool) -> list[Answer]:
-        """Each answer has a worker's tensors, and then `is_padding`. A GPU's go by torch.distributed, if they can."""
+        """All-gather `[*own, is_padding]`, and return the answers. GPU tensors go by torch.distributed if possible."""
         driver = self._driver
         group = driver.device_group
         on_device = [tensor.detach() for tensor in own if group and not tensor.is_cpu]
@@ -109,7 +109,7 @@ class BatchGatherer:
         return answers
 
     def join(self, exchanged: Exchanged, keeps_padding: bool = False) -> list[Tensor]:
-        """The tensors of the global batch, with their gradients; with `keeps_padding`, also the rows of padding."""
+        """Concatenate the gathered slices into differentiable tensors. `keeps_padding` keeps dummy rows too."""
         own, parts, samples = exchanged
         if not parts:
             return own
@@ -126,7 +126,7 @@ class BatchGatherer:
         return joined
 
     def _name_cure(self) -> str:
-        """What to do about parts that differ in shape."""
+        """Return the advice for the error message about slices whose shapes differ between the workers."""
         splitter = self._fetcher.splitter
         if splitter is None:
             return "pad them to one shape on all workers"
@@ -136,10 +136,13 @@ class BatchGatherer:
             return "pad in collate_fn, instead of each part in the loop or the model, and keep the samples first"
         return "if collate_fn pads each part by itself, give nnlo.init() collate_whole=True"
 
-    # The way of the gradients.
+    # The backward pass.
 
     def _make_backflow(self, has_samples: bool) -> Backflow:
-        """A loss may belong to several batches, so its own weight says whether its gradient counts."""
+        """Return the callbacks with which a gather's backward pass sums the gradients over the workers.
+
+        A loss may cover several batches, so its weight, where known, overrides `has_samples`.
+        """
         state = self._state
 
         def is_counted() -> bool:

@@ -1,1 +1,1 @@
-"""What the roles need to train with a custom loop: an engine that pauses, and epochs that wait for the loop."""
+"""Adapts the worker and coordinator roles to a custom loop: they pause for the script, and follow its epochs."""

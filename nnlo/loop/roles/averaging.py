@@ -27,28 +27,28 @@ from nnlo.tensors.gradients import GradientVector
 from nnlo.tensors.named import as_real
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
-#: In shared memory, gradients are averaged in buckets of this size, which all take their turn in the same memory.
+#: In shared memory, gradients are averaged in buckets of this size, one after another in the same buffer.
 _SHARED_BUCKET_BYTES = 2 << 20
-#: MPI takes a buffer of its own for each sum that is under way.
+#: The limit on all-reduces in flight, since MPI allocates a buffer for each.
 _MOST_OPEN_SUMS = 8
-#: A number of a row holds so many flags exactly. Further flags share these bits.
+#: A float64 holds this many flags exactly. Further flags share these bits.
 _FLAG_BITS = 52
 
 
 class GradientMean(Exchange):
-    """Copies the gradients to buckets, averages these, and copies them back. An inf or nan on one worker reaches all.
+    """All-reduces `.grad` to its weighted mean, through flat buckets. An inf or nan on one worker reaches all.
 
     The end of a round has nothing left to combine or to reject: the script has stepped by then.
 
     Args:
-        rendezvous: The workers.
-        link: The way of the sums, unless they are on the CPU and go by the transport.
+        rendezvous: Begins each collective of the workers.
+        link: Runs the all-reduces of gradients on a GPU; None if they are on the CPU and use the transport.
         codec: Averages with the job's codec, if it has one.
-        bucket_bytes: The size of the buckets that leave during the backward pass; 0 if none do.
+        bucket_bytes: The size of the buckets that are sent during the backward pass; 0 for no overlap.
 
     Attributes:
-        parameters: Those whose gradients are averaged.
-        is_needed: Whether averaging changes anything.
+        parameters: The parameters whose gradients are averaged.
+        is_needed: Whether averaging changes anything: there are several workers, or a codec.
         total_weight: The sum of the weights of the workers' losses, as of the last `weigh` or `begin`.
     """
 
@@ -76,7 +76,7 @@ class GradientMean(Exchange):
         self.bytes_up = self.bytes_down = 0
 
     def add_parameters(self, added: Sequence[nn.Parameter]) -> None:
-        """Average the gradients of these parameters too; all workers have to add the same."""
+        """Add parameters whose gradients are averaged, and rebuild the buckets. All workers must add the same."""
         self.parameters |= dict.fromkeys(added)
         if not (self.is_needed and self.parameters):
             return
@@ -118,15 +118,15 @@ class GradientMean(Exchange):
 
     @property
     def overlaps(self) -> bool:
-        """Whether buckets can leave during the backward pass."""
+        """Whether the all-reduce of gradient buckets can overlap with the backward pass."""
         return self._tracker is not None
 
     def during_backward(self) -> AbstractContextManager[None]:
-        """The context for the backward pass between `begin` and `finish`."""
+        """Return the context in which to run an overlapped backward pass, between `begin` and `finish`."""
         return self._queue.during_backward()
 
     def follow_loss_scale(self, scale: Tensor | None) -> None:
-        """Keep a GradScaler's scale from the codec, which would clamp the gradients or mix residuals of two scales."""
+        """Record a GradScaler's `scale`, to divide it out before compression, which would clamp or mix scales."""
         factor = 1.0 if scale is None else scale
         self._codec_scale = self._codec_scale or float(factor)
         self._extra_scale = None if scale is None and self._codec_scale == 1 else factor / self._codec_scale
@@ -134,7 +134,10 @@ class GradientMean(Exchange):
     # The requests of the script.
 
     async def weigh(self, weight: float) -> float | None:
-        """The factor for this worker's gradient that makes the plain mean a mean by `weight`; None if all have 0."""
+        """All-gather the loss weights, and return the factor that makes a plain mean of gradients a weighted mean.
+
+        Return None if all weights are 0.
+        """
         rows = await self._rendezvous.call(Call.WEIGH, record=[weight])
         if rows is None:
             return 1.0
@@ -142,9 +145,9 @@ class GradientMean(Exchange):
         return weight * len(rows) / total if total else None
 
     async def begin(self, share: float, weight: float, loss: Tensor | None = None) -> None:
-        """Begin the mean by each worker's `share`: before the backward pass of `loss`, or without one after it.
+        """Start averaging the gradients: before the backward pass of `loss` to overlap with it, else after that pass.
 
-        `weight` is that of the loss, which is also the share unless the gradient has been weighted already.
+        `share` weights this worker's gradient. It equals `weight`, the loss's weight, unless that is applied already.
         """
         rows = await self._rendezvous.call(Call.AVERAGE, share, record=[weight])
         self.total_weight = weight if rows is None else float(rows[:, RECORD].sum())
@@ -156,7 +159,7 @@ class GradientMean(Exchange):
             self._is_tracking = True
 
     async def finish(self) -> None:
-        """Complete the mean, and write it to `.grad`."""
+        """Complete the averaging that `begin` has started, and write the mean to `.grad`."""
         if self._tracker and self._is_tracking:
             self._tracker.end()
             self._is_tracking = False
@@ -164,12 +167,12 @@ class GradientMean(Exchange):
             await self._rendezvous.attempt(self._reduce)
 
     async def average(self, share: float, weight: float = 0.0) -> None:
-        """Replace `.grad` by its mean over the workers; the arguments are those of `begin`."""
+        """All-reduce `.grad` to its mean over the workers, weighted by each worker's `share`; see `begin`."""
         await self.begin(share, weight)
         await self.finish()
 
     async def begin_sum(self, flags: list[bool]) -> list[bool]:
-        """Find out that all workers are about to call `add_up`; returns which `flags` are true on any worker."""
+        """Check that all workers are about to call `add_up`, and return the element-wise OR of their `flags`."""
         bits = [1 << number % _FLAG_BITS for number in range(len(flags))]
         rows = await self._rendezvous.call(Call.SUM, record=[sum(set(compress(bits, flags)))])
         if rows is None:
@@ -178,11 +181,11 @@ class GradientMean(Exchange):
         return [bool(union & bit) for bit in bits]
 
     async def add_up(self, vector: Tensor) -> None:
-        """Replace `vector`, which is contiguous, by its sum; all workers are known to call this. Raises PeerLost."""
+        """Sum the contiguous `vector` over the workers in place. All must be known to call this. May raise PeerLost."""
         self._start_sum(vector)
         await self._finish_sums()
 
-    # The ways to the mean.
+    # The all-reduce of the gradients.
 
     async def _reduce(self) -> None:
         if self._codec:
@@ -205,7 +208,7 @@ class GradientMean(Exchange):
                 self._unpack(bucket)
 
     def _flag_gradients(self, dtype: torch.dtype) -> Tensor:
-        """On the host, 1 for each parameter to whose mean this worker adds a gradient, and room for one more flag."""
+        """Return a CPU tensor with 1 for each parameter that has a gradient that counts here, plus one spare flag."""
         has_counted = self._weights[self._transport.rank] > 0
         flags = [has_counted and parameter.grad is not None for parameter in self.parameters]
         return torch.tensor([*flags, False], dtype=dtype, device="cpu")
@@ -233,7 +236,10 @@ class GradientMean(Exchange):
         return len(self._sums) < _MOST_OPEN_SUMS or self._sums[-_MOST_OPEN_SUMS].ready
 
     def _may_start(self) -> bool:
-        """The last bucket waits for the end of the backward pass, since it tells whether a bucket is outdated."""
+        """Return whether another bucket may be sent during the backward pass.
+
+        The last bucket waits for the end of that pass, since it tells whether an earlier bucket is outdated.
+        """
         return self._queue.started + 1 < len(self._buckets) and self._has_room()
 
     def _start_bucket(self, number: int) -> None:
@@ -244,10 +250,10 @@ class GradientMean(Exchange):
         self._start_sum(multiply_by_samples(bucket.vector, self._weights[self._transport.rank]))
 
     async def _sum_buckets(self) -> bool:
-        """Returns False if a worker's backward pass may have added to a bucket that had left, so that all leave again.
+        """All-reduce the remaining buckets. Return False if a gradient grew after its bucket was sent, to resend all.
 
-        Such a worker puts a NaN into the last bucket. To read that on a device, or the marks of missing gradients, the
-        host would have to wait for it. So the hosts add up flags instead.
+        A worker reports that by a NaN in the last bucket. On a GPU, reading the NaN or the marks of missing gradients
+        would need a device sync, so the hosts add up flags instead.
         """
         while self._queue.started < len(self._buckets):
             if not self._has_room():
@@ -270,7 +276,7 @@ class GradientMean(Exchange):
             self._sums.append(self._transport.all_reduce(vector))
 
     async def _finish_sums(self, flags: Tensor | None = None) -> None:
-        """Wait for all sums, and for that of `flags` on the host, which has to follow those that the link begins."""
+        """Wait for all started all-reduces. Also sum the CPU tensor `flags`, which must start after the GPU's sums."""
         sums = self._sums
         self._sums = []
         if self._link:
@@ -287,7 +293,7 @@ class GradientMean(Exchange):
             self._buckets[number].vector.div_(self._extra_scale)
 
     async def _reduce_encoded(self, codec: Reducer) -> None:
-        """Average with a codec. That keeps neither missing gradients nor inf and nan, so workers gather flags too."""
+        """Average compressed gradients. The codec loses missing gradients, inf and nan, so flags are gathered too."""
         transport = self._transport
         vector = self._vector
         if not isinstance(codec, BucketedCast):
@@ -323,7 +329,10 @@ class GradientMean(Exchange):
             self._codec.set_lr_factor(factor)
 
     def state_dict(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Without the optional key "loss_scale", the residuals have the scale that the script's GradScaler has."""
+        """Return the codec's per-worker state and its replicated state; both are empty without a codec.
+
+        If the optional key "loss_scale" is missing, the residuals have the scale of the script's GradScaler.
+        """
         if not self._codec:
             return {}, {}
         own, replicated = self._codec.state_dict()

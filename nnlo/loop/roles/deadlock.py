@@ -16,20 +16,20 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.tensors.flat import HEADER_BYTES
 
-#: The time between two notices, and the time for which the first worker collects them, as parts of `stall_timeout`.
+#: The time between two notices, and the time for which the first worker collects them, as fractions of `stall_timeout`.
 _NOTICE_INTERVAL = 1 / 8
 _LISTENING_TIME = 1 / 4
 
 
 class DeadlockWatch:
-    """The waits of a worker for the other workers of `transport`. A wait that ends in time sends nothing."""
+    """Waits for collectives, and ends the job if all workers wait for each other. A short wait sends no message."""
 
     def __init__(self, transport: Transport, watchdog: Watchdog) -> None:
         self._transport = transport
         self._watchdog = watchdog
 
     async def wait(self, sources: Iterable[Waitable]) -> None:
-        """Wait until all sources are ready."""
+        """Wait until all `sources` are ready. After `stall_timeout`, also take part in detecting a deadlock."""
         limit = self._watchdog.seconds
         pending = await self.wait_at_most(limit, sources)
         if pending and self._transport.rank == 0:
@@ -40,7 +40,7 @@ class DeadlockWatch:
             pending = await self.wait_at_most(limit * _NOTICE_INTERVAL, pending)
 
     async def wait_at_most(self, seconds: float, sources: Iterable[Waitable]) -> list[Waitable]:
-        """The sources that are not ready after so many seconds; 0 for no limit."""
+        """Wait up to `seconds`, or without a limit for 0, and return the sources that are still not ready."""
         deadline = self._transport.clock() + seconds if seconds else None
         while sources := [source for source in sources if not source.ready]:
             if not await self._transport.wait(sources, deadline):
@@ -48,7 +48,10 @@ class DeadlockWatch:
         return sources
 
     async def _listen(self, pending: list[Waitable]) -> None:
-        """The notices of the first round may be left over from earlier waits, so it takes two rounds in a row."""
+        """On the first worker, wait for `pending`, and end the job if all others keep reporting that they wait too.
+
+        That takes two intervals in a row, since the notices of the first may be left over from earlier waits.
+        """
         limit = self._watchdog.seconds
         rounds = 0
         while pending := await self.wait_at_most(limit * _LISTENING_TIME, pending):
@@ -58,7 +61,7 @@ class DeadlockWatch:
                 self._watchdog.end_hang(f"all workers have waited for each other for {limit:g} s")
 
     def _take_notices(self, channel: Channel) -> bool:
-        """Take all notices that have arrived; returns whether there were any."""
+        """Receive all "still waiting" notices that have arrived on `channel`, and return whether there were any."""
         has_notice = channel.ready
         while channel.ready:
             channel.recv_header()
@@ -68,7 +71,7 @@ class DeadlockWatch:
 
     @cached_property
     def _channels(self) -> list[Channel]:
-        """On the first worker, the channels to all others; on these, the channel to the first."""
+        """The channels for "still waiting" notices: from the first worker to all others, or from another to it."""
         transport = self._transport
         if transport.rank:
             return [transport.channel(transport.peers[0], tags.LONG_WAITS, HEADER_BYTES)]

@@ -1,4 +1,4 @@
-"""Measures a worker's own time in a round of a custom loop, by events in the queue of its GPU."""
+"""Measures a worker's own compute time for one batch of a custom loop, with events in its GPU's stream."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 
 
 class DeviceTimer:
-    """The time from its creation to `stop` on a device that has streams, less the time lost to other workers.
+    """Times a GPU's stream from this object's creation until `stop`, less the time spent waiting for other workers.
 
     The host's clock cannot tell: the device computes while the host waits for other hosts, and it waits for other
     devices while the host is in the script's `loss.item()`.
@@ -29,7 +29,7 @@ class DeviceTimer:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """A context in which the host waits for other workers, or has the device wait. It must not be nested."""
+        """Exclude the time in this context, a wait for other workers, from the measurement. Do not nest it."""
         self._count_ended_waits()
         events = [self._record_event(), None]
         self._waits.append(events)
@@ -44,15 +44,15 @@ class DeviceTimer:
             self._waited_milliseconds += begin.elapsed_time(end)
 
     def is_waiting(self) -> bool:
-        """Whether the device waits for other workers at this moment. Any thread may ask."""
+        """Return whether the GPU is waiting for other workers at this moment. Any thread may call this."""
         return any(_has_passed(begin) and not _has_passed(end) for begin, end in list(self._waits))
 
     def stop(self) -> None:
-        """End the measurement after the kernels that are queued by now."""
+        """End the measurement at the kernels queued so far, without waiting for them."""
         self._end = self._record_event()
 
     def read_seconds(self) -> float:
-        """The result, once the device has come as far as `stop`."""
+        """Return the measured time in seconds. Call this only after the GPU has run all kernels up to `stop`."""
         self._begin.synchronize()  # the script may have been on another stream then
         self._count_ended_waits()
         return max(0.0, float(self._begin.elapsed_time(self._end)) - self._waited_milliseconds) / 1000

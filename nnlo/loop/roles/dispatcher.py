@@ -1,4 +1,4 @@
-"""Shares the batches of a pass by speed, in asynchronous modes: rank 0 counts, and workers ask it for the next ones."""
+"""Dynamic load balancing in asynchronous modes: workers ask rank 0 for their next batches of a pass."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.tensors.flat import HEADER_BYTES
 
-#: The rest of a pass is divided into so many spans for each worker, so that fast workers hardly wait for slow ones.
+#: A request gets 1 / (this number * workers) of the remaining batches, so that fast workers hardly wait for slow ones.
 _SPANS_PER_WORKER = 8
 
 
 class BatchDispatcher:
-    """Rank 0's end. `workers` are their peer ids in `transport`."""
+    """On rank 0, hands out batch indices to the workers as they ask; `workers` are peer ids in `transport`."""
 
     def __init__(self, transport: Transport, workers: Sequence[int]) -> None:
         self._channels = [transport.channel(peer, tags.BATCH_CLAIMS, HEADER_BYTES) for peer in workers]
@@ -27,7 +27,7 @@ class BatchDispatcher:
         return list(self._channels)
 
     def answer(self) -> None:
-        """Answer the requests that have arrived."""
+        """Answer each request that has arrived with the next range of unassigned batches. Does not block."""
         for channel in [channel for channel in self._channels if channel.ready]:
             try:
                 request = channel.recv_header()
@@ -43,14 +43,18 @@ class BatchDispatcher:
 
 
 class Claims:
-    """A worker's end."""
+    """On a worker, asks rank 0's `BatchDispatcher` for the next batches to train on."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._channel = transport.channel(transport.peers[tags.MASTER], tags.BATCH_CLAIMS, HEADER_BYTES)
 
     async def claim(self, loader: int, number: int, in_turn: int, batches: int) -> tuple[int, range]:
-        """Ask for batches of pass `number` of a loader; see `nnlo.loop.data.shards.Claim`."""
+        """Ask rank 0 for further batches of pass `number` of a loader, which has `batches` in all.
+
+        Return how many batches are assigned round-robin, which is the `in_turn` of the first worker to ask, and the
+        positions of the granted batches.
+        """
         self._channel.post_recv()
         self._channel.send_header(Header(Kind.IDLE, version=loader, epoch=number, first=in_turn, count=batches))
         await self._transport.wait([self._channel])

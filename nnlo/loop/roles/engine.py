@@ -1,4 +1,4 @@
-"""The engine of a worker whose gradients a custom loop computes."""
+"""The worker's `GradientEngine` for a custom loop, in which the script, and not nnlo, computes the gradients."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ class Activity(Enum):
 
 
 class LoopEngine(GradientEngine):
-    """Pauses the worker until the script has a micro-step for it. A micro-step without a loss is a skipped batch.
+    """A `GradientEngine` that, instead of computing, pauses until the script has processed a batch (a micro-step).
 
-    Each way of stepping has a subclass.
+    A micro-step without a loss is a skipped batch. Each `Stepping` has a subclass.
 
     Attributes:
-        update: The micro-steps that wait for further ones to complete their update.
+        update: The totals of the micro-steps so far in the current update.
         device_timer: In `allreduce` on a device with streams, times the current round; else None.
-        measures_speed: Whether the workers' shares follow their times.
+        measures_speed: Whether the workers' shares of a batch follow their measured times.
     """
 
     activity = Activity.RESTED
@@ -82,7 +82,7 @@ class LoopEngine(GradientEngine):
         return _NoStep()
 
     async def hand_over(self, stage: Stage) -> None:
-        """Let the script run, with the present weights in the model."""
+        """Copy the current weights into the model, and pause the worker at `stage` until the script resumes it."""
         if self._handover.checkpoint is CheckpointStatus.SAVING:
             self._handover.checkpoint = CheckpointStatus.NONE
         self.flat.cast_parameters()
@@ -91,7 +91,7 @@ class LoopEngine(GradientEngine):
         self._keep_weights()
 
     def _keep_weights(self) -> None:
-        """Take over what the script has done to the weights."""
+        """Copy the model's parameters, which the script may have changed, back to the flat weights."""
         self.flat.store_parameters()
 
     def _locate(self) -> WorkerInfo:
@@ -105,21 +105,24 @@ class LoopEngine(GradientEngine):
     # Micro-steps.
 
     def restart_timer(self) -> None:
-        """The script has made progress, from which the watchdog times it anew."""
+        """Restart the watchdog's stall timer, because the script has made progress."""
         self._watchdog.begin()
 
     def begin_micro_step(self, micro_step: MicroStep) -> None:
-        """The script has come to the first backward pass of a micro-step."""
+        """Record that the script has reached the first backward pass on a new batch."""
         self.activity = Activity.TRAINING
 
     def _expect_micro_step(self, before: BatchHook) -> None:
-        """The script is about to run; `before` lets the algorithm set the weights for the next batch."""
+        """Call the algorithm's hook `before`, which may set the weights, before the script runs its next batch."""
         before(0)
 
     async def compute(
         self, max_batches: int, before: BatchHook, after: BatchHook, refill: Callable[[], None] | None = None
     ) -> ComputeResult:
-        """Take the micro-steps of one update. A result without any is `exhausted`: the worker idles."""
+        """Let the script process up to `max_batches` batches for one update, and return their totals.
+
+        If the script processes none, the result is `exhausted`, and the worker idles.
+        """
         spans = self.prefetcher.spans
         span = spans[0] if spans else BatchSpan(0, 0, 0)
         result = self.update = ComputeResult(span.epoch, span.first)
@@ -161,7 +164,7 @@ class LoopEngine(GradientEngine):
         return micro_step
 
     def _take_micro_step(self, micro_step: MicroStep, after: BatchHook) -> None:
-        """Add a micro-step that has a loss to the update; `after` gives it to the algorithm."""
+        """Add a batch's loss and logs to the current update, then call the algorithm's hook `after` if it is due."""
         assert micro_step.loss is not None
         self._used_micro_steps += 1
         repetitions = min(map(micro_step.steps.count, micro_step.steps), default=1)
@@ -172,11 +175,11 @@ class LoopEngine(GradientEngine):
             after(update_weight(micro_step.samples, [micro_step.weight], 0))
 
     def _collect(self, micro_step: MicroStep) -> bool:
-        """Fetch what the algorithm needs from the script's objects; returns False if there is nothing for it yet."""
+        """Collect gradients or settings from the script for the algorithm. Return False if there are none yet."""
         return True
 
     def _pack_gradients(self, micro_step: MicroStep) -> None:
-        """Copy `.grad` to the flat gradient, and note what is missing: nobody then has to read that from a device."""
+        """Copy `.grad` to the flat gradient, and record on the host which are None, to save a device sync later."""
         self.missing.note([self._offsets[index] for index in self._gradients.pack()])
         if not micro_step.weight:
             self.missing.void()
@@ -192,14 +195,14 @@ class LoopEngine(GradientEngine):
             self._totals[1] += weight
 
     def _follow_settings(self) -> list[float]:
-        """Apply the optimizer's settings to this worker; returns them as a row of `GroupSettings`."""
+        """Pass the optimizer's current hyperparameters to the worker's algorithm, and return them as a flat list."""
         row = self._optimizers.settings.read()
         self.follow_settings(self._optimizers.settings.decode(row))
         return row
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """A context for time within a micro-step that is spent on waiting for other workers."""
+        """Count the time in this context as waiting for other workers: neither as compute time nor as a stall."""
         was_timed = self._watchdog.is_timing
         self._watchdog.end()
         began = self._work_clock.now()
@@ -210,7 +213,7 @@ class LoopEngine(GradientEngine):
             self._watchdog.begin()
 
     def start_device_timer(self) -> None:
-        """A round begins, while the device may still be in the last one."""
+        """Start timing a new batch on the GPU, which may still be working on the previous batch."""
         if not self._has_streams:
             return
         timers = [timer for timer in (self.device_timer, DeviceTimer(self._device)) if timer]
@@ -218,12 +221,12 @@ class LoopEngine(GradientEngine):
         self._watchdog.is_device_waiting = lambda: any(timer.is_waiting() for timer in timers)
 
     def finish_kernels(self) -> None:
-        """Wait for all that the device has in its queue, by reading a number from it."""
+        """Block until the device has run all queued kernels, by reading a number from it."""
         self._metric_sums[0].item()
 
     @contextmanager
     def use_weights(self, arena: Arena) -> Iterator[None]:
-        """A context in which the model has the weights and buffers of `arena`."""
+        """Give the model the weights and buffers of `arena` within this context, and restore its own afterwards."""
         flat = self.flat
         counters = torch.zeros(count_elements(flat.layout.counters), dtype=torch.int64, device=self._device)
         self._keep_weights()
@@ -238,7 +241,10 @@ class LoopEngine(GradientEngine):
     # Checkpoints.
 
     async def state_dict(self) -> dict[str, Any]:
-        """Outside a sync point, rank 0 discards the result, and the script is asked for a sync point."""
+        """Return the worker's and the script's state for a checkpoint.
+
+        If the script is not paused at a place from which it can resume, return `{}` and ask it to pause at the next.
+        """
         if self._handover.checkpoint is not CheckpointStatus.SAVING:
             self._handover.checkpoint = CheckpointStatus.WANTED
             return {}
@@ -253,7 +259,7 @@ class LoopEngine(GradientEngine):
 
 
 class AllreduceEngine(LoopEngine):
-    """The script has averaged the gradients and stepped. Only a codec needs its learning rate."""
+    """The engine for `allreduce`, where the script averages and steps. It only passes the learning rate to a codec."""
 
     def begin_micro_step(self, micro_step: MicroStep) -> None:
         super().begin_micro_step(micro_step)
@@ -262,7 +268,10 @@ class AllreduceEngine(LoopEngine):
 
 
 class LocalStepEngine(LoopEngine):
-    """The script has stepped. The algorithm may note the weights before a step, once it is known that one follows."""
+    """The engine for modes such as `local` and `easgd`, in which the script's optimizer steps the local weights.
+
+    The algorithm's `before` hook is delayed until a backward pass shows that a step will follow.
+    """
 
     _before_step: BatchHook | None = None
 
@@ -284,7 +293,7 @@ class LocalStepEngine(LoopEngine):
 
 
 class GuidedEngine(LoopEngine):
-    """The algorithm gets the gradient, and has the script's optimizer step."""
+    """The engine for modes such as `dsgt`: the algorithm takes `.grad`, and calls the script's optimizer itself."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -296,7 +305,7 @@ class GuidedEngine(LoopEngine):
         return bool(micro_step.steps)
 
     def _take_guided_step(self, vector: Tensor, gradient: Tensor) -> None:
-        """Have the user's optimizer step `vector`, which need not be the model's weights; `.grad` stays as it is."""
+        """Apply the flat `gradient` to the flat weights `vector` with the script's optimizer; `.grad` is preserved."""
         if self.activity is Activity.IDLE and not self._used_micro_steps:
             return
         flat = self.flat
@@ -323,12 +332,12 @@ class GuidedEngine(LoopEngine):
 
 
 class SendingEngine(LoopEngine):
-    """The gradient is sent with the optimizer's settings, and the weights are those that come back."""
+    """The engine for modes such as `downpour`: sends gradients and hyperparameters, and receives new weights."""
 
     _accumulated_weight = 0.0
 
     def _keep_weights(self) -> None:
-        """Keep nothing."""
+        """Ignore the script's changes to the weights, since the received weights replace them."""
 
     def _take_micro_step(self, micro_step: MicroStep, after: BatchHook) -> None:
         micro_step.weight += self._accumulated_weight
@@ -349,23 +358,23 @@ class SendingEngine(LoopEngine):
 
 
 class _MicroStepNumbers(Prefetcher):
-    """Holds the span by which a server numbers the micro-steps until the next sync point; nothing is read."""
+    """A `Prefetcher` that reads no data, and only holds the batch numbers that a parameter server has assigned."""
 
     def _fill(self) -> None:
-        """Do nothing."""
+        """Read nothing, since the script fetches its own batches."""
 
     def assemble_next(self) -> None:
-        """Do nothing."""
+        """Assemble no batch, since the script fetches its own."""
 
 
 class _NoStep:
-    """Stands in for an engine's step when the user's loop takes the step."""
+    """A stateless placeholder for the engine's training step, which the custom loop performs itself."""
 
     def state_dict(self) -> dict[str, Any]:
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """There is nothing to load."""
+        """Load nothing, since this placeholder has no state."""
 
     def close(self) -> None:
-        """There is nothing to free."""
+        """Free nothing, since this placeholder holds no resources."""

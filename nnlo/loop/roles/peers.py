@@ -1,4 +1,4 @@
-"""Peers under a custom loop. They have no batches to count: a round in which all of them idle is a sync point."""
+"""The workers of serverless modes for a custom loop. A round in which none has a batch is a sync point."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _ARE_AVERAGED = -1
 
 
 class LoopPeer(PeerWorker):
-    """What all peers do differently under a loop; `state` is that of their script."""
+    """The base of a custom loop's workers in modes without a server; `state` is the script's `LoopState`."""
 
     _engine: LoopEngine
 
@@ -65,7 +65,7 @@ class LoopPeer(PeerWorker):
         return True
 
     def _assign_batches(self, epoch: int) -> None:
-        """The script has the batches."""
+        """Assign no batches, since the script fetches its own."""
 
     def _remaining_spans(self) -> list[BatchSpan]:
         return []
@@ -83,11 +83,11 @@ class LoopPeer(PeerWorker):
 
 
 class LoopCollectiveWorker(LoopPeer, CollectiveWorker):
-    """A worker of a collective that combines updates, such as `local`."""
+    """A custom loop's worker in a mode that combines updates by a collective, such as `local`."""
 
 
 class EncodingWorker(LoopCollectiveWorker):
-    """A worker with a codec, whose residuals and rounding must not move a parameter that all scripts have frozen."""
+    """A worker that compresses its updates, and keeps the codec's errors out of parameters frozen on all workers."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -96,7 +96,7 @@ class EncodingWorker(LoopCollectiveWorker):
         self._are_trained = torch.zeros(len(self._slots), dtype=torch.uint8, device="cpu")
 
     def _make_update(self) -> Tensor:
-        """A parameter that was frozen within the round still has its earlier steps to exchange."""
+        """Return the update, and flag each parameter that is trainable or that changed before it was frozen."""
         update = super()._make_update()
         flags = [parameter.requires_grad or bool(slot.view(update).any()) for parameter, slot in self._slots.items()]
         self._are_trained = torch.tensor(flags, dtype=torch.uint8, device="cpu")
@@ -115,13 +115,13 @@ class EncodingWorker(LoopCollectiveWorker):
 
 
 class LoopNode(LoopPeer, GossipWorker):
-    """A node of a graph. Only while it idles does it have to wait for the load of the others."""
+    """A custom loop's worker in a gossip mode. It waits for the others' sample counts only when it has no batch."""
 
     _is_empty_round = False
     _unread_totals = 0
 
     def _announce_loads(self) -> None:
-        """Announce nothing: a node learns the samples of a round only from its script, within that round."""
+        """Send no sample counts in advance, since they are known only after the script has run its batches."""
 
     async def _compute(self) -> ComputeResult:
         result = await self._compute_batches()
@@ -134,7 +134,7 @@ class LoopNode(LoopPeer, GossipWorker):
         return result
 
     async def _read_totals(self) -> Load:
-        """The load of all nodes in the current round."""
+        """Wait for and return the total samples and batches of all gossip workers in the current round."""
         total = Load(0, 0)
         while self._unread_totals:
             total = await self._mail.total_load()
@@ -159,7 +159,7 @@ class LoopNode(LoopPeer, GossipWorker):
 
 
 class AllreduceWorker(LoopCollectiveWorker):
-    """The worker of `allreduce`, in which a round is one micro-step.
+    """The worker role in mode `allreduce`, where each round of communication covers one batch (a micro-step).
 
     The script averages the gradients and steps, so the layout has no parameters. Its step also averages the buffers.
     The end of the round exchanges statistics, whose last sum says whether the script has stepped, and averages the
@@ -167,10 +167,10 @@ class AllreduceWorker(LoopCollectiveWorker):
     call instead, so rank 0 learns of that round, and of a signal in it, one micro-step later.
 
     Attributes:
-        rendezvous: Begins each call of the script.
-        mean: Averages its gradients.
-        rewind: With split batches, takes the script back to its last step after a worker is lost.
-        schedule: With split batches, the shares by which the script's batches are cut.
+        rendezvous: Begins each collective call of the script.
+        mean: Averages the script's gradients.
+        rewind: With `split_batches`, takes the script back to its last optimizer step after a worker is lost.
+        schedule: With `split_batches`, the workers' shares of each batch.
         shard_drafts: The shards that the workers have written for the last checkpoint.
         has_backward: Whether the script has run a backward pass in this round, as all scripts then have.
     """
@@ -190,7 +190,7 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     @property
     def torch_group(self) -> TorchGroup | None:
-        """The group by which the gradients go from device to device, if there is one."""
+        """The torch.distributed group that all-reduces the gradients between GPUs; None if there is none."""
         return self._context.torch_group
 
     def _make_exchange(self) -> Exchange:
@@ -210,7 +210,7 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     @property
     def _longest_norm_sum(self) -> int:
-        """The most numbers that a synchronised BatchNorm layer adds up, judged by the buffers, which are alike."""
+        """The length of the longest vector that a synchronised BatchNorm layer all-reduces; 0 without such layers."""
         if not list_norms(self._context.module, bool(self._job.config.ranks.sync_batchnorm)):
             return 0
         return 1 + 2 * max((slot.size for slot in self._context.layout.buffers if len(slot.shape) == 1), default=0)
@@ -242,11 +242,11 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     @property
     def has_buffers(self) -> bool:
-        """Whether there are buffers to average."""
+        """Whether the model has buffers to average, and there is more than one worker."""
         return self._workers.size > 1 and self.model.arena.buffers.numel() > 0
 
     async def average_buffers(self, samples: Tensor | int) -> None:
-        """Replace the buffers by their mean over the workers, by `samples`, which travel in the same message."""
+        """Replace the model's buffers by their mean over the workers, weighted by each worker's `samples`."""
         self._unaveraged_samples = None
         self.model.gather_int_buffers()
         buffers = self.model.arena.buffers
@@ -256,7 +256,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         self._mean_buffers = buffers.copy_(torch.where(total[-1] > 0, total[:-1] / total[-1], buffers)).clone()
 
     def _submit_update(self, result: ComputeResult) -> bool:
-        """The script has stepped already. `_read_record` finds out whether its loss was finite."""
+        """Return whether this round had samples. No gradient is submitted, since the script has already stepped."""
         self.model.gather_int_buffers()
         return result.samples > 0
 
@@ -264,7 +264,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         return self._submit_update(result)
 
     def _start_record(self, stats: RoundStats) -> Callable[[], list[float]]:
-        """Begin to download what this worker's record of the round needs; returns the function that reads it."""
+        """Start copying this round's statistics from the GPU, and return a function that waits for and returns them."""
         model = self.model
         stats.sums[-1] = float(self._handover.has_stepped)
         self._handover.has_stepped = False
@@ -282,7 +282,7 @@ class AllreduceWorker(LoopCollectiveWorker):
     def _read_record(
         self, stats: RoundStats, sums: Tensor | None, are_averaged: HostFlag | None, timer: DeviceTimer | None
     ) -> list[float]:
-        """This worker's statistics of a round, as a row of numbers. On a device, this is the one wait of a step."""
+        """Return this worker's statistics of a round as a list of numbers. On a GPU, this is a step's only sync."""
         if sums is not None:
             _, seconds = self._engine.wait_for_device(self.model.staging.finish_downloads)
             stats.busy = timer.read_seconds() if timer and stats.batches else stats.busy + seconds
@@ -322,7 +322,7 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     @property
     def _may_postpone(self) -> bool:
-        """Whether the script may go on before this round is committed. All workers come to the same answer."""
+        """Whether this round's statistics may wait for the next batch's first collective. All workers agree on this."""
         if self._workers.is_fault_tolerant and self._workers.size > 1:  # a lost worker changes the next parts
             return False
         if not self._gains_by_postponing:
@@ -334,7 +334,7 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     @property
     def _gains_by_postponing(self) -> bool:
-        """Whether it saves time to commit a round only in the script's next call.
+        """Whether it saves time to exchange a round's statistics only with the next batch's first collective.
 
         A GPU then computes during the fetch. Otherwise, workers only save a collective, which is not worth a later
         change of automatic shares, nor a commit that holds up DDP's or FSDP's forward pass.
@@ -345,7 +345,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         return not (is_alone or self._engine.measures_speed or self._state.objects.distributed.roots)
 
     def _read_records(self, records: Rows) -> list[RoundStats]:
-        """Take in the workers' records of a round; returns their statistics."""
+        """Decode the workers' gathered `records` into `RoundStats`, and note whether buffers still need averaging."""
         self._stats_gather.table.numpy()[:] = records[:, :_READ_AHEAD]
         stats = self._stats_gather.result()
         if self.has_buffers and any(worker.samples for worker in stats) and not records[:, _ARE_AVERAGED].all():
@@ -355,7 +355,10 @@ class AllreduceWorker(LoopCollectiveWorker):
         return stats
 
     async def _commit_postponed(self, records: Rows) -> None:
-        """Commit the round before this one, and report it. A full report has to wait for the end of this one."""
+        """Commit and report the previous round, whose statistics have only now arrived from all workers.
+
+        A full report, with weights, has to wait for the end of the current round.
+        """
         stats = self._read_records(records)
         self._commit_round(stats, self.model.update)
         if self.share_policy.observe(stats):  # this round's batch is cut already
@@ -367,7 +370,10 @@ class AllreduceWorker(LoopCollectiveWorker):
         return self.rendezvous.postponed is not None or await super()._report_round()
 
     async def _state_dict(self) -> dict[str, Any]:
-        """The first worker saves what all have alike. With torch.distributed, optimizers may divide their state."""
+        """Return this worker's checkpoint state. Only the first worker includes the large states that all share.
+
+        If the optimizers' states differ between workers, as torch.distributed allows, each worker saves its own.
+        """
         state = await super()._state_dict()
         computing = state["computing"]
         if not computing:
@@ -385,7 +391,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         return state
 
     async def _join(self, group: NewGroup) -> None:
-        """After a loss, the batches of the micro-step that was under way are assigned again."""
+        """Join the group of surviving workers after one is lost, and reassign the batches of the aborted step."""
         aborted = self._engine.update.count if self.progress.in_round else 0
         await super()._join(group)
         self.schedule.change(self.share_policy.shares)
@@ -401,7 +407,10 @@ class AllreduceWorker(LoopCollectiveWorker):
             iterator.shard.regroup(WorkerRank(self._workers.rank, self._workers.size), done)
 
     async def _align_scripts(self, steps: list[int]) -> list[int]:
-        """Give all workers the first worker's state, and return its `steps`: an abort may have left them unequal."""
+        """Broadcast the first worker's weights and state, clear the gradients, and return that worker's `steps`.
+
+        An aborted step may have left the workers unequal.
+        """
         workers = self._workers
         state = self._state
         await self._broadcast_weights()

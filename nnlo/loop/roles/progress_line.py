@@ -1,4 +1,4 @@
-"""The progress of a custom loop, whose epochs need not have a known length or number."""
+"""The progress line of a custom loop, whose epochs need not have a known length or number."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from nnlo.text.formatting import format_duration_short
 
 
 class LoopProgress(ProgressLogger):
-    """Shows the epochs of `clock` or, if the loop goes by `steps`, what `count_steps` returns."""
+    """Shows a custom loop's progress in epochs, or in steps from `count_steps` if a total of `steps` is given."""
 
     def __init__(
         self, clock: EpochClock, steps: int | None, count_steps: Callable[[], int], *arguments: Any, **keywords: Any

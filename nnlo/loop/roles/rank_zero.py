@@ -1,4 +1,4 @@
-"""Rank 0 under a custom loop: the scripts say where an epoch ends, and where a checkpoint is possible."""
+"""The coordinator (rank 0) for a custom loop, whose scripts decide where epochs end and checkpoints can be saved."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ _MOST_SYNC_POINTS = (1 << 31) - 1
 
 @dataclass(eq=False)
 class EpochClock:
-    """Says where in the epochs a number of samples lies. The last epoch is the measure for the current one.
+    """Converts a count of samples to fractional epochs, assuming the current epoch is as long as the previous.
 
     Attributes:
-        length: The samples of that epoch; 0 if they are not known yet.
-        closed: The epochs that have ended.
-        start: The samples at which the current epoch has begun.
+        length: The number of samples in the previous epoch; 0 if it is not known yet.
+        closed: The number of epochs that have ended.
+        start: The sample count at which the current epoch began.
     """
 
     length: int
@@ -59,7 +59,7 @@ class EpochClock:
 
 
 class LoopRecorder(EpochRecorder):
-    """Also counts the samples of each worker in `arrived`, whether they are applied or not."""
+    """An `EpochRecorder` that also counts each worker's samples in `arrived`, even those of rejected updates."""
 
     def __init__(self, arrived: Counter[int], metric_names: Sequence[str], *arguments: Any) -> None:
         super().__init__(LOOP_SUMS, *arguments)
@@ -83,7 +83,7 @@ class LoopRecorder(EpochRecorder):
 
 
 class LoopStepRecorder(StepRecorder):
-    """Tells callbacks the epoch by an `EpochClock`. If the loop `counts_steps`, their stop waits for no epoch."""
+    """A `StepRecorder` that takes the epoch from `clock`. With `counts_steps`, a callback's stop is immediate."""
 
     def __init__(self, clock: EpochClock, counts_steps: bool, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -103,16 +103,16 @@ class LoopStepRecorder(StepRecorder):
 
 
 class MicroStepRecorder(LoopStepRecorder):
-    """In `allreduce`, a round is one micro-step, and a script that accumulates gradients steps only in some rounds.
+    """Counts optimizer steps in `allreduce`, where with gradient accumulation only some batches end in a step.
 
     Attributes:
-        steps: The script's steps so far.
+        steps: The number of the script's optimizer steps so far.
     """
 
     steps = 0
 
     def _count_step(self, step: int) -> None:
-        """Count nothing: the end of a round is no step."""
+        """Count nothing at the end of a round; `count_script_step` counts the script's optimizer steps instead."""
 
     def count_script_step(self) -> None:
         super()._count_step(self.steps)
@@ -120,7 +120,7 @@ class MicroStepRecorder(LoopStepRecorder):
 
 
 class LossFilter(UpdateFilter):
-    """In `allreduce`, the script has stepped already, and losses that are not finite are only counted."""
+    """Counts and reports inf or nan losses in `allreduce`. It cannot reject them: the script has already stepped."""
 
     def _describe_one(self, peer: int) -> str:
         return f"a loss of worker {peer - 1} is inf or nan"
@@ -130,7 +130,7 @@ class LossFilter(UpdateFilter):
 
 
 class LoopFailureDetector(FailureDetector):
-    """Times nobody out between a sync point and the next update, where a script may take any time."""
+    """A `FailureDetector` that pauses its timeouts from a sync point to the next update, as while scripts validate."""
 
     def __init__(self, arrived: Counter[int], *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -144,7 +144,7 @@ class LoopFailureDetector(FailureDetector):
 
 
 class MicroStepScheduler(BatchScheduler):
-    """A parameter server's scheduler, for which an epoch is the time between two sync points, and has no length."""
+    """A parameter server's `BatchScheduler` for a custom loop: its "epoch" lasts until all workers run out of work."""
 
     def __init__(self, sync_points: IdleSyncPoints, _: object, workers: Sequence[int], *__: Any, **___: Any) -> None:
         super().__init__([UNBOUNDED] * len(workers), workers, _MOST_SYNC_POINTS, grain=1, unit=1, synchronous=True)
@@ -161,7 +161,7 @@ class MicroStepScheduler(BatchScheduler):
         self._sync_points.are_idle |= self.epoch > before
 
     def state_dict(self) -> dict[str, Any]:
-        """The scripts save their positions themselves."""
+        """Return a state without batch positions, since the scripts save their own."""
         return {"workers": len(self.workers), "pools": [], "granted": {}}
 
     def load_state_dict(self, state: dict[str, Any], kept: Collection[int], closed: int = 0) -> bool:
@@ -169,16 +169,16 @@ class MicroStepScheduler(BatchScheduler):
 
 
 class LoopCheckpointer(Checkpointer):
-    """Saves only after a sync point from which the scripts can resume.
+    """A `Checkpointer` that saves only while all scripts are paused at a place from which they can resume.
 
-    A checkpoint that falls due elsewhere is discarded. It tells all workers, in the same round, to bring one about.
+    A checkpoint that falls due elsewhere is discarded, and tells all workers to pause at the next such place.
     """
 
     validation: LoopValidation
     _status = CheckpointStatus.NONE
 
     def __init__(self, list_shards: Callable[[], Sequence[Any]], *arguments: Any) -> None:
-        """`list_shards` gives the drafts that the workers have written themselves."""
+        """Take `list_shards`, which returns the files of FSDP shards that the workers have written themselves."""
         super().__init__(*arguments)
         self._list_shards = list_shards
 
@@ -191,7 +191,7 @@ class LoopCheckpointer(Checkpointer):
         return not self.is_enabled
 
     def plan(self, is_resumable: bool, over: bool, signalled: bool) -> CheckpointStatus:
-        """At a sync point, decide whether a checkpoint follows, or is still wanted."""
+        """Decide, while all workers are paused, whether a checkpoint is saved now, is still wanted, or is not due."""
         self._status = CheckpointStatus.NONE
         if super().is_due(over or self.owner.stop_at_once, signalled):
             self._status = CheckpointStatus.SAVING if is_resumable else CheckpointStatus.WANTED
@@ -212,7 +212,10 @@ class LoopCheckpointer(Checkpointer):
         self._about["epoch"] = self.validation.clock.locate(samples)
 
     def commit(self, tree: Tree, preempting: bool) -> None:
-        """In `allreduce`, no message has the weights, and they are taken from the first worker's model."""
+        """Complete the checkpoint, adding any FSDP shards that the workers have written.
+
+        In `allreduce`, no message carries the weights, so they are taken from the first worker's model.
+        """
         if not self.context.layout.parameters:
             layout = self.context.optimized.layout
             tree["vector"] = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
@@ -227,14 +230,14 @@ class LoopCheckpointer(Checkpointer):
 
 @dataclass(eq=False)
 class ScriptLinks:
-    """What rank 0 has of a loop.
+    """The objects through which the coordinator on rank 0 follows the workers' scripts.
 
     Attributes:
-        announcer: Its connection to the scripts.
-        dispatcher: Shares batches by speed; None in a synchronous mode.
+        announcer: Announces sync points to the scripts, and collects their reports.
+        dispatcher: Hands out batches on demand; None in a synchronous mode.
         sync_points: When to announce a sync point.
-        clock: Where in the epochs the run is.
-        monitored: The names that callbacks and options follow.
+        clock: Converts counts of samples to epochs.
+        monitored: The metric names that callbacks and options follow.
         arrived: The samples of each worker that have arrived since the last sync point.
     """
 
@@ -247,7 +250,7 @@ class ScriptLinks:
 
 
 class LoopValidation(ValidationScheduler):
-    """Waits for the scripts where rank 0 would validate. What they log as val_ makes a validation."""
+    """Replaces rank 0's validation: it waits for the scripts, and records their `val_` logs as the validation."""
 
     sync_points: IdleSyncPoints
 
@@ -264,7 +267,7 @@ class LoopValidation(ValidationScheduler):
 
     @property
     def has_updates(self) -> bool:
-        """Whether an update has arrived since the last sync point."""
+        """Whether any worker's update has reached rank 0 since the workers last paused at a sync point."""
         return bool(self._links.arrived)
 
     def sources(self) -> list[Waitable]:
@@ -275,7 +278,10 @@ class LoopValidation(ValidationScheduler):
             self._links.dispatcher.answer()
 
     async def run_sync_point(self, progress: Any, is_preempted: Callable[[], bool] | None = None) -> bool:
-        """`progress` is the coordinator."""
+        """Collect the paused scripts' reports, close the epoch if one has ended, and return whether training stops.
+
+        `progress` is the coordinator.
+        """
         announcer = self._links.announcer
         self.sync_points.are_idle = False
         if self.has_updates:
@@ -336,7 +342,7 @@ class LoopValidation(ValidationScheduler):
 
 
 class LoopPeerCoordinator(PeerCoordinator):
-    """Rank 0 of a collective, for which a round without batches is a sync point."""
+    """The coordinator of a custom loop without a server. A round in which no worker has a batch is a sync point."""
 
     _sync_points: IdleSyncPoints
 
@@ -346,7 +352,10 @@ class LoopPeerCoordinator(PeerCoordinator):
 
 
 class AllreduceCoordinator(LoopPeerCoordinator):
-    """Counts the scripts' steps. A step after the last batch of a pass is reported at the sync point."""
+    """The coordinator for `allreduce`, which counts the optimizer steps that the scripts report.
+
+    A step after the last batch of a pass is reported only at the following sync point.
+    """
 
     _step_recorder: MicroStepRecorder
 
@@ -368,4 +377,4 @@ class AllreduceCoordinator(LoopPeerCoordinator):
 
 
 class LoopGossipCoordinator(LoopPeerCoordinator, GossipCoordinator):
-    """Rank 0 of a graph, for which a round without batches is a sync point."""
+    """The coordinator of a custom loop in a gossip mode. A round in which no worker has a batch is a sync point."""

@@ -1,4 +1,4 @@
-"""Gives each script its part of a checkpoint. The roles restore their own state afterwards."""
+"""Restores each worker's script from a checkpoint. The roles restore their own state afterwards."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ _VALUES = "the dict run.state"
 
 @dataclass(frozen=True)
 class LoopCheckpoint(RestoredCheckpoint):
-    """A checkpoint as the roles get it: without the scripts' parts. `first_worker` has been read already."""
+    """A checkpoint for the roles, without the scripts' states. `first_worker` caches the state already read."""
 
     first_worker: dict[int, Tree]
 
     def read_worker(self, number: int) -> Tree:
         saved = self.first_worker.get(number) or super().read_worker(number)
         loop = saved["computing"].get("loop", {})
-        # At the end of an epoch, commit 88aec3ff has stored the random state from before the next one's first lines.
+        # At an epoch's end, versions before 0.2.0 store the random state from before the next epoch's first lines.
         computing = {**saved["computing"], "loop": None, "random": loop.get("random", saved["computing"]["random"])}
         return {**saved, "computing": computing, "ranges": []}
 
@@ -46,18 +46,18 @@ class LoopCheckpoint(RestoredCheckpoint):
 
 
 class ScriptStates:
-    """Reads the scripts' parts on rank 0. Whatever a worker has not saved is taken from the first worker.
+    """Reads the scripts' states from a checkpoint on rank 0. What a worker has not saved comes from the first.
 
     Args:
         restored: The checkpoint.
         workers: The number of workers that resume.
-        batches: The batches of a pass over the first loader, if they are known.
+        batches: The number of batches in a pass over the first loader; 0 if it is not known.
 
     Attributes:
         for_roles: The rest of the checkpoint.
 
     Raises:
-        OptionsError: If the checkpoint is not that of a loop.
+        OptionsError: If the checkpoint is not from a custom loop.
     """
 
     def __init__(self, restored: RestoredCheckpoint, workers: int, batches: int) -> None:
@@ -85,7 +85,7 @@ class ScriptStates:
         )
 
     def _keep_logs(self, dropped: Tree) -> None:
-        """Give the first worker what a worker that does not resume has logged in the epoch."""
+        """Add the epoch's logged sums of a worker that does not resume to the first worker's, so that none are lost."""
         logs = self._first["computing"]["loop"]["logs"]
         for name, sums in dropped["logs"].items():
             logs[name] = list(map(add, logs.get(name, (0.0, 0.0)), sums))
@@ -113,7 +113,7 @@ class ScriptStates:
         return self._first if number == self._first_number else self._restored.read_worker(number)
 
     def read(self, number: int) -> Tree:
-        """The message for worker `number`, which `load_script_state` takes."""
+        """Return the saved state to send to worker `number`, which passes it to `load_script_state`."""
         first = self._first["computing"]
         if number in self._positions:
             own = self._read(number)["computing"]
@@ -133,7 +133,7 @@ class ScriptStates:
         }
 
     def _migrate_positions(self, numbers: list[int], batches: int) -> dict[int, Tree]:
-        """The positions in a checkpoint of commit 88aec3ff, where the roles have sharded the first loader."""
+        """Return each worker's data position from a checkpoint of before version 0.2.0, converted to today's format."""
         restored = self._restored
         job = restored.checkpoint.manifest["job"]
         epoch = restored.epochs_closed
@@ -167,14 +167,14 @@ class ScriptStates:
 
 
 def _digest_own_states(loop: Tree) -> set[tuple[str, int, int]]:
-    """The name, the number and a digest of each state that a worker keeps for itself."""
+    """Return a (name, index, digest) for `run.state` and each prepared object whose state may differ by worker."""
     objects = loop["objects"]["others"] + loop["objects"].get("meters", [])
     states = [(_VALUES, loop.get("values", {})), *((f"the prepared {name}", state) for name, state in objects)]
     return {(name, number, digest_tree(state)) for number, (name, state) in enumerate(states)}
 
 
 def _migrate_index(saved: Tree, source: LoaderSource | None, workers: int) -> int:
-    """The steps that a pass of commit 88aec3ff has taken; 0 if its sampler has no length."""
+    """Return the steps done in a pass that was saved before version 0.2.0; 0 if its sampler has no length."""
     if source is None or source.is_stream:
         return int(saved["position"])
     with suppress(TypeError, NotImplementedError):
@@ -184,14 +184,14 @@ def _migrate_index(saved: Tree, source: LoaderSource | None, workers: int) -> in
 
 
 def _keep_old_cut(state: LoopState) -> None:
-    """A run from before version 0.3.0 goes on with parts of one sample, which it had unless a model has BatchNorm."""
+    """Allow batch slices of one sample when resuming a run from before version 0.3.0, unless it has BatchNorm."""
     if not any(isinstance(layer, BATCH_NORMS) for model in state.objects.modules for layer in model.modules()):
         for source in state.iterators.sources.values():
             source.least_part = source.least_part if source.loader.drop_last else 1
 
 
 def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> None:
-    """Load what `ScriptStates.read` has returned. Raises OptionsError if it does not fit the script."""
+    """Load a result of `ScriptStates.read` into this worker. Raise OptionsError if it does not fit the script."""
     module = context.module
     layout = context.optimized.layout
     weights = saved.pop("weights")

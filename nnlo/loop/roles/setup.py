@@ -1,4 +1,4 @@
-"""Sets the roles up for a custom loop, whose step cannot be tried and whose data the roles never read."""
+"""Sets up the roles for a custom loop, in which nnlo can neither try out the step nor read the data itself."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ from nnlo.training.seeds import JobSeeds
 
 
 class Length(NamedTuple):
-    """How long a script trains: `steps` is None unless it goes by `Run.steps`."""
+    """The requested length of the training; `steps` is None unless the script uses `Run.steps`."""
 
     epochs: int = OPEN_END
     steps: int | None = None
@@ -68,23 +68,23 @@ class Length(NamedTuple):
 
 @dataclass(eq=False)
 class LoopRoles(OwnLoop):
-    """Puts the loop's own parts into the roles of this process, and holds those that the script calls.
+    """Substitutes a custom loop's classes into this process's roles, and keeps the objects that the script calls.
 
-    Each way of stepping has a subclass, which names its parts.
+    Each `Stepping` has a subclass, which chooses the classes.
 
     Args:
-        handover: Where the script and its worker meet.
+        handover: The state that the script and its paused worker share.
         state: The script's state.
         optimizers: Its optimizers.
-        length: What it has asked for.
+        length: The epochs or steps that it has asked for.
         has_dataset: Whether the job's data stand for the first loader; otherwise they are a placeholder.
         logs_steps: Whether the run has `log_every`.
 
     Attributes:
         seeds: The seeds of the run, from the set-up on.
-        batches: The batches of a pass over the first loader; 0 if they are not known.
-        epoch_steps: How many of them, or of their parts, a worker gets.
-        restored: What the script has got from a checkpoint.
+        batches: The number of batches in a pass over the first loader; 0 if it is not known.
+        epoch_steps: How many of these batches, or slices of them, a worker gets.
+        restored: The script's state from a checkpoint, if the run resumes.
         follower: The worker's connection to rank 0.
         claims: Asks rank 0 for batches; None unless workers share them by speed.
         allreduce: The worker, in `allreduce`.
@@ -125,7 +125,7 @@ class LoopRoles(OwnLoop):
         return self.optimizers.settings.rate_ratio(groups)
 
     async def plan_data(self, transport: Transport, job: Job) -> TrainingDataPlan:
-        """Compare the ranks' first loaders, and count their samples."""
+        """Check that the ranks' first loaders agree, count their samples, and return a data plan that reads nothing."""
         self.seeds = job.seeds
         self.has_dataset = all(await all_gather_object(transport, self.has_dataset))
         data = job.data
@@ -146,7 +146,10 @@ class LoopRoles(OwnLoop):
         )
 
     def assume_changes(self, module: nn.Module) -> StateChanges:
-        """Training is assumed to change what the model declares, and the buffers of its `state_dict`, except masks."""
+        """Return the state that training presumably changes: what the model declares, and its persistent buffers.
+
+        Buffers that look like masks (boolean, sparse or not finite) are left out.
+        """
         changing = list_declared(module)
         for name, buffer in module.named_buffers():
             owner, leaf = find_owner(module, name)
@@ -164,7 +167,7 @@ class LoopRoles(OwnLoop):
         return self.length.steps is not None and step >= self.length.steps
 
     async def connect(self, transport: Transport, job: Job, context: RankContext) -> RankContext:
-        """Connect rank 0 with the scripts, and restore these.
+        """Connect rank 0 with the workers' scripts, restore them from any checkpoint, and return the adapted context.
 
         Raises:
             Finished: On every rank, if the run to resume has nothing left to train; the scripts have its state then.
@@ -263,7 +266,7 @@ class LoopRoles(OwnLoop):
         return context
 
     def release(self) -> None:
-        """Let go of the roles' memory, once they have ended."""
+        """Drop the references to the roles after they have ended, so that their memory is freed."""
         self.follower = None
         self.claims = None
         self.allreduce = None

@@ -1,4 +1,4 @@
-"""`--log-every` with a custom loop, whose rate and logged numbers rank 0 does not know.
+"""Implements `log_every` for a custom loop, whose learning rate and logged values rank 0 does not know.
 
 Both travel in the sums of each update, after the loss and its weight: the rate, then a total and a weight for each
 name. A worker gives a name the next free place when it is first logged, and sends rank 0 its list of names.
@@ -26,7 +26,7 @@ from nnlo.roles.coordinator.step_log import StepLog
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import HEADER_BYTES
 
-#: The sums have room for so many names that the loop logs.
+#: The number of `Run.log` names for which an update's sums have room.
 MAX_STEP_NAMES = 16
 STEP_LOG_SUMS = 1 + 2 * MAX_STEP_NAMES
 _RATE = len(LOOP_SUMS)
@@ -35,7 +35,7 @@ _NAMES_BYTES = 8192
 
 
 class StepLogWriter:
-    """A worker's end; `sums` are those of its updates."""
+    """On a worker, writes the learning rate and the logged values into `sums`, which travel with each update."""
 
     def __init__(self, transport: Transport, sums: Tensor) -> None:
         self._transport = transport
@@ -45,7 +45,7 @@ class StepLogWriter:
         self._seen: set[str] = set()
 
     def write(self, rate: float, logs: Means) -> None:
-        """Move `logs`, what the loop has logged since the last call, to the current update."""
+        """Write the learning rate and `logs` into the current update's sums, and clear `logs`."""
         self._sums[_RATE : _RATE + 1] = rate  # a single element would be uploaded, with a wait for the GPU
         if not logs.keys() <= self._seen:
             self._add_names([name for name in logs if name not in self._seen])
@@ -69,12 +69,15 @@ class StepLogWriter:
 
 
 def _encode(names: list[str]) -> bytearray:
-    """The message with these names, with room for its header."""
+    """Return a message with `names` as JSON, after empty bytes for its header."""
     return bytearray(HEADER_BYTES) + json.dumps(names).encode()
 
 
 class LoopStepLog(StepLog):
-    """Rank 0's end. `workers` are their peer ids in `transport`, and `locate` turns samples into epochs."""
+    """On rank 0, decodes the workers' logged values for `log_every`.
+
+    `workers` are their peer ids in `transport`, and `locate` converts a count of samples to epochs.
+    """
 
     def __init__(
         self, transport: Transport, workers: Sequence[int], locate: Callable[[int], float], *arguments: Any
@@ -104,7 +107,7 @@ class LoopStepLog(StepLog):
         return values
 
     def _list_logs(self) -> list[dict[str, list[float]]]:
-        """The total and the weight of each name since the last entry, for each worker."""
+        """Return, for each worker, the weighted sum and the weight of each name logged since the last entry."""
         logs = list(self._restored_logs)
         for worker, totals in sorted(self._totals.items()):
             if any(totals[2 * len(self._names[worker]) :]):
@@ -114,7 +117,7 @@ class LoopStepLog(StepLog):
         return logs
 
     def _receive_names(self, worker: int) -> None:
-        """Take the lists that a worker has sent, which it did before the update that needs them."""
+        """Receive a worker's latest list of logged names, which it sends before the update that uses them."""
         channel = self._channels[worker]
         with suppress(PeerLost):  # the coordinator finds that out on its own channels
             self._transport.progress()

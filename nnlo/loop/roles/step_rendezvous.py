@@ -1,7 +1,7 @@
-"""How the workers of `allreduce` meet between two sync points.
+"""The collectives of the `allreduce` workers during training, with detection of mismatched calls.
 
-Every call begins with one allgather of the same form, in which each worker says what it is about to do. So none waits
-for what never comes. If a worker is lost or leaves its loop, the others' micro-step is aborted.
+Every call begins with one all-gather of the same form, in which each worker says what it is about to do. So none
+waits for what never comes. If a worker is lost or leaves its loop, the others' micro-step (batch) is aborted.
 The end of a micro-step is such a call too, but it may be postponed: it then travels with the next call of the next
 micro-step. By then, the script has fetched its batch, so a GPU is not idle while the host waits for the last loss.
 """
@@ -35,14 +35,14 @@ Rows = NDArray[np.float64]
 WEIGHT, CALL, LOADER, RECORD = range(4)
 #: The column after the records: whether the worker has postponed an end, and whether the row has that end's record.
 _NOT_POSTPONED, _HELD_BACK, _ENCLOSED = range(3)
-#: A row ends with room for a short vector, which saves its sum a collective. All rows together have at most this room.
+#: A row ends with room for a short vector, whose sum then needs no further collective. This limits all rows' room.
 _MOST_TERMS = 8192
 #: If collectives take longer than this on a device without streams, the host finds out whether that device hangs.
 _PATIENCE_SECONDS = 0.5
 
 
 class Call(IntEnum):
-    """What a worker is about to do."""
+    """The kind of collective that a worker is about to run, which the workers compare before they run it."""
 
     FOLLOW = 0  # find out whether the others make a call with a batch, which it lacks
     WEIGH = 1  # tell the weight of a backward pass in advance
@@ -74,11 +74,11 @@ _DESCRIPTIONS = {
 
 @dataclass(slots=True)
 class PostponedEnd:
-    """A micro-step that has ended.
+    """The statistics of a finished batch, which will be sent with the next batch's first all-gather.
 
     Attributes:
         read: Returns this worker's record, for which it may have to wait for the device.
-        commit: Gets the records of all workers.
+        commit: Commits the batch's round, given the records of all workers.
         record: The result of `read`, once that has been called.
     """
 
@@ -88,18 +88,18 @@ class PostponedEnd:
 
 
 class StepRendezvous:
-    """Begins each collective call of the script with an allgather, in which the workers compare their calls.
+    """Begins each collective call of the script with a small all-gather, in which the workers compare their calls.
 
     Args:
         transport: The group of workers.
         engine: This worker's engine.
         watchdog: This worker's watchdog.
         record_size: The most numbers that `meet` is given.
-        distributed: The models that torch distributes. With any, no micro-step can be aborted.
+        distributed: The DDP and FSDP models. With any, no micro-step can be aborted.
         longest_sum: The length of the longest vector that `call_layer` is expected to get.
 
     Attributes:
-        loader: Stands for the loader whose batch the script has; 0 without one.
+        loader: The `name_loader` of the loader of the script's current batch; 0 without a batch.
         short_gradient: A gradient that is short enough to be averaged within `meet`.
         postponed: The end of the last micro-step, if it waits for the next call. All workers postpone the same ends.
         waiting: Gives a context for time that is spent on waiting for other workers.
@@ -144,12 +144,12 @@ class StepRendezvous:
         return self.is_cut_short or self.lost is not None
 
     async def wait(self, sources: Iterable[Waitable]) -> None:
-        """Wait for other workers. The time limit applies only while all workers wait."""
+        """Wait for collectives with other workers. The job times out only if all workers are waiting."""
         with self.waiting():
             await self._deadlock_watch.wait(sources)
 
     async def wait_on_device(self, sources: Sequence[Waitable]) -> None:
-        """As `wait`, for results that only kernels use. A device with streams waits for torch's collectives itself."""
+        """Like `wait`, for results that only GPU kernels use: a GPU's stream waits for them instead of the host."""
         requests = [source for source in sources if isinstance(source, TorchRequest)]
         if requests and (timer := self._engine.device_timer):
             await self.wait([source for source in sources if not isinstance(source, TorchRequest)])
@@ -166,7 +166,7 @@ class StepRendezvous:
             return bool(await self._deadlock_watch.wait_at_most(_PATIENCE_SECONDS, sources))
 
     def read_postponed(self) -> None:
-        """Read the record of a postponed end. The wait for it counts for that micro-step, and not for this one."""
+        """Read the previous batch's statistics from the GPU, if pending, without charging the wait to this batch."""
         if self.postponed and self.postponed.record is None:
             with self.waiting():
                 self.postponed.record = self.postponed.read()
@@ -177,7 +177,10 @@ class StepRendezvous:
             await deferred()
 
     async def meet(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> Rows:
-        """Gather each worker's row. Raises TrainingError if their calls differ, unless a worker idles or follows."""
+        """All-gather each worker's call, weight and `record`, and return a table with one row per worker.
+
+        Raises TrainingError if the calls differ, unless a worker has left its loop or only follows the others.
+        """
         await self.run_deferred()
         loader = self.loader if Call.FOLLOW < call < Call.NEXT_STEP else 0
         row = [weight, call, loader, *record, *self._padding[len(record) :]]
@@ -225,9 +228,9 @@ class StepRendezvous:
         return self._rows
 
     async def _commit_postponed(self) -> None:
-        """Commit the last micro-step once all workers have sent their records.
+        """Commit the previous batch's round once all workers have sent their statistics for it.
 
-        While some workers are still in that micro-step, the call of the others counts as `Call.END`.
+        While some workers are still working on that batch, the call of the others counts as `Call.END`.
         """
         least = self._postponed_states.min()
         if (postponed := self.postponed) and least == _ENCLOSED:
@@ -237,7 +240,7 @@ class StepRendezvous:
             self._rows[self._postponed_states != _NOT_POSTPONED, :RECORD] = (0, Call.END, 0)
 
     async def attempt(self, work: Callable[[], Awaitable[T]]) -> T | None:
-        """The result of `work`, which involves the other workers; None if the micro-step is aborted, or becomes so."""
+        """Await the collective `work`, and return its result; None if a worker is lost or has left its loop."""
         if self.is_aborted:
             return None
         try:
@@ -249,11 +252,14 @@ class StepRendezvous:
     # The requests of the script.
 
     async def call(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> Rows | None:
-        """The rows of `meet`; None if the micro-step is aborted."""
+        """Run `meet`, and return its table of all workers' calls; None if a worker is lost or has left its loop."""
         return await self.attempt(lambda: self.meet(call, weight, record))
 
     async def call_layer(self, place: int, vector: Tensor) -> Rows | None:
-        """The `call` of a synchronised layer, whose record is its `place` and the length of the vector to add up."""
+        """Announce a synchronised BatchNorm layer by `call`. A short CPU `vector` travels along, for `read_sum`.
+
+        `place` is the number of the layer, negated in a backward pass.
+        """
         if self._fits_row(vector):
             self._own_terms[: len(vector)] = vector.numpy()
         return await self.call(Call.NORM, record=[place, len(vector)])
@@ -262,11 +268,11 @@ class StepRendezvous:
         return vector.is_cpu and vector.dtype is torch.float64 and len(vector) <= len(self._own_terms)
 
     def read_sum(self, vector: Tensor) -> Tensor | None:
-        """After `call_layer`, the sum of the workers' vectors if they have come with the rows; else None."""
+        """After `call_layer`, return the sum of the workers' vectors if they were short enough to go along, or None."""
         return torch.from_numpy(self._terms[:, : len(vector)].sum(0)) if self._fits_row(vector) else None
 
     async def add_up(self, vector: Tensor) -> Tensor | None:
-        """After a `call`, the sum of the workers' vectors on the CPU; None if the micro-step is aborted."""
+        """All-reduce a CPU `vector` after a `call`, and return the sum; None if a worker is lost or left its loop."""
 
         async def add() -> Tensor:
             total = vector.clone(memory_format=torch.contiguous_format)
@@ -276,7 +282,7 @@ class StepRendezvous:
         return await self.attempt(add)
 
     async def exchange(self, data: bytes) -> list[bytes] | None:
-        """The `data` of all workers; None if the micro-step is aborted."""
+        """All-gather `data`, and return each worker's bytes; None if a worker is lost or has left its loop."""
         await self.call(Call.EXCHANGE)
         with self.waiting():
             return await self.attempt(lambda: self.transport.all_gather_bytes(data))

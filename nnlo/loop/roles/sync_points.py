@@ -2,7 +2,7 @@
 
 Once all workers idle, rank 0 tells them so, with the centre weights unless they all have these, and waits. Each worker
 then pauses for its script, wherever it waits for rank 0, and answers with the script's `Report`. Rank 0 closes the
-epoch if that says so, and tells the workers whether a checkpoint follows. A lost worker is left out.
+epoch if the report says so, and tells the workers whether a checkpoint follows. A lost worker is left out.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from nnlo.training.signals import SignalCatcher
 
 
 class IdleSyncPoints(SyncPointSchedule):
-    """A sync point is due whenever the workers `are_idle`, and when the option `rounds` ends the training.
+    """Schedules a sync point, where rank 0 may end an epoch, when all workers idle or `rounds` ends the training.
 
     Attributes:
-        step: The least `Run.step` of the workers at the last sync point.
+        step: The lowest `Run.step` of the workers at the last sync point.
     """
 
     are_idle = False
@@ -61,15 +61,15 @@ def _count_notice_bytes(centre: Layout | None) -> int:
 
 
 class Announcer:
-    """Rank 0's connection to the scripts.
+    """On rank 0, announces to the workers that all have paused training (a sync point), and collects their reports.
 
     Args:
         transport: The group of all ranks.
         workers: The peer ids of the workers in it.
-        centre: The layout of the centre weights; None if all workers have these anyway.
+        centre: The layout of the centre weights; None if all workers have the same weights anyway.
 
     Attributes:
-        channels: To the workers that are not lost.
+        channels: The channel to each worker that is not lost.
     """
 
     def __init__(self, transport: Transport, workers: Sequence[int], centre: Layout | None) -> None:
@@ -79,10 +79,10 @@ class Announcer:
         self.channels = {peer: BlobChannel(transport, peer, tag=tags.SCRIPT_REPORTS) for peer in workers}
 
     async def announce(self, arena: Arena, is_over: bool, samples: dict[int, int]) -> list[Tree]:
-        """Tell the workers of a sync point; returns their reports.
+        """Tell the workers that all have paused, send them any centre weights, and return their scripts' reports.
 
         Args:
-            arena: The weights. If the workers share theirs, it gets what the first one's script makes of them.
+            arena: The weights. If all workers have the same, it receives any changes that the first script makes.
             is_over: Whether training ends here in any case.
             samples: The samples of each worker that have arrived since the last sync point.
         """
@@ -104,18 +104,18 @@ class Announcer:
         return reports
 
     def send(self, message: Tree) -> None:
-        """Send to all at once: a first worker in this process may block rank 0 as soon as it has the message."""
+        """Post `message` to all workers without waiting, since a worker in this process may block rank 0 on receipt."""
         data = serialize(message)
         for channel in self.channels.values():
             channel.post(data)
 
 
 class Follower:
-    """A worker's connection to the `Announcer`: it pauses for the script at each sync point.
+    """On a worker, receives rank 0's announcements that all have paused, runs the script, and sends its report.
 
     Attributes:
         engine: The worker's engine, once it is built.
-        channel: To rank 0.
+        channel: The channel to rank 0.
     """
 
     engine: LoopEngine
@@ -142,7 +142,7 @@ class Follower:
         self._arrived: Counter[int] = Counter()
 
     async def wait(self, transport: Transport, sources: Sequence[Waitable]) -> list[Waitable]:
-        """Wait for `sources` as `Transport.wait` does, and pass a sync point if rank 0 announces one."""
+        """Wait for `sources` like `Transport.wait`, and meanwhile handle any sync point that rank 0 announces."""
         while True:
             ready = await transport.wait([*sources, self._notices])
             if ready != [self._notices]:
@@ -151,13 +151,13 @@ class Follower:
             await self._pass_sync_point()
 
     def take_arrived(self) -> Counter[int]:
-        """The samples of each worker that rank 0 has confirmed since the last call."""
+        """Return and reset the number of samples that rank 0 has received from each worker since the last call."""
         arrived = self._arrived
         self._arrived = Counter()
         return arrived
 
     def use_centre(self) -> AbstractContextManager[None]:
-        """A context in which the model has the centre weights of the last sync point."""
+        """Return a context in which the model has the centre weights that rank 0 last sent, if it sends any."""
         return nullcontext() if self._centre is None else self.engine.use_weights(self._centre)
 
     async def _pass_sync_point(self) -> None:

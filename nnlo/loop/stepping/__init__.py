@@ -1,1 +1,1 @@
-"""What `run.backward` and `optimizer.step` do: one class for each way of stepping."""
+"""Implements `run.backward` and `optimizer.step`, with one class for each family of modes."""

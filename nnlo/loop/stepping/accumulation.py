@@ -1,4 +1,4 @@
-"""`Run.accumulate`: the forward and backward pass of a custom loop in micro-batches, as one call of `Run.backward`."""
+"""Implements `Run.accumulate`: gradient accumulation over micro-batches, as one call of `Run.backward`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _WAY = "give run.accumulate() the very object that a prepared loader has yielded
 
 
 class _MicroResult(NamedTuple):
-    """What the script's function has returned for a micro-batch, and what it has logged or returned to be logged."""
+    """The loss, the weight and the numbers to log that the script's function has produced for one micro-batch."""
 
     loss: Tensor
     weight: float | None
@@ -37,7 +37,7 @@ class _MicroResult(NamedTuple):
 
 
 class Accumulator:
-    """Runs the script's function on micro-batches. Their backward passes end within one `Stepping.backward`."""
+    """Implements gradient accumulation: runs a function on each micro-batch, with one gradient exchange in all."""
 
     def __init__(self, collectives: Collectives, stepping: Stepping) -> None:
         self._collectives = collectives
@@ -49,7 +49,7 @@ class Accumulator:
         self._batches = 0
 
     def __call__(self, function: Callable[[Any], Any], batch: Any) -> Tensor:
-        """See `Run.accumulate`."""
+        """Run `function` on each micro-batch, accumulate the gradients, and return the loss. See `Run.accumulate`."""
         fetched = self._collectives.state.iterators.find_batch(batch)
         named = None if fetched is None else batch
         if self._most is None:
@@ -96,7 +96,7 @@ class Accumulator:
         return number_micro_batches([(part, rows.stop - rows.start) for part, rows in parts], current.rows.start)
 
     def _agree(self, micro_batches: list[MicroBatch]) -> tuple[list[MicroBatch], int]:
-        """Give all workers equally many micro-batches if torch distributes a model; also returns the largest batch."""
+        """Return the micro-batches and the batch size. With DDP or FSDP, pad both to the largest of any worker."""
         samples = sum(micro_batch.samples for micro_batch in micro_batches)
         if not self._objects.distributed.roots:
             return micro_batches, samples
@@ -112,7 +112,7 @@ class Accumulator:
         return _MicroResult(result.loss, result.weight, {**logged, **result.numbers})
 
     def _log(self, numbers: list[tuple[dict[str, Any], float]]) -> None:
-        """Record the weighted mean of each number over the micro-batches that have it."""
+        """Log the weighted mean of each number over the micro-batches that have reported it."""
         for name in dict.fromkeys(name for own, _ in numbers for name in own):
             terms = [(own[name], weight) for own, weight in numbers if name in own and weight]
             if terms:
@@ -121,17 +121,17 @@ class Accumulator:
 
 
 class _Accumulation:
-    """The backward passes for one batch.
+    """Runs the backward passes of one batch's micro-batches, and weights them to give the whole batch's gradient.
 
     Args:
-        collectives: The calls of all workers.
-        stepping: The steps of the mode.
+        collectives: The workers' collective calls.
+        stepping: The mode's implementation of `Run.backward`.
         current: The passes over the micro-batches.
-        is_padding: Whether the batch counts for nothing.
-        unit: Divides the weight of each micro-batch until their total is known; alike on all workers if torch sums.
+        is_padding: Whether the batch is a dummy with the weight 0.
+        unit: A provisional divisor for the micro-batches' weights; the same on all workers with DDP or FSDP.
 
     Attributes:
-        numbers: The numbers of each micro-batch, with its weight.
+        numbers: The values to log from each micro-batch, with its weight.
     """
 
     def __init__(
@@ -155,7 +155,7 @@ class _Accumulation:
         self.numbers: list[tuple[dict[str, Any], float]] = []
 
     def run(self, micro_batches: list[MicroBatch], named: Any) -> Tensor:
-        """Add the gradient of the batch, which the script has `named` or not; returns its loss."""
+        """Accumulate the gradients of all micro-batches, and return the loss. `named` is `Run.backward`'s `batch`."""
         self._last = micro_batches[-1]
         with self._unsynced:
             if len(micro_batches) > 1:
@@ -170,7 +170,7 @@ class _Accumulation:
             return self._add_mean(named)
 
     def _pause_ddp(self) -> None:
-        """DDP sends its buckets only for the last micro-batch. FSDP sums each, so as to hold no whole gradients."""
+        """Enter DDP's `no_sync` until the last micro-batch. FSDP keeps syncing, so as to hold no full gradients."""
         for root in self._objects.distributed.roots:
             if isinstance(root, DistributedDataParallel):
                 self._unsynced.enter_context(root.no_sync())
@@ -194,10 +194,13 @@ class _Accumulation:
         with self._pass.differentiating():
             self._stepping.call_backward(loss.backward, torch.ones_like(loss) * factor)
 
-    # A mean.
+    # A loss that is a mean over the samples.
 
     def _add_mean(self, named: Any) -> Tensor:
-        """All micro-batches but the last are differentiated at once, and scaled when the total weight is known."""
+        """Accumulate the gradient of a mean loss, and return that loss.
+
+        Each micro-batch but the last is backpropagated at once, and the sum is rescaled when the total weight is known.
+        """
         if self._objects.distributed.is_sharded and not self._stepping.syncs:
             raise OptionsError("run.accumulate() cannot weight the gradients that FSDP holds back: drop run.no_sync()")
         self._held = {parameter: parameter.grad for parameter in self._objects.list_optimized()}
@@ -224,7 +227,7 @@ class _Accumulation:
             self._add_held(1.0)
 
     def _finish_mean(self, last_loss: Tensor, last_weight: float, has_weights: bool, named: Any) -> Tensor:
-        """The last backward pass, during which the buckets leave."""
+        """Rescale the accumulated gradients, backpropagate the last micro-batch with syncing, and return the loss."""
         total = sum(weight for _, weight in self.numbers)
         if not (total or self._is_distributed):  # then nothing is differentiated, and earlier batches are still summed
             self._add_held(1.0)
@@ -245,7 +248,7 @@ class _Accumulation:
         return mean
 
     def _add_held(self, factor: Tensor | float) -> None:
-        """Scale the gradients of the micro-batches so far, and add those from before the batch."""
+        """Multiply the micro-batches' gradients by `factor`, and add back the `.grad` from before this batch."""
         factor = float(factor) if isinstance(factor, Tensor) and factor.is_cpu else factor
         for parameter, held in self._held.items():
             if parameter.grad is None:
@@ -262,7 +265,10 @@ class _Accumulation:
     def _add_gathered(
         self, send: Callable[[Tensor | float], None], loss: Tensor, weight: float | None, named: Any
     ) -> Tensor:
-        """The second pass runs within `Stepping.backward`, since the gather's own backward pass needs the workers."""
+        """Accumulate the gradient of a loss that uses `nnlo.gather`, by a second pass over the micro-batches.
+
+        That pass runs within `Stepping.backward`, since the gather's own backward pass needs all workers.
+        """
         if self._is_distributed and self._pass.has_further_passes:
             raise OptionsError("run.accumulate() with DDP or FSDP takes one gather of outputs: gather them in a tuple")
         loss = loss.clone().requires_grad_()

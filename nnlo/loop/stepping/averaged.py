@@ -42,7 +42,10 @@ class AveragedStepping(Stepping):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """torch cannot average afterwards, so a model of DDP or FSDP syncs if a step may follow the pass."""
+        """Skip the gradient all-reduce within this context, for gradient accumulation.
+
+        DDP and FSDP cannot average afterwards, so they still sync on what may be the last batch of a pass.
+        """
         distributed = self.state.objects.distributed
         if not self.syncs or (distributed.roots and self._may_be_last_batch()):
             yield
@@ -74,7 +77,10 @@ class AveragedStepping(Stepping):
         keywords: dict[str, Any],
         differentiate: Differentiate | None = None,
     ) -> None:
-        """Also ends a step that hooks have taken within the backward pass, or that a script takes by hand."""
+        """Run the backward pass and average the gradients. Also end the step if no `optimizer.step()` will follow.
+
+        That is the case if hooks have stepped within the backward pass, or if no optimizer is prepared.
+        """
         self._stepped_in_backward = ()
         self._is_summed = reduction == "sum"
         super().backward(loss, samples, batch, reduction, keywords, differentiate)
@@ -118,7 +124,7 @@ class AveragedStepping(Stepping):
         return micro_step
 
     def _follow_script(self, mean: GradientMean) -> None:
-        """Take in the parameters that the script has added or unfrozen, and the scale of its loss."""
+        """Add newly optimized or unfrozen parameters to the all-reduce, and pass a GradScaler's scale to the codec."""
         objects = self.state.objects
         has_codec = self._collectives.options.get("compress")
         unknown = (parameter for parameter in objects.list_optimized() if parameter not in mean.parameters)
@@ -139,7 +145,10 @@ class AveragedStepping(Stepping):
         differentiate: Differentiate,
         held_gradients: bool,
     ) -> None:
-        """Gradients that are mixed before they are averaged, over batches or workers, have to be weighted first."""
+        """Run the backward pass, and all-reduce the gradients to their weighted mean unless within `no_sync`.
+
+        Gradients that are added up before the all-reduce, over batches or over workers, have to be weighted first.
+        """
         ask = self._driver.ask
         objects = self.state.objects
         if objects.distributed.roots and not loss.requires_grad:

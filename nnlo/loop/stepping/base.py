@@ -1,4 +1,4 @@
-"""What the backward pass and the optimizer's step of a custom loop have in common in all modes."""
+"""The parts of `run.backward` and `optimizer.step` in a custom loop that all modes share."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from nnlo.loop.roles.setup import LoopRoles
 from nnlo.loop.state import Gradients
 from nnlo.torch_compat import mark_stepped
 
-#: A micro-step ends after so many steps even if the script fetches no other batch, so that workers exchange and report.
+#: A micro-step ends after this many optimizer steps even without a new batch, so that workers exchange and report.
 _MOST_STEPS = 64
-#: A backward pass, which takes the keywords of `Tensor.backward`.
+#: A function that runs a backward pass, and takes the keywords of `Tensor.backward`.
 Differentiate = Callable[..., None]
 
 
 class Within(Enum):
-    """A call of torch's that is under way, and may call back by a hook or a closure."""
+    """The torch call that is in progress, from which a hook or a closure may call back into nnlo."""
 
     BACKWARD = auto()
     STEP = auto()
@@ -41,13 +41,13 @@ class Within(Enum):
 class Stepping(ABC):
     """Runs the script's backward passes, and wraps `step` of its prepared optimizers until the training ends.
 
-    A micro-step ends where the script fetches its next batch. Without a prepared loader, it ends with the step.
+    A micro-step, the work on one batch, ends at the next fetch. Without a prepared loader, it ends with the step.
 
     Attributes:
-        roles: The class that sets the roles up for this way of stepping.
+        roles: The class that sets up the roles for this family of modes.
         is_lockstep: Whether all workers make the same calls, and so have the same weights.
         syncs: False within `Run.no_sync`.
-        most_steps: The steps after which a micro-step ends in any case.
+        most_steps: The number of optimizer steps after which a micro-step ends in any case.
         trainable: The parameters that were trainable when they were prepared.
     """
 
@@ -70,7 +70,7 @@ class Stepping(ABC):
         self._progress.at_finish.enter_context(register_optimizer_step_pre_hook(self._refuse_unprepared))
 
     def adopt(self, optimizer: Optimizer) -> None:
-        """Take over the `step` of an optimizer that the script prepares."""
+        """Wrap the `step` method of an optimizer that the script prepares, and watch its parameters' gradients."""
         parameters = [parameter for parameter in list_parameters(optimizer) if parameter.requires_grad]
         if self.handover.stage is Stage.SETUP:
             self.trainable |= dict.fromkeys(parameters)
@@ -86,7 +86,7 @@ class Stepping(ABC):
         self._has_foreign_gradients |= Within.BACKWARD not in self._within
 
     def replace_method(self, owner: object, name: str, method: Callable[..., Any]) -> None:
-        """Give an object another method, until the training ends."""
+        """Set `method` as the attribute `name` of the instance `owner`, and undo that when the training ends."""
         attributes = vars(owner)
         if name in attributes:
             self._progress.at_finish.callback(attributes.__setitem__, name, attributes[name])
@@ -95,22 +95,22 @@ class Stepping(ABC):
         attributes[name] = method
 
     def begin_training(self) -> None:
-        """Unfreeze what the script has frozen since `prepare`, for the set-up: the script may train it later."""
+        """Unfreeze the parameters frozen since `prepare`, so that the set-up includes them: they may train later."""
         for parameter in self.trainable:
             parameter.requires_grad = True
 
     def note_prepare(self) -> None:  # noqa: B027
-        """The script calls `Run.prepare` before it has a loader, so the script of a server has come this far too."""
+        """React to a `Run.prepare` before the first training loader, which a parameter server's script also runs."""
 
     def note_loaded_weights(self) -> None:  # noqa: B027
-        """The script has called `Run.load` for a trained model, during the training."""
+        """React to a `Run.load` into a trained model during the training. By default, do nothing."""
 
     def no_sync(self) -> AbstractContextManager[object]:
-        """See `Run.no_sync`."""
+        """Return the context for `Run.no_sync`. It does nothing in modes whose backward pass sends no gradients."""
         return nullcontext()
 
     def use_centre(self) -> AbstractContextManager[object]:
-        """See `Run.centre`."""
+        """Return the context for `Run.centre`, in which the model has the weights to evaluate; by default a no-op."""
         return nullcontext()
 
     # The backward pass.
@@ -124,7 +124,10 @@ class Stepping(ABC):
         keywords: dict[str, Any],
         differentiate: Differentiate | None = None,
     ) -> None:
-        """See `Run.backward`. If `differentiate` is given, it takes the place of `loss.backward`."""
+        """Implement `Run.backward`: find the loss's batch, compute the gradients, and record the loss.
+
+        If `differentiate` is given, it is called in the place of `loss.backward`.
+        """
         if self._progress.is_finished:
             refuse(ENDED, call="run.backward()")
         self._driver.repeat_swallowed_error()
@@ -168,10 +171,10 @@ class Stepping(ABC):
     def _add_gradient(
         self, loss: Tensor, batches: LossBatches, keywords: dict[str, Any], differentiate: Differentiate
     ) -> MicroStep | None:
-        """Differentiate the loss, before or after `_enter_micro_step`, whose result this returns."""
+        """Run the backward pass by `differentiate`, call `_enter_micro_step` before or after, and return its result."""
 
     def _enter_micro_step(self, batches: LossBatches) -> MicroStep | None:
-        """The micro-step of these batches, which may be a new one; None if nothing is trained any more."""
+        """Return the record of the work on `batches`, which is new for a new batch; None if training has stopped."""
         micro_step = self.handover.micro_step
         if micro_step is None or (batches.new and Within.STEP not in self._within):
             micro_step = self._progress.begin_micro_step(batches.samples, next(iter(batches.new), None))
@@ -179,7 +182,7 @@ class Stepping(ABC):
         return micro_step
 
     def call_backward(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-        """Run a backward pass whose gradients belong to the training."""
+        """Call `function`, a backward pass, so that its gradients are not mistaken for a plain `loss.backward()`."""
         self._call(Within.BACKWARD, function, *args, **kwargs)
 
     def _call(self, within: Within, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -190,7 +193,7 @@ class Stepping(ABC):
             self._within.pop()
 
     def _drop_step(self) -> None:
-        """The script goes on where nothing is trained any more: its step has to leave the model as it is."""
+        """Discard the gradients of a batch that comes after training has stopped, so that the model stays unchanged."""
         progress = self._progress
         self.state.gradients = Gradients.CLEAN
         for parameter in self.state.objects.list_optimized():
@@ -222,7 +225,7 @@ class Stepping(ABC):
         return self._take_step(optimizer, functools.partial(original, *args, **kwargs), closure)
 
     def _take_step(self, optimizer: Optimizer, step: functools.partial[Any], closure: Any) -> Any:
-        """Do what `optimizer.step()` means in this mode. `step` is the original method with the script's arguments."""
+        """Perform `optimizer.step()` as this mode defines it; `step` is the original with the script's arguments."""
         result = self._call(Within.STEP, step)
         self._end_step(optimizer)
         return result
@@ -256,7 +259,7 @@ class Stepping(ABC):
             progress.policy.end_step(has_optimizer=optimizer is not None)
 
     def _awaits_optimizer(self, micro_step: MicroStep) -> bool:
-        """Whether another optimizer is still to step in this micro-step, for parameters of its own."""
+        """Return whether some trainable parameters still await the step of another optimizer for this batch."""
         objects = self.state.objects
         if len(objects.optimizers) < 2:
             return False
@@ -272,7 +275,7 @@ class Stepping(ABC):
 
 
 def wrap_method(optimizer: Optimizer, original: Callable[..., Any], wrapper: Callable[..., Any]) -> types.MethodType:
-    """A method that calls `wrapper(optimizer, original, ...)`. A scheduler that is made later expects a method."""
+    """Return a bound method that calls `wrapper(optimizer, original, ...)`; torch's schedulers expect a method."""
 
     @functools.wraps(original)
     def method(_: Optimizer, *args: Any, **kwargs: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The steps of the modes in which `run.backward` adds only the worker's own gradient."""
+"""`run.backward` and `optimizer.step` in the modes whose backward pass adds only the worker's own gradient."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from nnlo.torch_compat import mark_stepped
 
 
 class LocalStepping(Stepping):
-    """The optimizer steps, and the role exchanges the weights afterwards."""
+    """Steps for modes such as `local` and `easgd`: the script's optimizer steps, and weights are exchanged later."""
 
     roles: ClassVar[type[LoopRoles]] = LocalRoles
 
@@ -62,7 +62,7 @@ class LocalStepping(Stepping):
 
 
 class GuidedStepping(LocalStepping):
-    """`optimizer.step()` gives the gradient to the role, whose algorithm has the optimizer step as it needs."""
+    """Steps for modes such as `dsgt`: `optimizer.step()` only hands the gradient to the algorithm, which steps."""
 
     roles: ClassVar[type[LoopRoles]] = GuidedRoles
     most_steps = 1
@@ -90,10 +90,10 @@ class GuidedStepping(LocalStepping):
 
 
 class SentStepping(GuidedStepping):
-    """The role sends the gradient, and a copy of the optimizer steps where the updates are merged."""
+    """Steps for modes such as `downpour`: the gradient is sent, and a copy of the optimizer steps at the receiver."""
 
     roles = SendingRoles
-    _has_loaded_state = False  # which the copy lacks
+    _has_loaded_state = False  # whether the script has loaded a state that the optimizer's copy lacks
     _has_loaded_weights = False
 
     def adopt(self, optimizer: Optimizer) -> None:

@@ -1,4 +1,4 @@
-"""The steps of `split_batches`, which have to be those of one process also after the loss of a worker."""
+"""The steps of `split_batches`, which must equal those of a single process even after a worker is lost."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from nnlo.training.seeds import SeedPurpose
 
 
 class SplitStepping(AveragedStepping):
-    """Repeats a step that the loss of a worker has aborted, and keeps random numbers independent of the workers."""
+    """Steps for `split_batches`: repeats a step aborted by a lost worker, and keeps random draws reproducible.
+
+    The draws of `same_random`, and the batches drawn for `Run.split`, do not depend on the number of workers.
+    """
 
     def __init__(self, collectives: Collectives) -> None:
         super().__init__(collectives)
@@ -33,7 +36,7 @@ class SplitStepping(AveragedStepping):
         self.state.generators.same_numbers = self._same_numbers
 
     def _locate(self) -> tuple[Hashable, Hashable]:
-        """Where the script is, for `same_random`.
+        """Return keys for the script's current step and batch, from which `same_random` derives its seed.
 
         A resumed run repeats the first lines of its epoch in a later step. The last batch of an evaluation may leave a
         worker out, so each batch is a place of its own. All training loaders are one place, since a resumed run
@@ -78,7 +81,10 @@ class SplitStepping(AveragedStepping):
         return worker is not None and worker.rendezvous.lost is not None
 
     def _reseed(self) -> None:
-        """Dropout draws as many numbers as a part has, which must not decide the first worker's next batch."""
+        """Reseed the worker's generators, so that the next random batch does not depend on what dropout has drawn.
+
+        Dropout's number of draws depends on the size of this worker's slice, and so on the number of workers.
+        """
         # Without the purpose, as in a run from before version 0.5.0, a seed can be that of some worker's first step.
         purpose = [SeedPurpose.DRAWN_BATCHES] if self.state.generators.follows_parts else []
         job_seed = self._progress.seeding.seeds.training
@@ -102,7 +108,7 @@ class SplitStepping(AveragedStepping):
             self.state.generators.release(LOOSE_PART)
 
     def _rewind(self) -> None:
-        """Undo what the script has done for a step that was not taken, such as the step of a scheduler."""
+        """Undo what the script did for a step that a lost worker has aborted, such as stepping a scheduler."""
         state = self.state
         state.gradients = Gradients.CLEAN
         self._same_numbers.restart()
