@@ -1,4 +1,4 @@
-"""`nnlo.init`: a script keeps its own training loop, and runs in any mode."""
+"""`nnlo.init` and `Run`: distributed training, in any mode, for a script with a custom training loop."""
 
 from nnlo.loop.run import Run, init
 

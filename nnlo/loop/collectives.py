@@ -1,4 +1,4 @@
-"""Joins the values of the workers' scripts: logs, means and sums."""
+"""The collective calls of a custom loop: means, sums, broadcasts, splitting a batch, and logging."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ from nnlo.storage.checkpoint.serialize import Tree, save_to_bytes
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.recorder import NON_METRIC_KEYS
 
-#: A longer tensor is summed by an all-reduce, whose bytes do not grow with the workers.
+#: A tensor with more elements is summed by an all-reduce, whose traffic does not grow with the number of workers.
 _MOST_GATHERED_NUMBERS = 4096
 
 
 class Collectives:
-    """The methods of `Run` that involve all workers' values; `options` are those of the run."""
+    """Implements the methods of `Run` that combine values of all workers; `options` are the run's options."""
 
     def __init__(self, progress: Progress, fetcher: Fetcher, options: dict[str, Any]) -> None:
         self.progress = progress
@@ -57,7 +57,7 @@ class Collectives:
 
     @property
     def _moment(self) -> tuple[object, ...]:
-        """Changes when the script trains, or begins to read a prepared loader."""
+        """A marker of the loop's position, which changes when the script steps or fetches from another iterator."""
         state = self.state
         return state.step, state.epoch, state.iterators.drawn.fetched, state.iterators.latest
 
@@ -68,15 +68,19 @@ class Collectives:
 
     @property
     def has_split_evaluation(self) -> bool:
-        """Whether the script's last batch is a part that `split` has returned without gradients."""
+        """Whether the script's latest batch is this worker's slice from a `Run.split` call under `no_grad`."""
         return self._split_evaluation == self._moment
 
     def exchange(self, call: str, value: Tree = None) -> list[Answer]:
-        """The answers of all workers to a call."""
+        """All-gather `value`, and return one `Answer` per worker. `call` names the operation for error messages."""
         return self.rendezvous.exchange(call, value, self.begin_call(call))
 
     def begin_call(self, call: str) -> LoaderIterator | None:
-        """The script is about to make a call of all workers; returns the iterator whose batch it has."""
+        """Check that a collective call is allowed now, and return the iterator of the script's current batch.
+
+        Call this before the collective. If the iterator is only being read, as for an evaluation, its workers get dummy
+        batches from now on when they run out, so that all make the call equally often.
+        """
         if self.is_accumulating and call not in (FORWARD, GATHER):
             raise OptionsError(f"a worker {call} for each micro-batch of run.accumulate(): do that before or after it")
         if not self.is_accumulating:  # whose second pass comes after the batch has left its queue
@@ -89,7 +93,10 @@ class Collectives:
 
     @contextmanager
     def within_accumulation(self) -> Iterator[dict[str, Any]]:
-        """A context for the function of `Run.accumulate`, which gets what that logs, and refuses collectives."""
+        """Run the function of `Run.accumulate` in this context: it yields a dict that collects `Run.log` values.
+
+        Within it, collective calls other than gathers and distributed forward passes raise OptionsError.
+        """
         self._logged = {}
         try:
             yield self._logged
@@ -97,7 +104,11 @@ class Collectives:
             self._logged = None
 
     def check_call(self, call: str) -> None:
-        """Outside `allreduce`, a call brings about a sync point. Raises OptionsError where that cannot work."""
+        """Raise OptionsError if a collective call cannot work here in a mode other than `allreduce`.
+
+        In those modes, the call makes all workers stop training and meet. That fails between a backward pass and its
+        optimizer step, and if the workers have different numbers of batches.
+        """
         if self.rendezvous.is_lockstep or self._handover.stage is not Stage.TRAINING:
             return
         if self.driver.worker.world_size == 1:
@@ -112,7 +123,7 @@ class Collectives:
         self.warnings.check_sync_point(call)
 
     def join(self, call: str, value: Tree) -> list[Answer]:
-        """As `exchange`, for a call that combines the results of the workers' batches."""
+        """All-gather `value` like `exchange`, and record that the script has combined its per-worker results."""
         answers = self.exchange(call, value)
         joined = self.fetcher.find_reading() or self.state.iterators.unjoined
         if joined and not joined.source.trains and joined.shard.worker.world_size > self.driver.worker.world_size:
@@ -121,13 +132,17 @@ class Collectives:
         return answers
 
     def note_join(self) -> None:
-        """The workers have joined the results of the pass that they are reading, or have read last."""
+        """Record that the workers have combined the results of their current or last pass, so no warning is due."""
         self.state.iterators.unjoined = None
         if iterator := self.fetcher.find_reading():
             iterator.note_join()
 
     def tell_servers(self, call: str, value: Tree = None) -> Tree:
-        """Before the training, pass a call from the first worker's script to the servers'; returns its value there."""
+        """Forward a call and its value from the first worker to the parameter servers, and return the value.
+
+        A server waits here for the call, or begins to serve if training starts first. After the set-up, nothing is
+        sent.
+        """
         driver = self.driver
         if self._handover.stage is not Stage.SETUP:
             return value
@@ -139,7 +154,7 @@ class Collectives:
         return driver.servers.take(call)
 
     def broadcast(self, value: Any, call: str) -> Any:
-        """See `Run.broadcast`."""
+        """Return the first worker's `value` on every worker; `call` names the operation. See `Run.broadcast`."""
         is_first = self.driver.group is not None and self.driver.worker.rank == 0
         own = torch.frombuffer(bytearray(save_to_bytes(value)), dtype=torch.uint8) if is_first else None
         data = self.tell_servers(call, self.exchange(call, own)[0].value)
@@ -148,7 +163,7 @@ class Collectives:
         return load_on_device(data.numpy().tobytes(), self.driver.device)
 
     def _broadcast_batch(self, batch: Any) -> Any:
-        """The first worker's batch, with the tensors of its device on this worker's."""
+        """Return the first worker's batch; tensors that were on its GPU are moved to this worker's device."""
         call = "calls run.split()"
         are_on_host: list[bool] = []
 
@@ -166,7 +181,7 @@ class Collectives:
         return map_tensors(first, lambda tensor: tensor if next(stays) else tensor.to(self.driver.device))
 
     def split(self, batch: Any) -> Any:
-        """See `Run.split`."""
+        """Broadcast the first worker's batch, and return this worker's slice of it. See `Run.split`."""
         splitter = self.fetcher.splitter or refuse(NO_SPLIT)
         iterators = self.state.iterators
         if self.driver.worker.world_size > 1:
@@ -201,7 +216,7 @@ class Collectives:
         return part
 
     def run_together(self, call: str, work: Callable[[], None]) -> None:
-        """Do `work` once all workers make this call. If it fails on one worker, all raise its error."""
+        """Call `work` once all workers have arrived. If it raises an NnloError on any worker, raise on all of them."""
         objects = self.state.objects
         self.exchange(call)
         objects.is_internal = True
@@ -214,19 +229,19 @@ class Collectives:
             raise error or DataError(faults[0])
 
     def mean(self, value: Any, weight: float | Tensor) -> Any:
-        """See `Run.mean`."""
+        """Return the weighted mean of `value` over all workers. See `Run.mean`."""
         own = torch.as_tensor(value, dtype=torch.float64, device="cpu").detach()
         total, total_weight = self._add("calls run.mean()", own * float(weight), float(weight))
         return _convert_like(value, total / total_weight)
 
     def sum(self, value: Any) -> Any:
-        """See `Run.sum`."""
+        """Return the sum of `value` over all workers. See `Run.sum`."""
         own = value.detach().cpu() if isinstance(value, Tensor) else torch.from_numpy(np.array(value))
         total, _ = self._add("calls run.sum()", own.double() if own.is_floating_point() else own.long(), 1.0)
         return _convert_like(value, total)
 
     def _add(self, call: str, own: Tensor, weight: float) -> tuple[Tensor, float]:
-        """The sums of the tensors and of the weights, without workers that have a padding batch or the weight 0."""
+        """Return the sums of `own` and `weight` over the workers, omitting any with a dummy batch or weight 0."""
         if own.numel() > _MOST_GATHERED_NUMBERS and self.driver.worker.world_size > 2:
             call = f"{call} with the shape {tuple(own.shape)} and {own.dtype}"
             answers = self.join(call, weight)
@@ -239,10 +254,10 @@ class Collectives:
         return sum((part for part, _ in counted), torch.zeros_like(own)), sum(weight for _, weight in counted)
 
     def all_reduce(self, call: str, own: Tensor, workers: int) -> Tensor | None:
-        """After so many `workers` have answered a call, the sum of their tensors in float64.
+        """Return the float64 sum of `own` over all workers. Call it after an `exchange` that `workers` answered.
 
         Returns:
-            None on all workers if one is lost, which only an all-gather bears.
+            None on all workers if a worker is lost; the caller then falls back on an all-gather, which survives that.
         """
         group = self.driver.group
         if group is None or workers != group.transport.size:
@@ -254,7 +269,7 @@ class Collectives:
     # Logs.
 
     def log(self, name: str, value: float | Tensor) -> None:
-        """See `Run.log`."""
+        """Add `value` to the epoch's running mean of `name`, weighted by the current batch size. See `Run.log`."""
         state = self.state
         if name in NON_METRIC_KEYS and name != "lr":
             raise OptionsError(f"run.log(): '{name}' has another meaning in the history: rename it")
@@ -295,7 +310,7 @@ class Collectives:
             history["epochs"][-1].update(values)
 
     def publish_late_logs(self, verbose: bool) -> None:
-        """Join what the scripts have logged after the training, and add it to the history, on screen and on disk."""
+        """Average the values logged after training over the workers, print them, and add them to the history."""
         driver = self.driver
         if self._has_late_logs and (driver.is_open or driver.worker.world_size == 1):
             self._has_late_logs = False
@@ -318,7 +333,7 @@ class Collectives:
 
 
 def _convert_like(value: Any, result: Tensor) -> Any:
-    """The result of a mean or a sum as the kind of thing that the script has given: a tensor, an array or a number."""
+    """Convert `result` to the type of the script's `value`: a tensor on the same device, an array or a number."""
     if not isinstance(value, Tensor):
         return result.numpy() if result.numel() > 1 else result.item()
     if value.is_floating_point():

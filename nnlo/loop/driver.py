@@ -1,4 +1,4 @@
-"""Runs this process's roles for a custom loop: opens the world, sets the training up, and resumes the worker."""
+"""Drives this process's roles (the worker and coordinator coroutines) from the calls of a custom loop."""
 
 from __future__ import annotations
 
@@ -50,29 +50,31 @@ class RoleState(Enum):
 
 
 class RoleDriver:
-    """Holds the paused roles of this process. Every rank creates one, which returns once all have their devices.
+    """Owns this process's role coroutines, which are paused while the script runs, and resumes them on demand.
+
+    Every rank creates a driver. The constructor returns once all ranks have their devices.
 
     Args:
-        world: The ranks.
-        topology: Their roles.
-        devices: The options that choose their devices.
-        objects: What the script prepares.
-        build_manager: Builds the manager for a length and the script's seed.
+        world: All ranks of the job.
+        topology: The role of each rank.
+        devices: The options that choose the ranks' devices.
+        objects: The models, optimizers and other objects that the script prepares.
+        build_manager: Builds the `MPIManager`, given the length of the training and its seeds.
         process_group: The default group of torch.distributed to start, if any.
 
     Attributes:
-        handover: Where the script and its worker meet.
+        handover: The state that the script and its paused worker share.
         device: The device of this rank's worker; the CPU on a server.
-        group: The workers; None on a server.
+        group: The communicator of all workers; None on a parameter server.
         servers: The link between the first worker's script and those of the servers.
         stream: The number of this worker's random stream.
-        resumes: How often the worker has gone on.
-        roles: The loop's parts of the roles, from the start of the training.
+        resumes: The number of calls of `resume` so far.
+        roles: The custom loop's replacements for parts of the roles; set when training starts.
         history: The history, once training is done.
         files: The output files, if there are any.
-        last_checks: Is closed before `at_end`, while the history still takes warnings.
-        at_end: Is closed when training ends, however it does.
-        at_close: Is closed once the workers can no longer meet.
+        last_checks: Checks that run just before `at_end`, while the history still accepts warnings.
+        at_end: Clean-ups that run when training ends, also by an error.
+        at_close: Clean-ups that run once the workers can no longer communicate.
     """
 
     servers: ScriptRelay
@@ -119,17 +121,17 @@ class RoleDriver:
 
     @property
     def is_open(self) -> bool:
-        """Whether the roles can still be resumed."""
+        """Whether the worker and coordinator coroutines are still alive, so that they can be resumed."""
         return self._state is not RoleState.CLOSED
 
     @property
     def is_running(self) -> bool:
-        """Whether a call comes from a role, and not from the script."""
+        """Whether a role's coroutine is executing, so that the caller is nnlo or a callback and not the script."""
         return self._state is RoleState.RUNNING
 
     @property
     def worker(self) -> WorkerRank:
-        """This worker among those that are known not to be lost; a server has the place of the first."""
+        """This worker's rank and world size among the surviving workers; a parameter server gets rank 0."""
         if self.group is None:
             return WorkerRank(0, self._topology.workers)
         worker = self.allreduce
@@ -139,12 +141,12 @@ class RoleDriver:
 
     @property
     def has_asked_for_group(self) -> bool:
-        """Whether the script has given `process_group`."""
+        """Whether the script has passed `process_group` to `nnlo.init`."""
         return self._process_group is not None
 
     @property
     def device_group(self) -> TorchGroup | None:
-        """The group by which tensors go between the workers' devices: that of the gradients, or else the script's."""
+        """The torch.distributed group for GPU collectives: the gradients' group, else the script's, else None."""
         if self.device.type == "cpu":
             return None
         if self.handover.is_training and self.roles.allreduce:
@@ -155,27 +157,27 @@ class RoleDriver:
 
     @property
     def is_like_torchrun(self) -> bool:
-        """Whether the script has asked for a process group, or has prepared a model that torch distributes."""
+        """Whether the script has asked for a process group, or has prepared a DDP or FSDP model."""
         return self.has_asked_for_group or bool(self._objects.distributed.roots)
 
     @property
     def has_scripts_group(self) -> bool:
-        """Whether there is a group in torch.distributed that the script has started or asked for."""
+        """Whether torch.distributed has a default group that the script, and not nnlo alone, has asked for."""
         return self._had_group if self.handover.is_training else count_group_ranks() > 0
 
     @property
     def engine(self) -> LoopEngine:
-        """The worker's engine, during the training."""
+        """The worker's `LoopEngine`; available only during the training."""
         assert self.roles.follower is not None
         return self.roles.follower.engine
 
     @property
     def allreduce(self) -> AllreduceWorker | None:
-        """The worker of `allreduce`, between two sync points; else None."""
+        """The worker role while it trains in mode `allreduce`; None in other modes and outside the stage TRAINING."""
         return self.roles.allreduce if self.handover.stage is Stage.TRAINING else None
 
     def ask(self, request: Request) -> Any:
-        """Run a coroutine function within the paused worker, which then pauses again; returns its result."""
+        """Run the coroutine function `request` in the paused worker, and return its result. The worker stays paused."""
         with self._background.paused():  # a hook may ask during a backward pass
             self._send(request)
         answer = self.handover.answer
@@ -183,13 +185,13 @@ class RoleDriver:
         return answer
 
     def start(self, length: Length, seeds: JobSeeds) -> None:
-        """Set the training up, and let the worker run until it waits for its first micro-step."""
+        """Set up the training, and run the worker until it pauses to wait for the script's first batch."""
         self._wanted = (length, astuple(seeds))
         self._had_group = self.has_scripts_group
         self.resume()
 
     def resume(self) -> None:
-        """Let the worker go on until it pauses again."""
+        """Run the worker's coroutine until it pauses again, and run the `at_end` clean-ups if training has ended."""
         self.resumes += 1
         if self.handover.stage is Stage.TRAINING:
             self._send(None)
@@ -200,7 +202,7 @@ class RoleDriver:
             self.at_end.close()
 
     def serve(self) -> NoReturn:
-        """On a server: run its role to the end, and end this process with the job's exit code."""
+        """Run the parameter server's role to its end, then exit this process with the job's exit code."""
         try:
             while self.is_open:
                 self._send(None)
@@ -210,14 +212,14 @@ class RoleDriver:
         sys.exit(0)
 
     def abort(self, error: BaseException) -> None:
-        """End the job after an error of the script, of which other ranks know nothing. One process just cleans up."""
+        """Throw the script's `error` into the roles, to end the job on all ranks. A single process just cleans up."""
         if self.is_open:
             with suppress(type(error)):
                 self._coroutines.throw(error)
             self._release(error)
 
     def repeat_swallowed_error(self) -> None:
-        """Raise the error or the stop that has ended the job, if the script has gone on, as after a bare `except`."""
+        """Raise again for an error or preemption that ended the job, in case the script caught it and went on."""
         if self._swallowed is not None:
             raise self._swallowed
 
@@ -240,7 +242,7 @@ class RoleDriver:
             raise self._swallowed from error
 
     def _detach(self) -> None:
-        """From now on, the script's calls find a training that has ended, and do not reach the roles."""
+        """Mark the driver as closed, so that the script's later calls see a finished training and resume no role."""
         self._state = RoleState.CLOSED
         self.handover.stage = Stage.DONE
         self.handover.micro_step = None
@@ -257,7 +259,10 @@ class RoleDriver:
     # The roles' side.
 
     async def _run_rank(self, transport: Transport) -> None:
-        """A coordinator in the first worker's process runs this too, but never pauses."""
+        """Run this rank from choosing its device to the end of training, pausing for the script before and after.
+
+        A coordinator that shares the first worker's process runs this too, but has no script and never pauses.
+        """
         topology = self._topology
         is_worker = topology.nodes[transport.rank].worker > 0
         has_script = is_worker or not transport.shares_process
@@ -310,7 +315,7 @@ class RoleDriver:
         await self._write_sharded_weights(transport)
 
     async def _write_sharded_weights(self, transport: Transport) -> None:
-        """Write the weights of `output` that rank 0 cannot write alone."""
+        """Write the final weights of a sharded model to `output`. All ranks call this, since shards are gathered."""
         if self.files and self.files.selection.weights and has_shards(self._objects.module):
             save = partial(save_weights, self._objects.module, self.files.weights.safetensors, transport.rank == 1)
             await run_on_all(transport, save if transport.rank else lambda: None)
@@ -331,7 +336,7 @@ class RoleDriver:
 
 @contextmanager
 def _keep_modes(modules: list[nn.Module]) -> Iterator[None]:
-    """The start and the end of a run set `training` and `requires_grad`, which are the script's to set."""
+    """Restore `training` and `requires_grad` of the modules on exit; the roles' start and end overwrite them."""
     together = nn.ModuleList(modules)
     modes = [(module, module.training) for module in together.modules()]
     flags = [(parameter, parameter.requires_grad) for parameter in together.parameters()]

@@ -24,7 +24,10 @@ from nnlo.training.seeds import keep_random_state
 
 
 class PlainLoop(EpochPolicy):
-    """A loop over a plain range, whose epoch ends when it trains on another pass. `epochs` is the option."""
+    """The policy for a loop without `Run.epochs` or `Run.steps`, such as `for epoch in range(n)`.
+
+    An epoch ends when the script trains on a new pass over its loader. `epochs` is the option of `nnlo.init`.
+    """
 
     moment = OUTSIDE_LOOP
 
@@ -61,7 +64,7 @@ class PlainLoop(EpochPolicy):
             super().begin_micro_step(iterator)
 
     def _start(self, iterator: LoaderIterator | None) -> None:
-        """Start after the first forward pass, whose gradients and random draws stay."""
+        """Start the training at the first loss, keeping the gradients and the random state that the script has."""
         gradients = {parameter: parameter.grad for parameter in self._state.objects.list_optimized()}
         for parameter in gradients:
             parameter.grad = None
@@ -75,7 +78,7 @@ class PlainLoop(EpochPolicy):
                 parameter.grad = gradient
 
     def _return_to_pass(self) -> Means:
-        """Give the model the buffers from before this pass; returns the logs of that time."""
+        """Restore the model's buffers from before the current pass over the loader, and return that time's logs."""
         logs, restore_buffers = self._before_pass.get(self._state.epoch, (self._state.logs, lambda: None))
         restore_buffers()
         return logs
@@ -102,7 +105,7 @@ class PlainLoop(EpochPolicy):
 
 
 class CountedLoop(EpochPolicy):
-    """A phase of the training that yields the numbers from `start` to before `stop`, and then perhaps `finishes`."""
+    """The base of `Run.epochs` and `Run.steps`: counts from `start` to `stop`, then ends training if `finishes`."""
 
     call: str
 
@@ -116,7 +119,7 @@ class CountedLoop(EpochPolicy):
         self._finishes = finishes
 
     def run(self) -> Generator[int, None, None]:
-        """The numbers. Closing the generator is the script's `break`."""
+        """Yield the remaining epoch or step numbers. Closing the generator counts as a `break` from the loop."""
         progress = self._progress
         outer = progress.policy
         if progress.is_finished:
@@ -164,11 +167,11 @@ class CountedLoop(EpochPolicy):
 
     @abstractmethod
     def _iterate(self) -> Iterator[int]:
-        """Yield the numbers that the phase has left."""
+        """Yield the epoch or step numbers that remain, from the checkpoint's position if the run is resumed."""
 
 
 class EpochLoop(CountedLoop):
-    """`Run.epochs`: each run of the loop's body is an epoch."""
+    """The policy for `Run.epochs`: each iteration of the script's loop is an epoch."""
 
     call = "run.epochs()"
 
@@ -216,7 +219,7 @@ class EpochLoop(CountedLoop):
 
 
 class StepLoop(CountedLoop):
-    """`Run.steps`: an epoch ends after each step in which a worker has logged a validation."""
+    """The policy for `Run.steps`: an epoch ends after each step in which a worker has logged a `val_` metric."""
 
     call = "run.steps()"
     counts_steps = True
@@ -258,7 +261,7 @@ class StepLoop(CountedLoop):
             progress.end_epoch(END_PHASE, self._finishes)
 
     def _has_any_validated(self) -> bool:
-        """At the end of a step, whether any worker is known to have logged a validation."""
+        """Return whether any worker is known to have logged a `val_` metric. Call this at the end of each step."""
         progress = self._progress
         driver = progress.driver
         progress.rendezvous.end_micro_step()
@@ -284,12 +287,12 @@ class StepLoop(CountedLoop):
 
 
 class LoopNumbers:
-    """What `Run.epochs` and `Run.steps` return. A `break` shows even if a progress bar still holds this iterator.
+    """The iterator that `Run.epochs` and `Run.steps` return. It detects a `break` even if tqdm still holds it.
 
     Args:
         progress: The run's progress.
         numbers: The result of `CountedLoop.run`.
-        left: The generators of the run whose loops the script has left by `break`, and may yet go on with.
+        left: The run's generators that the script has left by `break`, and may still continue.
     """
 
     def __init__(

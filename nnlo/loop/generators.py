@@ -1,4 +1,4 @@
-"""The two states of the global random generators in a custom loop: the script's, and this worker's own."""
+"""Switches the global random generators between the script's state and this worker's own stream."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from nnlo.runtime.rng import RNG_LOCK
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.seeds import get_random_state, seed_everything, set_random_state
 
-#: Holds the generators for a part outside an open pass, until its step ends: from `Run.split`, or from a prefetcher.
+#: The holder (see `Generators.hold`) for a batch from `Run.split` or a prefetcher, until its step ends.
 LOOSE_PART = "part"
-#: Holds them within `Run.steps`.
+#: The holder for the body of a `Run.steps` loop.
 STEPS = "steps"
 
 
 class Generators:
-    """Swaps the global generators of torch, NumPy and Python. Before and after the training, they are the script's.
+    """Swaps the global RNG states of torch, NumPy and Python between the script's and this worker's own.
+
+    Before and after the training, the script's state is in use.
 
     Attributes:
-        follows_parts: Whether the generators are the worker's only while it holds a part of a batch, as with split
-            batches. Otherwise they are the worker's throughout the training.
+        follows_parts: Whether the worker's state is in use only while the script holds its slice of a global batch, as
+            with `split_batches`. Otherwise it is in use throughout the training.
         same_numbers: With split batches, what `same_random` draws from during the training.
     """
 
@@ -35,11 +37,11 @@ class Generators:
 
     @property
     def are_workers(self) -> bool:
-        """Whether the worker's own state is in use."""
+        """Whether the global generators currently hold the worker's own state, and not the script's."""
         return self._script is not None and self._worker is None
 
     def begin(self, seed: int) -> None:
-        """Begin the worker's stream with a seed."""
+        """Save the script's RNG state, and start the worker's own random stream from `seed`."""
         self._script = _save()
         seed_everything(seed)
         self._swap_if_due()
@@ -47,7 +49,7 @@ class Generators:
             LOOP_NUMBERS.append(self.same_numbers)
 
     def end(self) -> None:
-        """Go on with the script's state for good."""
+        """Restore the script's RNG state for good, and discard the worker's."""
         if self.are_workers:
             _load(self._script)
         self._script = self._worker = None
@@ -55,23 +57,23 @@ class Generators:
             LOOP_NUMBERS.remove(self.same_numbers)
 
     def hold(self, holder: object) -> None:
-        """Use the worker's state until `release(holder)`. The holder stands for a pass, a step or a part."""
+        """Use the worker's RNG state until `release(holder)`. `holder` is an iterator, `STEPS` or `LOOSE_PART`."""
         self._holders.add(holder)
         self._swap_if_due()
 
     def release(self, holder: object) -> None:
-        """Undo any `hold(holder)`."""
+        """Undo `hold(holder)`, if it was called. With `follows_parts`, the last release restores the script's state."""
         self._holders.discard(holder)
         self._swap_if_due()
 
     def release_others(self, passes: Iterable[object]) -> None:
-        """Release all but these passes and `STEPS`, such as a preview whose iterator the script has kept."""
+        """Release all holders except `passes` and `STEPS`, such as an iterator that was kept after a single `next`."""
         self._holders &= {*passes, STEPS}
         self._swap_if_due()
 
     @contextmanager
     def use_workers(self) -> Iterator[None]:
-        """A context in which the worker's state is in use."""
+        """Use the worker's own RNG state within this context."""
         holder = object()
         self.hold(holder)
         try:
@@ -80,10 +82,10 @@ class Generators:
             self.release(holder)
 
     def note_loss(self) -> None:
-        """Keep the worker's state from now on if the script trains on a batch outside its pass, as by `list(loader)`.
+        """Switch to the worker's RNG state for good if a loss comes from a stored batch, as from `list(loader)`.
 
-        Nothing shows when such a loop takes up a batch. What the forward pass has drawn from the script's state is
-        dropped, since it depends on the size of the part.
+        Such a loop makes no call when it takes a batch. What the forward pass has drawn from the script's state is
+        dropped, since it depends on the size of this worker's slice.
         """
         if self.follows_parts and not self._holders:
             self.follows_parts = False
@@ -107,19 +109,19 @@ class Generators:
     # Checkpoints. Their keys are part of the file format.
 
     def save_script(self) -> Tree:
-        """The script's state; None if the training does not use it."""
+        """Return the script's RNG state for a checkpoint; None if the training uses only the worker's state."""
         if not self.follows_parts:
             return None
         return self._script if self.are_workers else _save()
 
     def load_script(self, state: Tree) -> None:
-        """Load a result of `save_script`. A run from before version 0.5.0 has None, and so keeps its rule."""
+        """Load a result of `save_script`. None, as saved before version 0.5.0, turns `follows_parts` off."""
         with self.use_workers():
             self.follows_parts = state is not None
             self._script = state or self._script
 
     def state_dict(self) -> Tree:
-        """Both states."""
+        """Return the worker's RNG state, with the script's state under the key "script"."""
         return (self._worker or _save()) | {"script": self.save_script()}
 
     def load_state_dict(self, state: Tree) -> None:

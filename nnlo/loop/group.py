@@ -1,4 +1,4 @@
-"""What the scripts tell each other outside the roles: the workers among themselves, and the first one the servers."""
+"""Communication between the ranks' scripts: among the workers, and from the first worker to the servers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from nnlo.roles.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree, deserialize, serialize
 from nnlo.tensors.flat import HEADER_BYTES
 
-#: The calls of a worker that is about to run a model that torch distributes, with and without gradients.
+#: The calls that announce a forward pass of a DDP or FSDP model, with and without gradients.
 FORWARD = "runs a model that torch distributes"
 EVALUATE = "evaluates a model"
 #: The call of `nnlo.gather` and of `Run.gather`.
@@ -27,16 +27,16 @@ GATHER = "gathers tensors"
 
 
 class Answer(NamedTuple):
-    """A worker's part in a call of all workers.
+    """One worker's contribution to a collective call.
 
     Attributes:
-        peer: The worker.
-        call: What its script does, in words.
-        value: What the call needs.
-        loader: Stands for the loader whose batch it has; 0 without one.
-        samples: The size of the batch: 0 for a padding batch, and 1 without a batch.
-        is_resumable: Whether its script could go on from a checkpoint that is saved now.
-        has_read: Whether it has gone through its share of a loader since the last call, other than to train.
+        peer: The worker's peer id.
+        call: What its script is doing, in words. Workers compare this to detect mismatched calls.
+        value: The payload of the call.
+        loader: The `name_loader` of the loader of its current batch; 0 without a batch.
+        samples: The size of that batch: 0 for a padding (dummy) batch, and 1 without a batch.
+        is_resumable: Whether its script could resume from a checkpoint that is saved now.
+        has_read: Whether it has read its shard of a loader to the end since the last call, without training on it.
         logs: What it has logged after the training.
     """
 
@@ -58,11 +58,11 @@ class Answer(NamedTuple):
 
 
 class WorkerGroup:
-    """The workers, before and after the training and at its sync points. It goes on without those that are lost.
+    """Collectives among the workers while none is training. They continue without workers that are lost.
 
     Attributes:
         peers: The workers that took part in the last call.
-        expects_forward: Whether all workers have prepared a model that torch distributes.
+        expects_forward: Whether all workers have prepared a DDP or FSDP model.
     """
 
     def __init__(self, transport: Transport, distributed: DistributedModels) -> None:
@@ -83,9 +83,9 @@ class WorkerGroup:
         return self.peers.index(self.transport.id)
 
     async def exchange(self, own: Answer) -> list[Answer]:
-        """Each worker's answer; only `own` if all are at the same forward pass.
+        """All-gather the workers' answers. Return only `[own]` if all announce the same DDP or FSDP forward pass.
 
-        This worker first follows any evaluation that needs it.
+        If other workers evaluate such a model meanwhile, this worker first runs that forward pass with them.
         """
         while True:
             if self.expects_forward and await self._is_common_forward(own):
@@ -99,7 +99,7 @@ class WorkerGroup:
         return answers
 
     async def _is_common_forward(self, own: Answer) -> bool:
-        """Whether all workers are at the same forward pass: the codes of their calls then have no variance."""
+        """Return whether all workers announce the same forward pass, by an all-reduce of a code and its square."""
         code = {EVALUATE: own.value, FORWARD: -1 - own.has_read}.get(own.call, 0)
         moments = torch.tensor([code, code**2], dtype=torch.float64, device="cpu")
         expected = moments * self.transport.size
@@ -107,7 +107,7 @@ class WorkerGroup:
         return has_sum and code != 0 and torch.equal(moments, expected)
 
     async def add_up(self, vector: Tensor) -> bool:
-        """Replace `vector` by its sum over the workers; False if one is lost, which the others may not notice."""
+        """Sum `vector` over the workers in place. Return False if a worker is lost, which others may not notice."""
         try:
             await self.transport.wait([self.transport.all_reduce(vector)])
         except PeerLost:
@@ -131,13 +131,13 @@ class WorkerGroup:
                 lost.add(error.peer)
 
     def announce_wait(self, step: int) -> None:
-        """On the first worker, tell the others that its next call belongs to a step, since they may not make it."""
+        """On the first worker, notify the others that it waits in a collective call in `step`, so that they join it."""
         for channel in self._notices if self._is_first else ():
             if channel.peer in self.peers:
                 channel.send_header(Header(Kind.IDLE, version=self._calls, first=step))
 
     def is_awaited(self, step: int) -> bool:
-        """Whether the first worker is known to wait for this one in an earlier step than `step`."""
+        """Return whether the first worker has announced that it waits in a step before `step`. Does not block."""
         if self._is_first or not self._notices:
             return False
         channel = self._notices[0]
@@ -152,11 +152,11 @@ class WorkerGroup:
 
 
 class ScriptRelay:
-    """Lets the script of a parameter server follow the first worker's, up to the last `prepare` that it needs.
+    """Relays the first worker's set-up calls to the parameter servers, whose scripts run until they can serve.
 
     Args:
-        transport: All ranks.
-        peers: On the first worker, the servers; on a server, the first worker; else nobody.
+        transport: The communicator of all ranks.
+        peers: On the first worker, the servers; on a server, the first worker; otherwise empty.
     """
 
     def __init__(self, transport: Transport, peers: Sequence[int]) -> None:
@@ -164,22 +164,22 @@ class ScriptRelay:
         self._received: deque[Tree] = deque()
 
     async def tell(self, call: str, value: Tree = None) -> None:
-        """On a worker: its script makes this call."""
+        """On the first worker, send the name of a call and its value to every server. Other workers send nothing."""
         for channel in self._channels:
             await channel.send_tree([call, value])
 
     def close(self) -> None:
-        """On a worker: the servers serve, and their scripts have ended."""
+        """Stop relaying calls, because the servers have left their scripts and begun to serve."""
         self._channels = []
 
     async def foresee(self, *calls: str) -> str:
-        """On a server: wait until the first worker makes one of these calls, and return that."""
+        """On a server, wait until the first worker has made one of `calls`, and return which. `take` consumes it."""
         while not (found := [call for call, _ in self._received if call in calls]):
             self._received.append(await self._channels[0].receive_tree("the first worker"))
         return str(found[0])
 
     def take(self, call: str) -> Tree:
-        """On a server: the value of a call that it has foreseen."""
+        """On a server, return the value of a call that `foresee` has found, and discard all earlier calls."""
         while (received := self._received.popleft())[0] != call:
             pass
         return received[1]

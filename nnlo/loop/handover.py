@@ -19,14 +19,14 @@ from torch import Tensor
 from nnlo.comm.base import Pause
 from nnlo.errors import NnloError
 
-#: Something that the script has the paused role await.
+#: A coroutine function that the paused role awaits for the script.
 Request: TypeAlias = Callable[[], Awaitable[Any]]
-#: The epochs of a loop that does not say how many it has.
+#: The number of epochs or steps of a loop that states no limit.
 OPEN_END = 10**9
 
 
 class Stage(Enum):
-    """Where the role has paused."""
+    """The point at which the worker's coroutine is paused while the script runs."""
 
     SETUP = auto()  # before training: the script prepares its objects
     TRAINING = auto()  # it waits for the next micro-step
@@ -42,13 +42,13 @@ class CheckpointStatus(IntEnum):
 
 @dataclass(slots=True)
 class MicroStep:
-    """What the script has done with one batch.
+    """The record of the script's work on one batch: its backward passes, and any optimizer steps.
 
     Attributes:
-        samples: The samples of the batch; 0 for a padding batch.
-        weight: What its gradient counts with in means.
+        samples: The size of the batch; 0 for a padding (dummy) batch.
+        weight: The weight of its gradient in means over the workers.
         loss: The sum of the losses that were differentiated; None if the script has skipped the batch.
-        steps: The optimizer of each step.
+        steps: The optimizer of each `step()` call.
         total_weight: In `allreduce` on several workers, the sum of their `weight`.
     """
 
@@ -59,19 +59,19 @@ class MicroStep:
     total_weight: float = 0.0
 
     def scale_summand(self, loss: Any) -> Any:
-        """Scale this worker's loss so that the workers' mean by `weight` is the sum of their losses."""
+        """Return `loss` scaled so that the workers' mean, weighted by `weight`, equals the sum of their losses."""
         return loss * (self.total_weight / self.weight) if self.weight and self.total_weight else loss
 
 
 @dataclass
 class Report:
-    """How the scripts leave a sync point.
+    """What a script tells rank 0 when it leaves a sync point, where all workers have paused their training.
 
     Attributes:
-        is_resumable: Whether they could all go on from a checkpoint that is saved now.
+        is_resumable: Whether all scripts could resume from a checkpoint that is saved now.
         logs: What this worker has logged in the epoch that ends here; None if none ends.
         stops: Whether training ends.
-        is_complete: Whether it has all epochs or steps that were asked for.
+        is_complete: Whether the training has run all epochs or steps that were asked for.
         is_remainder: Whether the epoch is what `Run.steps` has left after its last validation.
     """
 
@@ -84,13 +84,13 @@ class Report:
 
 @dataclass(eq=False)
 class Handover:
-    """What the script and its worker's role pass to each other.
+    """The state that the script and its worker's coroutine share, as they take turns on one thread.
 
     Attributes:
         stage: Where the role has paused.
-        micro_step: The work under way, which the role takes when it is resumed. With None, the role idles.
+        micro_step: The work on the current batch, which the role takes when it is resumed. With None, the role idles.
         has_stepped: Whether the script has applied gradients since rank 0 was last told, in `allreduce`.
-        report: What the role takes when it is resumed at a sync point.
+        report: The report for rank 0, which the role takes when it is resumed at a sync point.
         checkpoint: Whether a checkpoint is wanted or being saved.
         is_over: Whether the option `rounds` has ended the training, so that only the end of the epoch is left.
         answer: The result of the last request.
@@ -110,7 +110,7 @@ class Handover:
         return self.stage in (Stage.TRAINING, Stage.SYNC_POINT)
 
     async def pause(self, stage: Stage) -> None:
-        """Pause the role until the script resumes it, and await its requests meanwhile."""
+        """Suspend the worker's coroutine until the script resumes it, and run the script's requests meanwhile."""
         self.stage = stage
         while (request := await Pause()) is not None:
             try:

@@ -1,4 +1,4 @@
-"""Describes a custom loop as a job for the manager."""
+"""Builds the `MPIManager` that runs the roles for a custom loop."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ def build_loop_manager(
     length: Length,
     seeds: JobSeeds,
 ) -> MPIManager:
-    """The manager of a loop whose first loader is `first`. Raises OptionsError if the mode cannot train its objects."""
+    """Build the `MPIManager` for a custom loop when its training starts; `first` is its first training loader.
+
+    Raises OptionsError if the mode cannot train the prepared objects.
+    """
     state = stepping.state
     objects = state.objects
     trained = objects.list_trained()
@@ -74,7 +77,7 @@ def build_loop_manager(
 
 
 def _describe_data(first: LoaderSource, seed: int) -> DatasetData | None:
-    """The samples of the first pass, by which ranks and checkpoints are compared; None if only reading tells them."""
+    """Describe the first loader's data, to compare ranks and checkpoints; None if that would need reading it."""
     loader = first.loader
     if first.is_stream or loader.batch_sampler is None or not is_plain(loader):
         return None

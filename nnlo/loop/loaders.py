@@ -74,12 +74,12 @@ class PreparedLoader:
 
     @property
     def samples(self) -> int:
-        """The samples in the current batch of this loader; 0 for a padding batch."""
+        """The size of this worker's current batch of this loader; 0 for a padding (dummy) batch."""
         return self._fetcher.count_samples(self._source)
 
 
 class _SizedIterator:
-    """Has the length of its loader, as torch's iterators do."""
+    """An iterator that supports `len()`, as the iterators of a DataLoader do."""
 
     def __init__(self, batches: Iterator[Any], loader: PreparedLoader) -> None:
         self._batches = batches
@@ -96,7 +96,7 @@ class _SizedIterator:
 
 
 def _may_be_awaited(iterator: LoaderIterator) -> bool:
-    """At the end of its shard, whether a worker has to ask if the others make a call with a further batch."""
+    """Return whether a worker that has run out of batches must ask if the others still make a collective call."""
     shard = iterator.shard
     has_used_no_batch = iterator.queue.fetched <= (iterator.source.prefetch_depth or 0) > 0
     if has_used_no_batch and shard.steps is not None and not count_group_ranks():
@@ -105,12 +105,14 @@ def _may_be_awaited(iterator: LoaderIterator) -> bool:
 
 
 class Fetcher:
-    """Gives the script its batches. A fetch ends the micro-step of the batch before, if the script has trained on it.
+    """Fetches the batches of all prepared loaders, and tracks which batch the script is working on.
+
+    A fetch also tells the worker role that the script is done with the previous training batch.
 
     Attributes:
         first: The first loader that is prepared to train on.
-        splitter: Cuts every batch, with `split_batches`; else None.
-        on_part: Is called before the script gets parts of batches, with what is closed once it is done with them.
+        splitter: Cuts each global batch into the workers' slices, with `split_batches`; else None.
+        on_part: Called before the script gets slices of batches, with an ExitStack that closes after their use.
     """
 
     def __init__(self, progress: Progress, options: ShardingOptions) -> None:
@@ -137,7 +139,7 @@ class Fetcher:
         self._driver.at_end.callback(self._iterators.stop_tracking)
 
     def prepare(self, loader: DataLoader[Any] | PreparedLoader, trains: bool | None, ahead: int | None) -> Any:
-        """The prepared loader for a DataLoader, or for the prepared loader of an earlier run."""
+        """Wrap a DataLoader, or the prepared loader of an earlier run, in a `PreparedLoader` of this run."""
         if isinstance(loader, PreparedLoader):
             return loader if loader._fetcher is self else self.prepare(loader.loader, trains, ahead)
         moment = self._progress.policy.moment
@@ -169,14 +171,14 @@ class Fetcher:
     # The current batch.
 
     def find_reading(self) -> LoaderIterator | None:
-        """The iterator whose batch the script has fetched last; None if the script is done with that iterator."""
+        """Return the iterator of the script's latest batch, for training or not; None if the script is done with it."""
         latest = self._iterators.latest
         if latest is None or not latest.is_trained:
             return latest if latest is not None and latest.is_active else None
         return self.find_training()
 
     def find_training(self) -> LoaderIterator | None:
-        """The iterator whose batch the script trains on, or would by a backward pass now; None without such a batch."""
+        """Return the iterator of the current training batch, or of the batch that a backward pass would take now."""
         lead = self._iterators.lead
         if lead is not None and (lead.is_active or self._handover.micro_step is not None):
             return lead
@@ -184,7 +186,7 @@ class Fetcher:
         return self._iterators.draining or next(advanced, None)
 
     def count_samples(self, source: LoaderSource | None = None) -> int:
-        """The samples in the current batch of a loader, or of any loader."""
+        """Return the size of this worker's current batch from `source`, or by default from any loader."""
         for iterator in (self.find_reading(), self.find_training(), *reversed(self._open if source else ())):
             if iterator and source in (None, iterator.source):
                 return iterator.ask_current().samples
@@ -235,7 +237,7 @@ class Fetcher:
                 self._iterators.track_padding()
 
     def _release_generators(self, iterator: LoaderIterator) -> None:
-        """A pass has ended, but a prefetcher may still hold some of its batches."""
+        """Release an ended iterator's hold on the worker's RNG state, but keep that state for prefetched batches."""
         generators = self._state.generators
         if iterator.is_active and not iterator.evaluates:
             generators.hold(LOOSE_PART)
@@ -287,7 +289,7 @@ class Fetcher:
                 iterator.pad_every_step()
 
     def _find_saved(self, iterator: LoaderIterator, partners: int) -> Tree | None:
-        """The position in a checkpoint from which this iterator goes on, if there is one."""
+        """Return the checkpointed position from which `iterator` should resume; None if it starts anew."""
         states = self._iterators.resumed.get(iterator.source.key, [])
         if partners >= len(states) or iterator not in self._resuming.get(iterator.source, [iterator]):
             return None
@@ -325,7 +327,7 @@ class Fetcher:
         self._warnings.check_resumed_pass(iterator, saved)
 
     def _follow_start(self, _: object) -> None:
-        """Iterators from before the training go on with the run's seed, and from their positions in its checkpoint."""
+        """Once training starts, reopen the open iterators with the run's seed, or at their checkpointed positions."""
         seed = self._progress.seeding.seeds.training
         if not self._driver.has_scripts_group:  # the workers of GPUs have one now
             for source in list(self._iterators.sources.values()):
@@ -351,7 +353,7 @@ class Fetcher:
     # A fetch.
 
     def _fetch(self, iterator: LoaderIterator) -> list[Any]:
-        """The next batch in a list, so that no variable holds it. The list is empty at the end of the pass."""
+        """Return `[batch]`, or `[]` at the end of the pass. The caller pops it, so that no variable keeps it alive."""
         workers = 1 if iterator.shard.is_split else iterator.shard.worker.world_size
         step_batches = workers if self._rendezvous.is_lockstep or workers == 1 else None
         while True:
@@ -391,7 +393,7 @@ class Fetcher:
         return self._staging.finish_batch(staged)
 
     def _leave_batch(self, iterator: LoaderIterator) -> None:
-        """Before a fetch, end the micro-step of the batch that the script has trained on or skipped."""
+        """Before a fetch, tell the worker role that the script has trained on or skipped its previous batch."""
         handover = self._handover
         progress = self._progress
         iterators = self._iterators
@@ -430,7 +432,7 @@ class Fetcher:
             iterator.source.spans_epochs = True
 
     def _take_padding(self, iterator: LoaderIterator) -> tuple[Any, BatchMetadata] | None:
-        """A padding batch, if other workers wait for this worker with a further batch of theirs."""
+        """Return a dummy batch if this worker has run out while others still need it for collectives; else None."""
         shard = iterator.shard
         if iterator.padding is Padding.ALWAYS and shard.steps is not None:
             is_needed = shard.position < shard.steps
@@ -444,7 +446,7 @@ class Fetcher:
         return shard.take_padding()
 
     def _end(self, iterator: LoaderIterator) -> bool:
-        """This worker has no more batches; returns whether it gets some of a lost worker."""
+        """Handle the end of this worker's batches. Return True if it takes over batches of a lost worker instead."""
         source = iterator.source
         queue = iterator.queue
         source.count_whole_pass(iterator.seeds)
@@ -474,7 +476,7 @@ class Fetcher:
     # Training.
 
     def train_on(self, batches: LossBatches) -> None:
-        """A backward pass takes these batches."""
+        """Record that a backward pass consumes `batches`, and count their iterators as training passes."""
         if self.splitter:
             self._check_split(batches)
         new = [iterator for iterator in batches.new if not iterator.is_trained]
@@ -492,7 +494,7 @@ class Fetcher:
             self._begin_training(iterator, is_alone=len(batches.new) == 1)
 
     def _check_split(self, batches: LossBatches) -> None:
-        """Raises OptionsError unless the workers have parts of the same batches."""
+        """With `split_batches`, raise OptionsError unless the loss comes from slices of the same global batches."""
         if not batches.is_known:
             refuse(UNSPLIT_LOSS)
         for iterator in batches.new:

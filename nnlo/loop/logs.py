@@ -1,4 +1,4 @@
-"""What a custom loop logs: weighted means, by name."""
+"""Accumulates the values of `Run.log` as weighted means, by name."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from torch import Tensor
 #: The weighted sum and the total weight of each name.
 Totals = dict[str, list[float]]
 VALIDATION_PREFIX = "val_"
-#: The names of the first sums of each update, which are all that the history has.
+#: The names of the first metric sums in each update; only these sums go into the history.
 LOOP_SUMS = ("loss", "weight of loss")
 
 
 class Means(dict[str, list[Any]]):
-    """`Totals` whose sums may be tensors, which stay on their device until they are read."""
+    """A weighted sum and a total weight for each name. Tensor sums stay on their device until `read`."""
 
     def add(self, name: str, value: Tensor | float, weight: float) -> None:
         if weight:
@@ -27,7 +27,7 @@ class Means(dict[str, list[Any]]):
         return {name: [float(total), weight] for name, (total, weight) in self.items()}
 
     def without(self, earlier: Means) -> Means:
-        """What was added after the copy `earlier` was made."""
+        """Return the sums and weights that were added since the copy `earlier` was made."""
         rest = Means()
         for name, (total, weight) in self.items():
             earlier_total, earlier_weight = earlier.get(name, (0.0, 0.0))
@@ -37,7 +37,7 @@ class Means(dict[str, list[Any]]):
 
 
 def merge_logs(logs: Iterable[Totals]) -> dict[str, float]:
-    """The weighted means of what several workers have logged."""
+    """Return the weighted mean of each name, given each worker's sums and weights."""
     logs = list(logs)
     means = {}
     for name in dict.fromkeys(name for own in logs for name in own):
@@ -47,7 +47,7 @@ def merge_logs(logs: Iterable[Totals]) -> dict[str, float]:
 
 
 class LoggedNames(list[str]):
-    """What a loop measures: any name may yet be logged. It holds those that something has looked for."""
+    """A list of metric names that claims to contain every name, since a loop may log any, and records the queries."""
 
     def __contains__(self, name: object) -> bool:
         if isinstance(name, str) and not super().__contains__(name):

@@ -19,7 +19,7 @@ from nnlo.storage.provenance import find_changed_params, format_params, spell_va
 from nnlo.tensors.named import as_real, find_parameter, list_places
 from nnlo.tensors.sharded import has_shards, is_sharded, local_part
 
-#: The moment of what is prepared outside `Run.epochs` and `Run.steps`, which a resumed script repeats.
+#: The `EpochPolicy.moment` of objects that are prepared outside `Run.epochs` and `Run.steps`.
 OUTSIDE_LOOP = "no epoch"
 #: The entries of `LoopObjects.state_dict` that may be as large as a model.
 LARGE_ENTRIES = ("modules", "optimizers", "late", "attached")
@@ -29,10 +29,10 @@ class LoopObjects:
     """The models, the optimizers, and all else that has a `state_dict`, in the order in which they were prepared.
 
     Attributes:
-        module: From the start of the training, one module with all that is trained then.
+        module: One module that holds all trained parameters; set when training starts.
         parts: The other objects and their attributes, as a GradScaler or a scheduler in a wrapper.
-        distributed: The parts of the models that torch distributes.
-        is_internal: Whether it is nnlo that saves or loads a state.
+        distributed: The submodules that use DDP or FSDP.
+        is_internal: Whether nnlo itself, and not the script, is saving or loading a state.
     """
 
     module: nn.Module
@@ -55,7 +55,7 @@ class LoopObjects:
         return any(item is other for other in (*self.modules, *self.optimizers, *self.others))
 
     def add(self, item: Any, moment: str) -> None:
-        """Add an object, which the script prepares at this moment of its loop."""
+        """Register a prepared object. `moment`, such as "epoch 3", matches it with its saved state after a resume."""
         if isinstance(item, nn.Module):
             self.modules.append(item)
             if has_shards(item):
@@ -79,7 +79,7 @@ class LoopObjects:
                     self._initial_settings[prefix + name] = spell_value(value)
 
     def warn_of_other_settings(self, state: Tree) -> None:
-        """Warn if the script has made its optimizers with other numbers than in the run of `state`."""
+        """Warn if the optimizers' initial hyperparameters differ from the checkpoint's, which override them."""
         saved = state.get("initial_settings", {})
         if names := find_changed_params(saved, self._initial_settings):
             LOG.warning(
@@ -95,20 +95,20 @@ class LoopObjects:
         return self._at_start.get("optimizers", [])
 
     def list_optimized(self) -> list[nn.Parameter]:
-        """The parameters of all optimizers; without an optimizer, those of all models."""
+        """Return the parameters of all prepared optimizers; without an optimizer, the parameters of all models."""
         if not self.optimizers:
             return list(dict.fromkeys(part for module in self.modules for part in self._list_parameters(module)))
         return list_parameters(*self.optimizers)
 
     def read_loss_scale(self, device: torch.device) -> Tensor | None:
-        """The scale of an enabled GradScaler, if any. Its `get_scale` would make the host wait for the device."""
+        """Return an enabled GradScaler's scale as a tensor, or None. Unlike `get_scale`, it needs no device sync."""
         for part in self.parts:
             if isinstance(part, torch.amp.GradScaler):
                 return part.scale(torch.ones((), dtype=torch.float32, device=device)) if part.is_enabled() else None
         return None
 
     def list_trained(self) -> list[nn.Module]:
-        """The models that are trained, unlike a teacher or a moving average."""
+        """Return the models that have an optimized parameter, which excludes a teacher or a moving average."""
         optimized = set(self.list_optimized())
         return [module for module in self.modules if not optimized.isdisjoint(self._list_parameters(module))]
 
@@ -116,18 +116,18 @@ class LoopObjects:
         return self._sharded_parameters.get(module) or module.parameters()
 
     def list_replicated(self) -> list[nn.Parameter]:
-        """The parameters that an optimizer trains, and that each worker holds whole."""
+        """Return the optimized parameters that require a gradient and are not sharded across the workers."""
         return [part for part in self.list_optimized() if part.requires_grad and not is_sharded(part)]
 
     def measure_optimizer_states(self) -> list[float]:
-        """The norm of each tensor that the optimizers hold whole."""
+        """Return the L1 norm of each unsharded tensor in the optimizers' states, to compare them between workers."""
         tables = [table for optimizer in self.optimizers for table in list_states(optimizer)]
         states = [state for table in tables for state in table.values() if isinstance(state, dict)]
         values = (value for state in states for value in state.values())
         return [sum_tensors([value])[0][1] for value in values if type(value) is Tensor]
 
     def begin_training(self) -> None:
-        """Set `module`: the model itself, if nothing else is trained."""
+        """Record which objects exist when training starts, and combine all trained parameters in `module`."""
         trained = self.list_trained()
         untrained = [module for module in self.modules if id(module) not in map(id, trained)]  # metrics overload ==
         self._at_start = {"modules": untrained, "optimizers": list(self.optimizers), "others": list(self.others)}
@@ -140,16 +140,16 @@ class LoopObjects:
         self.module = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
 
     def sum_weights(self) -> list[list[float]]:
-        """The sum and the norm of each parameter of `list_replicated`."""
+        """Return the sum and the L1 norm of each trained, unsharded parameter, as a cheap checksum of the weights."""
         return sum_tensors(self.list_replicated())
 
     def name(self, parameter: nn.Parameter) -> str:
-        """A parameter in words."""
+        """Describe a parameter for a message: by its quoted name, or by its shape if no prepared model has it."""
         names = (name for module in self.modules for name, item in module.named_parameters() if item is parameter)
         return next((f"'{name}'" for name in names), f"a parameter of the shape {tuple(parameter.shape)}")
 
     def list_attached(self) -> dict[str, Tensor]:
-        """Further values of the parameters that the script keeps in their attributes, as `weight.org`."""
+        """Return the same-shaped tensors that the script has attached to parameters, such as `weight.org`, by name."""
         return {
             f"{name}.{key}": value
             for name, parameter in self.module.named_parameters()
@@ -161,7 +161,10 @@ class LoopObjects:
         }
 
     def save_tensors(self, with_parameters: bool) -> Callable[[], None]:
-        """Copy the buffers of the trained models; the result puts the values back, unnoticed by autograd."""
+        """Copy the trained models' buffers, and optionally parameters; return a function that restores them.
+
+        The function writes the values in place, unnoticed by autograd.
+        """
         saved: dict[tuple[nn.Module, str], Tensor] = {}
         for place, tensor in list_places(nn.ModuleList(self.list_trained())):
             is_wanted = with_parameters or not isinstance(tensor, nn.Parameter)
@@ -176,7 +179,10 @@ class LoopObjects:
         return restore
 
     def state_dict(self) -> Tree:
-        """The state of the objects, without the weights of `module`, which the roles save. Its keys are stored."""
+        """Return the objects' states for a checkpoint, without the weights of `module`, which the roles save.
+
+        The keys are part of the file format.
+        """
         self.is_internal = True
         state: Tree = {"initial_settings": self._initial_settings}
         for kind, objects in self._at_start.items():
@@ -197,20 +203,20 @@ class LoopObjects:
         return self._optimizer_states[item].read() if isinstance(item, Optimizer) else item.state_dict()
 
     def _describe_late(self, moments: dict[str, list[Any]]) -> Tree:
-        """The states of objects of one class by their moments, and whether the loop prepares new ones again and again.
+        """Return the states of one class's objects that were prepared during training, by epoch or step.
 
-        Of those that it has prepared within its epochs or steps, only the last are saved.
+        Only the objects of the last such epoch or step are saved. A flag tells whether there were several.
         """
         within = [moment for moment in moments if moment != OUTSIDE_LOOP]
         kept = {moment: objects for moment, objects in moments.items() if moment not in within[:-1]}
         return [{moment: list(map(self._save, objects)) for moment, objects in kept.items()}, len(within) > 1]
 
     def _list_meters(self) -> list[nn.Module]:
-        """The modules without parameters, such as metrics, of which each worker has a state of its own."""
+        """Return the prepared modules without parameters, such as metrics, whose state differs between workers."""
         return [module for module in self._at_start["modules"] if next(module.parameters(), None) is None]
 
     def load_state_dict(self, state: Tree) -> None:
-        """Raises OptionsError if the state is that of other objects."""
+        """Load a result of `state_dict`. Raise OptionsError if it was saved for other prepared objects."""
         self._initial_settings = state.get("initial_settings", {})
         for optimizer, groups in zip(self._at_start["optimizers"], state.get("groups", ()), strict=False):
             self._add_groups(optimizer, groups[len(optimizer.param_groups) :])
@@ -232,19 +238,19 @@ class LoopObjects:
             setattr(parameter, key, value.to(parameter.device, copy=True))
 
     def load_trainable(self, state: Tree) -> None:
-        """Freeze and unfreeze the parameters as the script had done."""
+        """Restore each parameter's `requires_grad` from the checkpoint's `state`."""
         for parameter, is_trainable in zip(self.module.parameters(), state.get("trainable", ()), strict=False):
             parameter.requires_grad = is_trainable
 
     def _add_groups(self, optimizer: Optimizer, groups: list[list[str]]) -> None:
-        """Add the parameter groups that the script had added before the checkpoint."""
+        """Add to `optimizer` the parameter groups that the saved run had added, given their parameters' names."""
         for names in groups:
             if not all(names):
                 refuse(OTHER_GROUPS)
             optimizer.add_param_group({"params": [find_parameter(self.module, name) for name in names]})
 
     def load_late_objects(self) -> None:
-        """Restore what the script had prepared during the training, as far as it has prepared that again."""
+        """Load the saved states of objects that were prepared during training, if they have been prepared again."""
         for name, (saved, _) in self._saved_late.items():
             moments = self._match_moments(name)
             for moment, states in saved.items():
@@ -252,7 +258,7 @@ class LoopObjects:
                     self._load(item, state)
 
     def _match_moments(self, name: str) -> dict[str, list[Any]]:
-        """The late objects of the class `name`, by the moments under which the checkpoint has their states.
+        """Return the objects of class `name` that were prepared during training, keyed as their saved states are.
 
         An object that the loop prepares only once, as `if epoch >= 5`, comes at a later moment after a resume.
         """
@@ -265,7 +271,7 @@ class LoopObjects:
         return moments
 
     def end_restoring(self) -> list[str]:
-        """The training goes on, so objects that are prepared from now on are new; returns warnings."""
+        """Stop loading saved states into newly prepared objects, and return warnings about unmatched states."""
         warnings = []
         for name, (saved, is_renewed) in self._saved_late.items():
             moments = self._match_moments(name)
@@ -297,7 +303,7 @@ def list_parameters(*optimizers: Optimizer) -> list[nn.Parameter]:
 
 
 def sum_tensors(tensors: Iterable[Tensor]) -> list[list[float]]:
-    """The sum and the norm of each tensor."""
+    """Return the sum and the L1 norm of each tensor, as a cheap checksum."""
     parts = (as_real(tensor.detach()).float() for tensor in tensors)
     sums = [torch.stack([part.sum(), part.norm(1)]) for part in parts]
     return torch.stack(sums).nan_to_num().tolist() if sums else []

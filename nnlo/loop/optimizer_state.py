@@ -24,9 +24,9 @@ _WRAPPER = "nnlo.wrapper"
 
 
 class OptimizerState:
-    """The state of an optimizer that the script is preparing.
+    """Saves and loads the state of a prepared optimizer, which may be a wrapper around other optimizers.
 
-    A number in a wrapper's attributes is saved only if it has changed since then. The other numbers are settings, or
+    A number in a wrapper's attributes is saved only if it has changed since `prepare`. The others are settings, or
     belong to the rank.
     """
 
@@ -36,7 +36,7 @@ class OptimizerState:
         self._given = {path: value for path, value in attributes.items() if isinstance(value, int | float)}
 
     def read(self) -> Tree:
-        """The state, with the optimizer's own tensors."""
+        """Return the optimizer's state for a checkpoint. Its tensors are not copied."""
         optimizer = self._optimizer
         if is_plain(optimizer):
             return optimizer.state_dict()
@@ -53,7 +53,7 @@ class OptimizerState:
         return {_WRAPPER: saved}
 
     def load(self, state: Tree) -> None:
-        """Load the result of `read`, or a `state_dict` as checkpoints have it before version 0.5.0."""
+        """Load a result of `read`, or a plain `state_dict`, as in checkpoints from before version 0.5.0."""
         optimizer = self._optimizer
         if not (isinstance(state, dict) and _WRAPPER in state):
             with keep_containers(optimizer):

@@ -1,4 +1,4 @@
-"""The optimizers of a custom loop, as algorithms and parameter servers see them."""
+"""Adapts the optimizers of a custom loop to nnlo's algorithms and parameter servers."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from nnlo.optim.wrappers import is_wrapper, list_states, named_optimizers, read_
 from nnlo.tensors.named import find_parameter
 from nnlo.training.own_loop import Groups
 
-#: The methods that a prepared optimizer may have got from nnlo.
+#: The methods that nnlo may have replaced on a prepared optimizer.
 _REPLACED_METHODS = ("step", "state_dict", "load_state_dict")
 
 
 class LoopOptimizer(FlatOptimizer):
-    """Stands for the user's optimizers in an algorithm's state. The loop saves them, and sets their learning rates.
+    """Presents the script's optimizers to an algorithm as a `FlatOptimizer`. The loop saves and schedules them.
 
     Args:
-        optimizers: The user's.
+        optimizers: The script's optimizers.
 
     Attributes:
-        take_step: Steps a vector with a gradient, both of shape (n,); None if the loop has taken the step itself.
+        take_step: Applies a flat gradient to flat weights, both of shape (n,); None if the script steps by itself.
     """
 
     has_known_state = False
@@ -58,7 +58,7 @@ class LoopOptimizer(FlatOptimizer):
         self.factor = factor
 
     def set_group_settings(self, settings: Sequence[Mapping[str, Any]]) -> None:
-        """Does nothing: the settings have come from these optimizers."""
+        """Do nothing, since the settings were read from these same optimizers."""
 
     @property
     def lr(self) -> float:
@@ -74,7 +74,7 @@ class LoopOptimizer(FlatOptimizer):
         return [table for optimizer in self._optimizers for table in list_states(optimizer)]
 
     def reset(self) -> None:
-        """Clear the state; if the loop steps by itself, only a state that is not finite."""
+        """Clear the optimizers' state. If the script steps by itself, clear it only if it holds an inf or nan."""
         if self.take_step or not all(value.isfinite().all() for _, _, value in self.state_tensors()):
             for table in self._list_tables():
                 table.clear()
@@ -89,11 +89,11 @@ class LoopOptimizer(FlatOptimizer):
 
 
 class OptimizerLink:
-    """The script's optimizers, as the roles follow them. Without any, a plain SGD that has no rate stands in.
+    """Gives the roles access to the script's optimizers. Without any, a dummy SGD with lr=nan takes their place.
 
     Attributes:
-        stand_in: Takes their place in an algorithm.
-        settings: Reads those of the first.
+        stand_in: The `LoopOptimizer` that algorithms use in their place.
+        settings: Reads the hyperparameters of the first optimizer.
         initial_rate: The first optimizer's learning rate before any scheduler; NaN if it has none.
     """
 
@@ -105,7 +105,7 @@ class OptimizerLink:
         self._last_rate: Any = read_rate(self.first)
 
     def note_step(self, optimizer: Optimizer) -> None:
-        """An optimizer of the same parameters takes over from the first one, as in a second phase."""
+        """Record the learning rate of a step. An optimizer that has the first one's first parameter replaces it."""
         first = self.first.param_groups[0]["params"][:1]
         if any(parameter is own for parameter in list_parameters(optimizer) for own in first):
             self.first = optimizer
@@ -119,20 +119,20 @@ class OptimizerLink:
 
 
 def read_rate(optimizer: Optimizer) -> float:
-    """The learning rate of the first group; NaN if it has none."""
+    """Return the learning rate of the first parameter group; NaN if it has none."""
     rate = optimizer.param_groups[0].get("lr")
     return float("nan" if rate is None else rate)
 
 
 def _with_initial_rate(group: Mapping[str, Any]) -> dict[str, Any]:
-    """A copy of a parameter group, with the rate that it had before a scheduler was made."""
+    """Return a copy of a parameter group whose "lr" is the rate from before any scheduler changed it."""
     if group.get("initial_lr"):
         return {**group, "lr": group["initial_lr"]}
     return dict(group)
 
 
 def make_cloner(optimizer: Optimizer, module: nn.Module) -> Callable[[nn.Module], Optimizer]:
-    """A function that gives a server the same optimizer, with its state and hooks, for its own copy of `module`."""
+    """Return a function that clones `optimizer`, with its state and hooks, for a server's copy of `module`."""
     names = {parameter: name for name, parameter in module.named_parameters()}
     parts = named_optimizers(optimizer).values()
     first_groups = {part: [_with_initial_rate(group) for group in part.param_groups] for part in parts}
@@ -158,7 +158,10 @@ def make_cloner(optimizer: Optimizer, module: nn.Module) -> Callable[[nn.Module]
 
 
 def _copy_with_twins(value: Any, twins: dict[int, Any]) -> Any:
-    """Copy tensors and plain containers, and replace the objects whose ids are in `twins`; others stay shared."""
+    """Return a copy of nested tensors and containers, with objects swapped by id as `twins` maps them.
+
+    Objects of any other type are shared with the original.
+    """
     if id(value) in twins:
         return twins[id(value)]
     if isinstance(value, Tensor):
@@ -175,10 +178,10 @@ def _copy_with_twins(value: Any, twins: dict[int, Any]) -> Any:
 
 
 class GroupSettings:
-    """The numbers in an optimizer's `param_groups` as one row, which travels with each update to whoever applies it.
+    """Packs the hyperparameters in `param_groups` into a list of floats, which is sent along with each update.
 
     Attributes:
-        size: The length of a row.
+        size: The length of the list.
     """
 
     def __init__(self, optimizer: Optimizer) -> None:
@@ -194,7 +197,7 @@ class GroupSettings:
         self.size = len(self.read())
 
     def read(self) -> list[float]:
-        """The row of the present settings."""
+        """Return the current hyperparameters of all parameter groups as one flat list."""
         row: list[float] = []
         for group, keys in zip(self._optimizer.param_groups, self._keys, strict=False):
             for key, length in keys:
@@ -205,7 +208,7 @@ class GroupSettings:
         return row
 
     def decode(self, sums: Sequence[float]) -> Groups:
-        """The settings in the row at the end of `sums`; the same object as long as they stay the same."""
+        """Unpack each group's hyperparameters from the end of `sums`. Unchanged values return the same object."""
         row = list(sums[len(sums) - self.size :])
         if row != self._row:
             self._row = row
@@ -217,14 +220,14 @@ class GroupSettings:
         return self._groups
 
     def rate_ratio(self, groups: Groups) -> float:
-        """The largest learning rate in `groups`, divided by the largest initial one."""
+        """Return the largest learning rate in `groups`, divided by the largest initial rate; 1 without such a rate."""
         if not self._initial_rate > 0:
             return 1.0
         return float(max(group["lr"] for group in groups)) / self._initial_rate
 
 
 def _numbers(group: Mapping[str, Any], known: set[str]) -> Iterator[tuple[str, Any]]:
-    """The settings of a group that a schedule may change: floats and tuples of them. A rate or a decay may be 0."""
+    """Yield the name and value of each numeric setting of a parameter group that a scheduler may change."""
     for key, value in group.items():
         parts = value if isinstance(value, tuple | list) else [value]
         if key in ("lr", "momentum", "weight_decay"):

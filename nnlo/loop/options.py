@@ -1,4 +1,4 @@
-"""Which of the options of `fit` a custom loop takes; the loop itself does what the others are for."""
+"""Checks the options of `nnlo.init`, a subset of those of `fit`, and derives the loop's settings from them."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _TAKEN = {
 } - {"dry_run", "snapshots_per_epoch", "log_lr"}
 
 _OF_OPTIMIZER = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "elastic_momentum", "gem_lr")
-#: What a loop does in the place of an option.
+#: For options of `fit` that a custom loop rejects, the advice on what to do instead.
 _INSTEAD = {
     **dict.fromkeys((*option_names(OptimizerArguments), *_OF_OPTIMIZER), "set it on your optimizer"),
     **dict.fromkeys(option_names(ScheduleArguments), "use a torch scheduler, and prepare it"),
@@ -54,7 +54,7 @@ _INSTEAD = {
 
 
 def check_options(options: dict[str, Any]) -> None:
-    """Raises OptionsError for an option that a loop does not take."""
+    """Raise OptionsError for an option of `fit` that does not apply to a custom loop."""
     for name in options:
         if name == "batch" and options.get("split_batches") and isinstance(options[name], int):
             continue
@@ -65,7 +65,7 @@ def check_options(options: dict[str, Any]) -> None:
 
 
 def choose_sharding(options: dict[str, Any], algorithm: Algorithm, worker: WorkerRank) -> ShardingOptions:
-    """How the workers share the first loader. Nodes of a graph always have samples of their own."""
+    """Return how the workers divide the loaders' batches. In gossip modes, each worker gets a fixed partition."""
     on_graph = algorithm.pattern is Pattern.GOSSIP
     split = DataSplit.of(options.get("data_split", "even" if on_graph else "shared"))
     has_parts = on_graph or split.name != "shared"
@@ -80,7 +80,7 @@ def choose_sharding(options: dict[str, Any], algorithm: Algorithm, worker: Worke
 
 
 def describe_optimizer(mode: str, optimizer: Optimizer, module: torch.nn.Module) -> dict[str, Any]:
-    """The options that stand for the loop's optimizer in this mode. Raises OptionsError if the mode cannot use it."""
+    """Translate the script's optimizer into options of `fit`. Raise OptionsError if `mode` cannot use it."""
     clone = make_cloner(optimizer, module)
     if MODES[mode].needs_optimizer:
         return {"optimizer": clone}

@@ -35,7 +35,7 @@ _LOADERS = (DataLoader, PreparedLoader)
 
 
 class Preparation:
-    """Makes the script's objects a part of the run."""
+    """Implements `Run.prepare`: moves models to the device, hooks into optimizers, and wraps loaders."""
 
     def __init__(self, collectives: Collectives, stepping: Stepping) -> None:
         self._collectives = collectives
@@ -50,7 +50,7 @@ class Preparation:
         self._moved: dict[Tensor, Tensor] = {}
 
     def prepare(self, given: Sequence[Any], trains: bool | None, ahead: int | None) -> list[Any]:
-        """See `Run.prepare`."""
+        """Register the `given` objects with the run, and return them with loaders wrapped. See `Run.prepare`."""
         if ahead is not None and (not isinstance(ahead, int) or ahead < 0):
             raise OptionsError(f"run.prepare(): ahead must be a whole number, 0 or more, not {ahead!r}")
         if (trains, ahead) != (None, None) and not any(isinstance(item, _LOADERS) for item in given):
@@ -71,7 +71,10 @@ class Preparation:
         return prepared
 
     def _serve_if_complete(self) -> None:
-        """A server's script ends at the call that completes a model, an optimizer and a loader, or else at the last."""
+        """On a parameter server, leave the script and serve once a model, an optimizer and a loader are prepared.
+
+        The server also begins to serve if the first worker starts training without another `prepare`.
+        """
         driver = self._driver
         if self._objects.modules and self._objects.optimizers and self._fetcher.first:
             driver.servers.close()
@@ -114,13 +117,13 @@ class Preparation:
             self._progress.at_finish.enter_context(synchronize_norms(self._collectives, model))
 
     def _follow_late_part(self, until: ExitStack) -> None:
-        """After the training, layers are synchronised only for a part, so that the models can be exported."""
+        """After training, synchronise BatchNorm layers only until `until` closes, so that models stay exportable."""
         if self._progress.is_finished and self._driver.is_open:
             for model in self._objects.modules:
                 until.enter_context(synchronize_norms(self._collectives, model))
 
     def _follow_move(self, optimizer: Optimizer) -> None:
-        """On some kinds of device, a model that moves there gets new parameters."""
+        """Point the optimizer at the parameters that replaced its own when a model moved, and move its state too."""
         for part in named_optimizers(optimizer).values():
             for group in part.param_groups:
                 group["params"][:] = [self._moved.get(parameter, parameter) for parameter in group["params"]]

@@ -19,15 +19,15 @@ from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import is_in_backward_pass
 from nnlo.training.seeds import keep_random_state
 
-#: A checkpoint waits for the step that ends an accumulation of gradients, but at most this many batches.
+#: A checkpoint waits for the optimizer step that ends a gradient accumulation, but at most this many batches.
 _MOST_DEFERRED_BATCHES = 256
 
 
 class EpochPolicy(ABC):
-    """Says what ends an epoch, and where the script can resume. `nnlo.loop.epochs` has a policy for each kind of loop.
+    """Decides what ends an epoch and where the script can resume; `nnlo.loop.epochs` has a subclass per loop kind.
 
     Attributes:
-        counts_steps: Whether the loop goes by steps, for which passes over loaders mean nothing.
+        counts_steps: Whether the loop is `Run.steps`, in which the end of a loader does not end an epoch.
     """
 
     counts_steps = False
@@ -40,54 +40,54 @@ class EpochPolicy(ABC):
     @property
     @abstractmethod
     def moment(self) -> str:
-        """Where the script is, in words. Checkpoints store this with the objects that the script prepares there."""
+        """The script's position, such as "epoch 3". Checkpoints use it as the key of the objects prepared there."""
 
     @property
     def epoch(self) -> int | None:
-        """The epoch for samplers and datasets; None if each pass over a loader is an epoch to them."""
+        """The epoch to pass to `set_epoch` of samplers and datasets; None if each pass over a loader counts as one."""
         return None
 
     def begin_pass(self) -> None:  # noqa: B027
-        """The script is about to fetch the first batch of a pass."""
+        """React to the start of a pass over a loader, before its first batch is fetched. By default, do nothing."""
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
-        """Bring the worker into the training, after a forward pass on a batch that may be from `iterator`."""
+        """Bring the worker back into training before the first backward pass on a batch from `iterator`."""
         if self._handover.stage is Stage.SYNC_POINT and not self._handover.is_over:
             self._progress.keep_buffers(partial(self._progress.rendezvous.meet, TRAIN, iterator=iterator))
 
     def end_step(self, has_optimizer: bool) -> None:  # noqa: B027
-        """A step has ended its micro-step, since no fetch from a prepared loader will."""
+        """React to an optimizer step that has completed the work on a batch from no prepared loader."""
 
     def end_pass(self, lead: LoaderIterator) -> bool:
-        """End the leading pass; returns True if it goes on instead, with the batches of lost workers."""
+        """End the pass over the main training loader. Return True if it continues with lost workers' batches."""
         return self._progress.await_end_of_pass(lead)
 
     @abstractmethod
     def is_inner_loop(self, iterator: LoaderIterator) -> bool:
-        """Whether checkpoints may follow the batches of an iterator with which the training of an epoch begins."""
+        """Return whether a checkpoint may be saved between the batches of `iterator`, the epoch's first to train on."""
 
 
 class Progress:
-    """Follows the script through the training, and has the worker's role keep up with the script.
+    """Tracks the script's position in the training, and advances the worker's coroutine to match it.
 
     Args:
-        rendezvous: The calls of all workers.
-        seeding: The random numbers.
+        rendezvous: Runs the workers' collective calls.
+        seeding: The run's seeds.
         make_policy: Builds the policy for training outside `Run.epochs` and `Run.steps`.
 
     Attributes:
         policy: The policy of the loop that the script is in.
-        phase_policy: The policy of the last phase that the script has begun.
+        phase_policy: The policy of the latest phase: a `Run.epochs` or `Run.steps` loop, or training outside them.
         phases: The number of phases that the script has left.
         before_start: Called before the training is set up.
         on_start: Called once the training is set up, with its length.
-        at_finish: Is closed when the script ends the training, or an error does.
-        micro_steps: The micro-steps of this epoch.
-        ended_passes: The leading passes that have ended in this epoch.
+        at_finish: Clean-ups that run when the script or an error ends the training.
+        micro_steps: The number of batches that the script has trained on in this epoch.
+        ended_passes: The number of passes over the main training loader that have ended in this epoch.
         inner_loop: The iterators of this epoch within which the script can resume.
-        restoring: Until a resumed script is back where its checkpoint was saved, loads the checkpoint again.
-        trained_sums: The weights as the script has left its loop with them; None while it trains.
-        final_buffers: Once the script trains on after the end of the training, puts the final buffers back.
+        restoring: After a resume, closing this stack loads the checkpoint again; see `reload`.
+        trained_sums: A checksum of the weights when the script left its loop; None while it trains.
+        final_buffers: Restores the final buffers, if the script runs further batches after the training has ended.
         is_finished: Whether the script has ended the training.
     """
 
@@ -118,13 +118,13 @@ class Progress:
 
     @property
     def is_halted(self) -> bool:
-        """Whether nothing more is trained in this epoch."""
+        """Whether further batches of this epoch are ignored, because training is over or a worker has left its loop."""
         worker = self.driver.allreduce
         is_cut_short = worker is not None and worker.rendezvous.is_cut_short
         return self._handover.stage is Stage.DONE or self._handover.is_over or is_cut_short
 
     def start(self, length: Length | None, iterator: LoaderIterator | None = None) -> None:
-        """Set the training up, and load any checkpoint. Without a length, end the run without a training."""
+        """Set up the training on all ranks, and load any checkpoint. If `length` is None, end without training."""
         driver = self.driver
         if driver.group is None:
             driver.ask(partial(driver.servers.foresee, START))
@@ -165,13 +165,13 @@ class Progress:
             self.restoring.callback(objects.distributed.reshard)
 
     def _offer_draws(self) -> Tree:
-        """On the first worker, what the next orders follow from; nothing if workers may be in different passes."""
+        """Return the loaders' shuffle states on the first worker; `{}` elsewhere, or if workers' passes may differ."""
         is_in_pass = self.policy.counts_steps or any(iterator.is_active for iterator in self.state.iterators.trained)
         may_drift = self._handover.is_training and is_in_pass and not self.rendezvous.is_lockstep
         return {} if self.driver.worker.rank or may_drift else self.state.iterators.save_draws()
 
     def reload(self) -> None:
-        """The script is back where its checkpoint was saved: undo what its code has done again on the way there."""
+        """Load the checkpoint again once a resumed script is back at the saved position, undoing its repeated code."""
         if self.restoring is not None:
             with self.state.generators.use_workers():
                 self.restoring.close()
@@ -180,7 +180,7 @@ class Progress:
     # Micro-steps.
 
     def begin_micro_step(self, samples: int, iterator: LoaderIterator | None) -> MicroStep | None:
-        """The script trains on a new batch, which may be from `iterator`; returns None if nothing is trained."""
+        """Start and return the record of the work on a new batch from `iterator`; None if training is halted."""
         state = self.state
         if self._handover.micro_step is not None:  # a worker that was lost in this batch's forward pass aborts its step
             self.rendezvous.end_micro_step()
@@ -202,19 +202,19 @@ class Progress:
         return self._handover.micro_step
 
     def keep_buffers(self, resume_role: Callable[[], object]) -> None:
-        """Call `resume_role` after a forward pass, whose changes to the model's buffers have to stay."""
+        """Call `resume_role`, then restore the model's buffers, so that the last forward pass's updates are kept."""
         restore_buffers = self.state.objects.save_tensors(with_parameters=False)
         resume_role()
         if not self.is_halted:
             restore_buffers()
 
     def leave_sync_point(self) -> None:
-        """The script goes on with the training."""
+        """Resume training if the workers are paused at a sync point. This is a collective call."""
         if self._handover.stage is Stage.SYNC_POINT and not self.is_halted:
             self.rendezvous.meet(TRAIN)
 
     def pause_if_wanted(self) -> None:
-        """Let rank 0 save the checkpoint that it waits for, if any. Call this where the script could resume."""
+        """Pause for a checkpoint if rank 0 has asked for one. Call this only where the script could resume."""
         handover = self._handover
         if handover.checkpoint is not CheckpointStatus.WANTED or self.is_halted or handover.micro_step is not None:
             return
@@ -230,7 +230,7 @@ class Progress:
     # Passes and epochs.
 
     def end_pass_if_over(self) -> None:
-        """End the leading pass if the script has left it, as by `break`, or has stepped for its last queued batch."""
+        """End the pass over the main training loader if the script has left it by `break` or done its last batch."""
         if is_in_backward_pass():  # which has taken its batch from the queue, but has left no gradients yet
             return
         lead = self.state.iterators.lead
@@ -240,7 +240,7 @@ class Progress:
             self.policy.end_pass(lead)
 
     def await_end_of_pass(self, lead: LoaderIterator) -> bool:
-        """Wait until all workers' updates have arrived; see `EpochPolicy.end_pass`."""
+        """Wait until all workers have ended their pass. Return True if it continues with lost workers' batches."""
         may_hold_batches = lead.source.groups.fetches > 0  # on which it has yet to train
         is_resumable = lead.is_open and lead in self.inner_loop and not may_hold_batches
         answers = self.rendezvous.meet(END_PASS, lead.is_open, is_resumable)
@@ -251,7 +251,10 @@ class Progress:
         return False
 
     def _take_over(self, lead: LoaderIterator) -> bool:
-        """Share the batches that lost workers have left. Workers in lockstep have done so at once."""
+        """Divide the unfinished batches of lost workers among the others, and return whether there were any.
+
+        In `allreduce` this does nothing, since the batches were reassigned as soon as the worker was lost.
+        """
         shard = lead.shard
         group = self.driver.group
         follower = self.driver.roles.follower
@@ -271,7 +274,7 @@ class Progress:
     def end_epoch(
         self, call: str, finishes: bool = False, is_resumable: bool = True, iterator: LoaderIterator | None = None
     ) -> None:
-        """End the epoch together with all workers. With END_PHASE, wait until all workers have ended their phase."""
+        """End the epoch on all workers, and report its logs to rank 0. With END_PHASE, wait until all loops end."""
         state = self.state
         state.count_step()
         self.rendezvous.rest()
@@ -316,12 +319,12 @@ class Progress:
     # The end.
 
     def note_trained_weights(self) -> None:
-        """The script has left its loop, so that further changes to the weights are no part of the training."""
+        """Record a checksum of the weights as the script leaves its loop, so that `finish` can detect later changes."""
         if self._handover.stage is not Stage.DONE and not self.rendezvous.is_lockstep:
             self.trained_sums = self.state.objects.sum_weights()
 
     def finish(self) -> None:
-        """End the training, on all workers. Weights that the script has loaded after its loop stay."""
+        """End the training on all workers. Keep any weights that the script has loaded since it left its loop."""
         objects = self.state.objects
         if self._handover.stage is Stage.SETUP:
             self.start(None)

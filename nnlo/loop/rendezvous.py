@@ -1,8 +1,8 @@
-"""The calls that all workers' scripts make together.
+"""Runs the collective calls of the workers' scripts, and detects calls that do not match.
 
 In `allreduce`, workers can meet at any time. In other modes they meet at sync points: a worker idles until all do, and
 then they compare their calls. Those that want to train go first, while the others idle on. So no worker waits for a
-call that never comes, and calls that do not fit together are named.
+call that never comes, and mismatched calls raise an error that names them.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from nnlo.storage.checkpoint.serialize import Tree
 
 PREPARE = "calls run.prepare()"
 START = "begins the training"
-#: These two leave a sync point.
+#: These two calls leave a sync point.
 TRAIN = "goes on with the training"
 PAUSE = "pauses for a checkpoint"
-#: These two are done once all workers make any call.
+#: These two calls return as soon as all workers make any call.
 FOLLOW = "waits for the others"
 END_PASS = "ends a pass over its training data"
-#: These three end an epoch together.
+#: These three calls end an epoch, and match each other.
 END_EPOCH = "ends its epoch"
 END_PHASE = "is done with its epochs or steps"
 FINISH = "ends its training"
@@ -51,7 +51,7 @@ class Rendezvous:
 
     Attributes:
         is_lockstep: Whether all workers make the same calls, as in `allreduce`.
-        step: Within `Run.steps`, the step that the script is in; else None.
+        step: Within `Run.steps`, the current step; else None.
         late_logs: The means of what all workers have logged after the training, as of the last call.
     """
 
@@ -64,19 +64,19 @@ class Rendezvous:
 
     @property
     def has_drawn_part(self) -> bool:
-        """Whether the script is within the step on a part from `Run.split`, which may take several optimizers."""
+        """Whether the script is still training on a batch from `Run.split`, perhaps with several optimizers."""
         drawn = self.state.iterators.drawn
         return bool(drawn.waiting or (drawn.fetched and self.driver.handover.micro_step is not None))
 
     def reduce_gradients(self) -> None:
-        """Average what has accumulated within `no_sync`, for a step that may follow the last batch of a pass."""
+        """All-reduce the gradients accumulated within `no_sync`, since a step may follow the last batch of a pass."""
         worker = self.driver.allreduce
         if worker and self.state.gradients is Gradients.LOCAL and not self.state.objects.distributed.roots:
             self.state.gradients = Gradients.REDUCED
             self.driver.ask(partial(worker.mean.average, 1.0))
 
     def end_micro_step(self) -> None:
-        """Give the worker the micro-step under way, if any. After the loss of a worker, the others regroup."""
+        """Hand the finished batch's record, if any, to the worker role. If a worker was lost, the rest regroup here."""
         handover = self.driver.handover
         worker = self.driver.allreduce
         if worker and worker.rendezvous.lost:
@@ -87,7 +87,10 @@ class Rendezvous:
             self.driver.resume()
 
     def rest(self, is_expected: bool = False) -> None:
-        """Idle until the next sync point, unless the worker is at a sync point. With `is_expected`, all will come."""
+        """Block until all workers have stopped training and reached a sync point; return at once if they have.
+
+        `is_expected` says that the others will come anyway, so that the first worker need not notify them.
+        """
         self.end_micro_step()
         group = self.driver.group
         is_unnoticed = self.driver.handover.stage is Stage.TRAINING and not (is_expected or self.driver.allreduce)
@@ -97,7 +100,7 @@ class Rendezvous:
             self.driver.resume()
 
     def leave(self, report: Report) -> None:
-        """Leave a sync point."""
+        """Send `report` to rank 0, and resume the worker from the sync point at which all workers were paused."""
         if self.state.objects.distributed.holds_gradients and not report.stops:
             report = replace(report, is_resumable=False)
         self.driver.handover.report = report
@@ -106,17 +109,17 @@ class Rendezvous:
     def meet(
         self, call: str, value: Tree = None, is_resumable: bool = False, iterator: LoaderIterator | None = None
     ) -> list[Answer]:
-        """Make a call at a sync point, or outside the training.
+        """Wait until all workers have paused their training, then all-gather their calls and values.
 
         Args:
-            call: What the script does, in words.
-            value: What the call needs.
-            is_resumable: Whether the script could go on from a checkpoint that is saved now.
-            iterator: The iterator whose batch the script has.
+            call: What the script is doing, in words. Workers compare this to detect mismatched calls.
+            value: The payload of the call.
+            is_resumable: Whether the script could resume from a checkpoint that is saved now.
+            iterator: The iterator of the script's current batch.
 
         Returns:
-            The answers of all workers; none for a call about a training that has ended meanwhile, and for the end
-            of an epoch that is put off.
+            The answers of all workers. The list is empty if the call concerns a training that has ended meanwhile, or
+            if the end of the epoch is postponed.
 
         Raises:
             TrainingError: If the calls of the workers do not fit together.
@@ -148,16 +151,16 @@ class Rendezvous:
                 return answers
 
     def _is_epoch_put_off(self, answers: list[Answer]) -> bool:
-        """Whether the first worker has validated alone, and must catch up with a collective in a later step."""
+        """Return whether the first worker's end of an epoch must wait, because others are in a later collective."""
         may_drift = self.step is not None and not self.is_lockstep
         return may_drift and answers[0].call == END_EPOCH and any(answer.call not in _ENDINGS for answer in answers)
 
     def exchange(self, call: str, value: Tree = None, iterator: LoaderIterator | None = None) -> list[Answer]:
-        """Gather a value from each worker. Outside `allreduce`, this needs a sync point.
+        """All-gather `value` from all workers. Outside `allreduce`, this waits until all have paused their training.
 
         Returns:
-            The answers of all workers. An aborted micro-step gives only this worker's, and so may a call that comes
-            before torch's collectives, which has no value.
+            The answers of all workers. Only this worker's answer if the step is aborted, and possibly also for a call
+            that merely announces a collective of DDP or FSDP.
         """
         own = self._describe(call, value, False, iterator)
         if self.driver.worker.world_size == 1 or self.driver.group is None:
@@ -194,14 +197,17 @@ class Rendezvous:
             self.driver.ask(partial(group.wait, source))
 
     def announce_evaluation(self, number: int) -> None:
-        """Wait until all workers run the forward pass of this root of `DistributedModels`, by themselves or not."""
+        """Wait until all workers will run a `no_grad` forward pass of the DDP or FSDP module `number` (from 1).
+
+        Workers that are waiting in another call run it on the inputs of a worker that evaluates.
+        """
         if worker := self.driver.allreduce:
             self.driver.ask(partial(worker.rendezvous.call, Call.EVALUATE, record=[number]))
         elif group := self.driver.group:
             self.driver.ask(partial(group.exchange, self._describe(EVALUATE, number, False, None)))
 
     def is_followed(self, iterator: LoaderIterator) -> bool:
-        """Whether other workers make a collective call for a batch of this loader, of which this worker has no more."""
+        """Return whether other workers make a collective call for a batch of a loader that this worker has used up."""
         if worker := self.driver.allreduce:
             rows = self.driver.ask(partial(worker.rendezvous.call, Call.FOLLOW))
             return rows is not None and name_loader(iterator) in rows[:, LOADER]
@@ -236,7 +242,7 @@ class Rendezvous:
 
 
 def name_loader(iterator: LoaderIterator | None) -> int:
-    """A number for the loader of a pass, which is the same on all workers; 0 for no pass."""
+    """Return an id for the iterator's loader that is the same on all workers; 0 for None."""
     return 0 if iterator is None else 1 + zlib.crc32(iterator.source.key.encode())
 
 

@@ -1,4 +1,4 @@
-"""`init` and `Run`: all that a user's own training loop calls."""
+"""`init` and `Run`: the public interface for a custom training loop."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ def _choose_stepping(algorithm: Algorithm, splits_batches: bool) -> type[Steppin
 
 
 class Run:
-    """A training that your loop drives; `nnlo.init` creates it. As a context manager, it calls `finish` at the end.
+    """A distributed run for a custom training loop; `nnlo.init` creates it. A `with` block calls `finish` at its end.
 
     Attributes:
         device: The device that this worker computes on.
@@ -241,7 +241,7 @@ class Run:
 
     @property
     def worker(self) -> int:
-        """The number of this worker, from 0. A parameter server, whose script ends in `prepare`, has 0 too."""
+        """This worker's rank, from 0. A parameter server, whose script ends in `prepare`, has 0 too."""
         return self._driver.worker.rank
 
     @property
@@ -256,7 +256,7 @@ class Run:
 
     @property
     def samples(self) -> int:
-        """This worker's samples in the current batch of a prepared loader or `split`; 0 for padding or no batch."""
+        """The size of this worker's current batch from a prepared loader or `split`; 0 for a padding batch or none."""
         return self._fetcher.count_samples()
 
     @property
@@ -270,9 +270,9 @@ class Run:
 
     @property
     def batch_index(self) -> int:
-        """The number of the current training batch within its pass, from 0. Unlike `enumerate`, it survives a resume.
+        """The current training batch's index in its pass over the loader. Unlike `enumerate`, it survives a resume.
 
-        Without a prepared loader, it counts the steps of the epoch.
+        It counts from 0. Without a prepared loader, it counts the steps of the epoch.
         """
         if iterator := self._fetcher.find_training() or self._fetcher.find_reading():
             self._progress.warnings.check_guess(iterator)
@@ -281,9 +281,9 @@ class Run:
 
     @name_keywords_in_errors(training_options)
     def prepare(self, *objects: Any, train: bool | None = None, ahead: int | None = None) -> Any:
-        """Make objects a part of the run. All workers call this, at any time and as often as needed.
+        """Register models, optimizers and loaders with the run. All workers call this, at any time and repeatedly.
 
-        Models move to `device`, and get the first worker's weights. They stay the objects that they are, as do
+        Models move to `device`, and get the first worker's weights. They are changed in place, not wrapped, as are
         optimizers, which in `allreduce` get the first worker's state. A DataLoader, or the prepared loader of an
         earlier run, yields this worker's shard of its batches. Checkpoints hold all of these, and any other
         object with `state_dict` and `load_state_dict`. In `allreduce`, a model may use `fully_shard` or
@@ -316,7 +316,7 @@ class Run:
     # The loop.
 
     def epochs(self, count: int | None = None, *, start: int = 0, finish: bool = True) -> Iterator[int]:
-        """Like `range(start, count)`, but a resumed run begins with the epoch that it has reached, and a stop ends it.
+        """Iterate like `range(start, count)`, but begin at a resumed run's epoch, and end early if the run is stopped.
 
         A checkpoint is loaded when the iteration starts. When it ends, all workers have the final weights.
 
@@ -330,7 +330,7 @@ class Run:
         return LoopNumbers(self._progress, EpochLoop(self._progress, start, count, finish).run(), self._left_loops)
 
     def steps(self, count: int | None = None, *, finish: bool = True) -> Iterator[int]:
-        """Like `epochs`, for a loop that counts steps. A checkpoint can follow any of them.
+        """Iterate over step numbers, as `epochs` does over epochs. A checkpoint can follow any step.
 
         For the history, callbacks and checkpoints, an epoch ends after each step in which the loop has logged a
         validation, and after the last step.
@@ -359,7 +359,7 @@ class Run:
         reduction: Literal["mean", "sum"] = "mean",
         **keywords: Any,
     ) -> None:
-        """Call this in the place of `loss.backward()`. It adds to `.grad`: in `allreduce`, the mean of all workers.
+        """Add to `.grad`, in the place of `loss.backward()`. In `allreduce`, it adds the mean gradient of all workers.
 
         A loss of the rows that `nnlo.gather` has returned is that of the global batch, and needs no further argument.
 
@@ -391,7 +391,7 @@ class Run:
     @outside_compiler
     @name_keywords_in_errors(training_options)
     def accumulate(self, function: Callable[[Any], Any], batch: Any) -> Tensor:
-        """Call this in the place of `run.backward(function(batch))`, to give the model `micro_batch` samples at a time.
+        """Run `run.backward(function(batch))` with gradient accumulation, `micro_batch` samples at a time.
 
         The gradient is that of the whole batch, and the workers communicate as for one call of `backward`.
 
@@ -423,10 +423,11 @@ class Run:
 
     @name_keywords_in_errors(training_options)
     def split(self, batch: T) -> T:
-        """With `split_batches`, this worker's part of the first worker's batch; all workers have to call this.
+        """Return this worker's slice of the first worker's batch, with `split_batches`; all workers have to call this.
 
-        The next `backward` is weighted by the size of the part. If a short batch leaves a worker no samples, the worker
-        gets a padding batch, or under `torch.no_grad()` an empty part.
+        That batch is the global batch, so its size is the effective batch size. The next `backward` is weighted by the
+        size of the slice. If a short batch leaves a worker no samples, the worker gets a padding batch, whose loss has
+        the weight 0, or under `torch.no_grad()` an empty slice.
 
         Args:
             batch: Indices, or tensors and arrays in any structure, with the samples along their first axis. They are
@@ -444,7 +445,9 @@ class Run:
 
     @contextmanager
     def no_sync(self, is_active: bool = True) -> Iterator[None]:
-        """A context in which `backward` sends no gradient; the first call outside it averages all that has accumulated.
+        """Skip the all-reduce in `backward` within this context, for gradient accumulation, like DDP's `no_sync`.
+
+        The first `backward` outside the context averages all gradients that have accumulated.
 
         Args:
             is_active: False for a context that does nothing.
@@ -473,7 +476,7 @@ class Run:
             _open_runs.append(self)
 
     def print(self, *values: object, **keywords: Any) -> None:
-        """Like `print`, but only on the first worker."""
+        """Print like the built-in `print`, but only on the first worker."""
         if self.is_main:
             print(*values, **{"flush": True, **keywords})
 
@@ -485,7 +488,7 @@ class Run:
     def mean(self, value: float, weight: float | Tensor = 1) -> float: ...
 
     def mean(self, value: float | Tensor, weight: float | Tensor = 1) -> float | Tensor:
-        """The weighted mean of a number or a tensor over the workers, all of which have to call this.
+        """Return the weighted mean of a number or a tensor over the workers, all of which have to call this.
 
         Args:
             value: This worker's value. It is ignored if its weight is 0, and may then be NaN.
@@ -501,7 +504,7 @@ class Run:
         return mean
 
     def sum(self, value: T) -> T:
-        """The sum of a number or a tensor over the workers, all of which have to call this.
+        """Return the sum of a number or a tensor over the workers, all of which have to call this.
 
         Whole numbers stay whole, and the result has no gradient. A worker that has a padding batch adds nothing.
 
@@ -513,10 +516,10 @@ class Run:
 
     @outside_compiler
     def gather(self, tensor: T) -> T:
-        """The workers' tensors, concatenated along axis 0, as by torch's all-gather. All workers have to call this.
+        """All-gather the workers' tensors, and concatenate them along axis 0. All workers have to call this.
 
         It is for results that the script has sharded by itself. For the rows of a batch, call `nnlo.gather`, which
-        knows whether a worker has a part or the whole. In `allreduce`, gradients flow back to each worker's own rows.
+        knows whether a batch is sharded. In `allreduce`, gradients flow back to each worker's own rows.
 
         Args:
             tensor: A tensor, or tuples, lists, dicts and dataclasses of tensors and None, which cost no more
@@ -535,7 +538,7 @@ class Run:
         return gathered
 
     def broadcast(self, value: T) -> T:
-        """The first worker's value, which may be anything that can be pickled; all workers have to call this.
+        """Return the first worker's value, which may be anything that can be pickled; all workers have to call this.
 
         Example:
             >>> folder = run.broadcast(time.strftime("runs/%H-%M-%S"))
@@ -549,7 +552,7 @@ class Run:
 
     @contextmanager
     def main_first(self) -> Iterator[None]:
-        """A context whose body the first worker runs before all others; all workers have to enter it.
+        """Let the first worker run the body of this context before all others; all workers have to enter it.
 
         Example:
             >>> with run.main_first():
@@ -563,7 +566,7 @@ class Run:
             yield
 
     def centre(self) -> AbstractContextManager[object]:
-        """A context in which the model has the weights to evaluate and to save, instead of this worker's own.
+        """Return a context in which the model has the weights to evaluate and to save, instead of this worker's own.
 
         These are the centre weights of `easgd`, and the mean of all nodes of a graph. In other modes, the model has
         them anyway after a pass, where one worker may call this alone. Elsewhere, it waits for all workers.
@@ -598,7 +601,7 @@ class Run:
         self._collectives.run_together("calls run.save()", write)
 
     def load(self, model: nn.Module, path: str | os.PathLike[str]) -> None:
-        """Give a model the weights of a file, before or after `prepare`; all workers have to call this.
+        """Load the weights of a file into a model, before or after `prepare`; all workers have to call this.
 
         A sharded model needs a .safetensors file, of which each worker reads only its own part.
         """
@@ -651,7 +654,7 @@ class Run:
 
 
 def _disconnect_all(error: BaseException | None) -> None:
-    """Disconnect the open runs, so that no rank waits for this one. An error aborts them."""
+    """Finish and disconnect all open runs, so that no rank waits for this process. With an `error`, abort them."""
     for run in list(_open_runs):
         if error is not None:
             run._driver.abort(error)
@@ -660,7 +663,7 @@ def _disconnect_all(error: BaseException | None) -> None:
 
 @contextmanager
 def separate_runs() -> Iterator[None]:
-    """A context that ends the runs of its body, as the end of a script does, and hides earlier runs from it."""
+    """Finish, on exit, the runs that were started within this context, and hide earlier runs from its body."""
     earlier = list(_open_runs)
     _open_runs.clear()
     try:

@@ -8,12 +8,12 @@ from nnlo.training.seeds import EARLIER_FITS, JobSeeds, SeedPurpose
 
 
 class Seeding:
-    """Knows the seeds of the run, and begins and ends the worker's stream.
+    """Chooses the run's seeds, and starts and ends this worker's own random stream.
 
     Args:
         option: The option `seed`, if it was given.
         stream: The number of this worker's random stream.
-        state: Has the generators, and the models, whose earlier trainings give this run other random numbers.
+        state: Holds the generators and the models. A model that was trained before gets other random numbers.
     """
 
     def __init__(self, option: int | None, stream: int, state: LoopState) -> None:
@@ -26,7 +26,7 @@ class Seeding:
 
     @property
     def seeds(self) -> JobSeeds:
-        """The seeds of the run. Until the run has begun, they follow the first worker's script."""
+        """The seeds of the run. Without the option `seed`, they derive from the torch seed of the first worker."""
         if known := self._fixed or self._in_use:
             return known
         own = seeds.read_script_seed() or 0
@@ -36,27 +36,27 @@ class Seeding:
 
     @property
     def common_seed(self) -> int:
-        """A seed that all workers have. A loop over a plain range draws before they agree on the script's seed."""
+        """A seed that is equal on all workers even before they have communicated: 0 until the run's seed is fixed."""
         return self._fixed.training if self._fixed else 0
 
     def agree(self, first_seed: int) -> None:
-        """Take the first worker's seed, unless the script seeds torch again."""
+        """Adopt the first worker's torch seed as the run's seed, unless the script seeds torch again later."""
         self._of_first_worker = {seeds.read_script_seed() or 0: first_seed}
 
     def fix(self, job_seeds: JobSeeds) -> None:
-        """The run has begun with these seeds."""
+        """Fix the run's seeds when training starts, and count this training for each trained model."""
         self._fixed = job_seeds
         for model in self._objects.list_trained():
             earlier, split = EARLIER_FITS.get(model, (0, job_seeds.split))
             EARLIER_FITS[model] = (earlier + 1, split)
 
     def begin_stream(self) -> None:
-        """Begin the worker's stream, unless it has begun."""
+        """Seed the global generators with this worker's own random stream, unless that has been done."""
         if self._in_use is None:
             self._in_use = self.seeds
             self._generators.begin(seeds.derive_seed(self._in_use.training, SeedPurpose.RANK, self._stream))
 
     def end_stream(self) -> None:
-        """Drop the worker's stream, and go on with the script's random state."""
+        """Discard the worker's random stream, and restore the script's RNG state."""
         self._in_use = None
         self._generators.end()

@@ -1,4 +1,4 @@
-"""All that a worker's script has and a checkpoint holds: its objects, its logs, and how far it has come."""
+"""The per-worker state of a custom loop that checkpoints hold: prepared objects, logs and position."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _POSITION = ("step", "phase", "first_epoch", "first_step", "is_within_epoch", "s
 
 
 class Gradients(Enum):
-    """What `.grad` has got since the last step."""
+    """What has been accumulated in `.grad` since the last optimizer step."""
 
     CLEAN = auto()
     LOCAL = auto()  # gradients of this worker, which still have to be averaged
@@ -31,14 +31,14 @@ class LoopState:
     """The state of a custom loop on one worker.
 
     Attributes:
-        objects: What the script has prepared.
-        iterators: Its loaders.
+        objects: The prepared models, optimizers and other objects.
+        iterators: The prepared loaders and their iterators.
         values: See `Run.state`.
-        generators: Its random numbers.
-        contents: The dataset of the first loader, as it was when the run began.
-        rates: The course of its learning rates.
-        logs: What it has logged in this epoch.
-        recent_logs: With `log_every`, what it has logged for training batches since the last update.
+        generators: The RNG states of the script and of the worker.
+        contents: A fingerprint of the first loader's dataset when the run began.
+        rates: Watches the learning rates for a schedule that restarts after a resume.
+        logs: The values of `Run.log` in this epoch.
+        recent_logs: With `log_every`, the values logged for training batches since the last update.
         epoch: The current epoch, from 0.
         step: See `Run.step`.
         has_stepped: Whether there has been a step that `step` does not count yet.
@@ -48,7 +48,7 @@ class LoopState:
         start: The `start` that the phase has given `Run.epochs`.
         backward_passes: The backward passes since the first `Run.split`.
         is_within_epoch: Whether the script has trained in this epoch.
-        epoch_random: The random state with which this epoch of `Run.epochs` has begun, for its first lines to repeat.
+        epoch_random: The RNG state at the start of this epoch of `Run.epochs`, so that a resume repeats its draws.
         gradients: What the backward passes since the last step have left.
         has_gathered: Whether backward passes may lead through a gather or a synchronised BatchNorm layer.
         loss_weight: Within such a backward pass of `Run.backward`, the weight of its loss; else None.
@@ -90,16 +90,16 @@ class LoopState:
 
     @property
     def data_epoch(self) -> int:
-        """The epoch for samplers and datasets, which counts the epochs that `start` leaves out."""
+        """The epoch to pass to samplers and datasets, including the epochs that `Run.epochs(start=)` skips."""
         return self.epoch + max(0, self.start - self.first_epoch)
 
     @property
     def has_validated(self) -> bool:
-        """Whether the script has logged a validation in this epoch."""
+        """Whether the script has logged a `val_` metric in this epoch."""
         return any(name.startswith(VALIDATION_PREFIX) for name in self.logs)
 
     def count_step(self) -> None:
-        """The script is done with a batch: count its step, if it has taken one."""
+        """Increment `step` if an optimizer has stepped since the last call. Call this when a batch is done."""
         self.step += self.has_stepped
         self.has_stepped = False
 
@@ -110,7 +110,7 @@ class LoopState:
         self.first_step = self.step
 
     def state_dict(self) -> Tree:
-        """The keys are part of the file format."""
+        """Return this worker's loop state for a checkpoint. The keys are part of the file format."""
         state = {
             "objects": self.objects.state_dict(),
             **self.values.state_dict(),
@@ -128,7 +128,7 @@ class LoopState:
         return state
 
     def load_state_dict(self, state: Tree) -> None:
-        """Load all but the iterators. Raises OptionsError if the state is that of other objects."""
+        """Load a `state_dict`, except the iterators' positions. Raise OptionsError if the prepared objects differ."""
         self.objects.load_state_dict(state["objects"])
         self.rates.load_state_dict(state.get("rates", ()), self.objects.first_optimizers, state["epoch"])
         self.values.load_state_dict(state)

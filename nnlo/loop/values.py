@@ -1,4 +1,4 @@
-"""Saves `Run.state`, and restores it into the objects for which the script may have variables."""
+"""Saves `Run.state`, and restores it in place, so that the script's references to its entries stay valid."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ KeyPath: TypeAlias = tuple[Any, ...]
 
 
 class ScriptValues:
-    """A resumed script sets its first values again, so a checkpoint also says what has become of these.
+    """Holds the dict `Run.state`, and merges a checkpoint into the initial values that a resumed script sets again.
 
     A key that the run has removed is removed again. An array that the run has replaced is replaced again instead of
     filled, since the first array may be in use elsewhere, as those of `model.state_dict()` are.
@@ -36,11 +36,11 @@ class ScriptValues:
         self._initial_digest: int | None = None
 
     def begin_training(self) -> None:
-        """Raises OptionsError if a checkpoint cannot hold the entries."""
+        """Record a digest of the initial entries. Raise OptionsError if a checkpoint cannot hold them."""
         self._initial_digest = digest_tree(self._convert())
 
     def note(self, place: str) -> None:
-        """Note what the script has set before a place in its code at which it may resume."""
+        """Record the current keys and arrays at `place`, a resume point, to detect later removals and replacements."""
         for path, value in _walk(self.entries):
             if isinstance(value, dict):
                 self._keys.update((*path, key) for key in value if isinstance(key, str | int))
@@ -54,7 +54,7 @@ class ScriptValues:
         return tree
 
     def state_dict(self) -> Tree:
-        """The keys are part of the file format. Raises OptionsError if a checkpoint cannot hold the entries."""
+        """Return the entries for a checkpoint, with notes on removals. Raise OptionsError if one cannot be saved."""
         present = dict(_walk(self.entries))
         kept = {key for key, array in self._arrays.items() if array() is not None and array() is present.get(key[1])}
         notes = {
@@ -73,7 +73,7 @@ class ScriptValues:
         self._keys |= removed
 
         def restore(own: Any, saved: Tree, path: KeyPath, in_place: bool) -> Any:
-            """Containers within a list are made anew, since their positions may have changed."""
+            """Return `saved`, merged into `own` where possible. Containers in a list are rebuilt, as they may move."""
             if isinstance(saved, Tensor):
                 array = saved.numpy().copy() if path in numpy_paths else saved.to(_find_device(own), copy=True)
                 return array if (path, id(own)) in replaced else _fill(own, array)
@@ -98,7 +98,7 @@ class ScriptValues:
 
 
 def has_changed_values(state: Tree) -> bool:
-    """Whether the training has changed the entries of a `ScriptValues.state_dict`."""
+    """Return whether the entries in a `ScriptValues.state_dict` differ from their values when training began."""
     values = state.get("values")
     return bool(values) and digest_tree(values) != state.get("value_notes", {}).get("initial_digest")
 
@@ -123,7 +123,7 @@ def _walk(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
 
 
 def _is_numpy(value: Any) -> bool:
-    """A subclass, such as a masked array, has more than a tensor can hold."""
+    """Return whether `value` is a NumPy scalar or a plain array. A subclass would lose data as a tensor."""
     return isinstance(value, np.generic) or (type(value) is np.ndarray and is_array(value))
 
 
@@ -138,7 +138,7 @@ def _find_device(value: Any) -> torch.device:
 
 
 def _fill(own: Any, saved: Any) -> Any:
-    """The script's array with the saved numbers; the saved array if the script's cannot take them."""
+    """Copy `saved` into the array `own` and return `own`; return `saved` if `own` differs in form or is read-only."""
     if not (isinstance(own, type(saved)) and own.shape == saved.shape and own.dtype == saved.dtype):
         return saved
     is_writable = 0 not in own.stride() if isinstance(own, Tensor) else own.flags.writeable

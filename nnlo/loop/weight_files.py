@@ -1,4 +1,4 @@
-"""`Run.save` and `Run.load`: the whole weights of a model, of which a worker may hold only a shard."""
+"""Implements `Run.save` and `Run.load`, which write and read a model's full weights, even if it is sharded."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _SAFETENSORS = ".safetensors"
 
 @contextmanager
 def _without_wrappers(model: nn.Module) -> Iterator[nn.Module]:
-    """A context in which no part of the model lies in a `DistributedDataParallel`, which would add to its names."""
+    """Yield the model with all its DDP wrappers removed for now, so that no name gets a "module." prefix."""
     with ExitStack() as undo:
         for owner in list(model.modules()):
             for name, child in owner.named_children():
@@ -41,7 +41,10 @@ def _without_wrappers(model: nn.Module) -> Iterator[nn.Module]:
 
 
 def save_weights(model: nn.Module, path: Path, writes: bool) -> None:
-    """All workers call this, and one `writes`. Sharded tensors are gathered one at a time. Raises WriteError."""
+    """Save the model's full weights to `path`. All workers call this, and only one has `writes` set.
+
+    Sharded tensors are all-gathered one at a time. Raises WriteError if the file cannot be written.
+    """
     if not (writes or has_shards(model)):
         return
     if has_shards(model) and not count_group_ranks():
@@ -79,7 +82,7 @@ def _write(path: Path, state: dict[str, Any], tensors: Mapping[str, Tensor], who
 
 
 def read_weights(model: nn.Module, path: Path) -> None:
-    """Give a model the weights of a file; of a sharded model, each worker reads only its part.
+    """Load the weights of a file into a model. For a sharded model, each worker reads only its own shards.
 
     Raises:
         OptionsError, DataError: If the file does not fit the model, or cannot be read.
