@@ -1,4 +1,4 @@
-"""Keeps arrays as a few numbers, so that a record of any model is small, and compares the ranks' with one process's."""
+"""Reduces arrays to small summaries, and compares the ranks' summaries with those of the single-process run."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ Numbers = NDArray[np.float64]
 
 #: Relative distances up to this are rounding in float64.
 TOLERANCE = 1e-9
-#: A shorter vector may be nothing but rounding.
+#: A vector with a smaller norm counts as zero, since it may be nothing but rounding error.
 ZERO = 1e-12
 _SKETCH_SIZE = 32
-#: The most elements of an array that is kept whole, since it may hold indices.
+#: An array that may hold indices is stored in full if it has at most this many elements.
 _MOST_INDICES = 1 << 20
 
 
 @dataclass
 class Summary:
-    """An array.
+    """A small stand-in for an array or tensor, by which two runs can be compared without storing their data.
 
     Attributes:
-        shape: Its shape.
-        sums: For each row, the sum of a function of its elements that tells values apart.
+        shape: The array's shape.
+        sums: A checksum for each row: the sum of a nonlinear function of the row's elements.
         values: The array itself, if it is a scalar or may hold indices.
-        is_used: Whether a gradient has flowed through it. That is followed for scalars and for gathered rows.
+        is_used: Whether a gradient has flowed through the tensor; tracked only for scalars and gathered tensors.
     """
 
     shape: tuple[int, ...]
@@ -50,25 +50,26 @@ class Summary:
 
 
 class Match(Enum):
-    """How the ranks' arrays relate to an array of one process."""
+    """How the arrays that the ranks have at some point relate to the array that the single-process run has there."""
 
-    #: Joined, they have its rows, in some order.
+    #: Concatenated, the ranks' arrays have the rows of the single-process array, in some order.
     PARTS = auto()
-    #: Each of them is that array.
+    #: Each rank has the whole single-process array.
     COPIES = auto()
-    #: Each has its rows in another order.
+    #: Each rank has all rows of the single-process array, but in another order.
     REORDERED = auto()
-    #: They are indices that each part counts from zero, as a batch of graphs does.
+    #: The arrays hold indices that each rank counts from zero, as in a batch of graphs.
     RENUMBERED = auto()
-    #: They are scalars with other values.
+    #: The arrays are scalars, and their values differ.
     SCALARS = auto()
-    #: They cannot be joined, as when each part is padded by itself.
+    #: The shapes do not add up, as when each rank pads its part of the batch to another length.
     SHAPES = auto()
+    #: The shapes fit, but the values differ.
     VALUES = auto()
 
 
 def measure_distance(expected: Numbers, found: Numbers) -> float:
-    """The distance of two vectors, relative to the longer."""
+    """Return the Euclidean distance over the larger norm; inf if the shapes differ or a value is not finite."""
     if expected.shape != found.shape or not np.isfinite([expected, found]).all():
         return math.inf
     length = max(np.linalg.norm(expected), np.linalg.norm(found))
@@ -76,12 +77,12 @@ def measure_distance(expected: Numbers, found: Numbers) -> float:
 
 
 def are_close(expected: Any, found: Any) -> bool:
-    """Whether two numbers or vectors are equal but for rounding."""
+    """Return whether two numbers or vectors are equal up to float64 rounding (`TOLERANCE`, relative)."""
     return measure_distance(np.asarray(expected), np.asarray(found)) <= TOLERANCE
 
 
 def read_values(array: Any) -> Numbers:
-    """The values of an array, or of a tensor on any device and in any layout."""
+    """Return a NumPy array, or a tensor on any device (also sparse or sharded), as a float64 NumPy array."""
     if isinstance(array, np.ndarray):
         return np.asarray(array.real, np.float64)
     tensor = array.detach().full_tensor() if is_sharded(array) else array.detach()
@@ -89,7 +90,11 @@ def read_values(array: Any) -> Numbers:
 
 
 def sketch(tensors: Sequence[Any]) -> Numbers:
-    """A random projection of each tensor, which roughly keeps lengths and distances. None counts as zeros."""
+    """Compress each tensor to 32 numbers by a fixed random projection, and return them concatenated.
+
+    The projection roughly preserves norms and distances, so two runs can compare their weights or gradients without
+    storing them. None counts as a tensor of zeros.
+    """
     projections = np.zeros((len(tensors), _SKETCH_SIZE))
     for projection, tensor in zip(projections, tensors, strict=True):
         if tensor is not None:
@@ -100,12 +105,16 @@ def sketch(tensors: Sequence[Any]) -> Numbers:
 
 
 def list_summarised(structure: Any) -> list[Any]:
-    """The arrays in any structure that have a `Summary`."""
+    """Return the arrays in a nested structure that `summarise` covers: all but nested and sharded tensors."""
     return [array for array in list_arrays(structure) if not (getattr(array, "is_nested", False) or is_sharded(array))]
 
 
 def summarise(structure: Any, is_batch: bool = False) -> list[Summary]:
-    """The arrays in any structure. In a batch, a column of floats may hold indices too, as a detector's boxes do."""
+    """Return a `Summary` (shape and row checksums) of each array or tensor in a nested structure.
+
+    Scalars, and integer arrays that may hold indices, also keep their values. With `is_batch`, float arrays do too,
+    since a column of floats may hold indices, as in a detector's boxes.
+    """
     summaries = []
     for array in list_summarised(structure):
         values = read_values(array)
@@ -119,7 +128,7 @@ def summarise(structure: Any, is_batch: bool = False) -> list[Summary]:
 
 
 def digest_samples(samples: Any) -> float:
-    """A number that follows from the arrays, numbers and texts in any structure."""
+    """Return a checksum of the arrays, numbers and strings in `samples`, to tell whether runs read the same data."""
     plain: list[Any] = []
     map_leaves(samples, lambda part: isinstance(part, str | int | float), plain.append)
     checksum = zlib.crc32(repr(plain).encode()) / 2**32
@@ -127,7 +136,10 @@ def digest_samples(samples: Any) -> float:
 
 
 def compare_all(whole: Sequence[Summary], parts: Sequence[Sequence[Summary]]) -> list[Match]:
-    """The `Match` of each array of a structure; none for a list with arrays for each sample."""
+    """Compare each array of the single-process run (`whole`) with its counterparts on the ranks (`parts`).
+
+    Returns a `Match` for each array, or [] if a rank has another number of arrays, as with one array for each sample.
+    """
     if any(len(arrays) != len(whole) for arrays in parts):
         return []
     return [_compare(array, pieces) for array, *pieces in zip(whole, *parts, strict=True)]
@@ -146,7 +158,7 @@ def _compare(whole: Summary, pieces: Sequence[Summary]) -> Match:
 
 
 def _compare_parts(whole: Summary, pieces: Sequence[Summary]) -> Match:
-    """Rows beyond those of the whole are padding."""
+    """Return the `Match` of the ranks' concatenated `pieces` with the array `whole`; surplus rows are padding."""
     expected = whole.sums
     if all(piece.shape[1:] == whole.shape[1:] for piece in pieces):
         sums = np.concatenate([piece.sums for piece in pieces])[: len(expected)]
@@ -161,7 +173,7 @@ def _compare_parts(whole: Summary, pieces: Sequence[Summary]) -> Match:
 
 
 def _is_renumbered(whole: Summary, pieces: Sequence[Summary]) -> bool:
-    """Whether the pieces are stretches of the whole along some axis, but for an offset in each one's indices."""
+    """Return whether the ranks' `pieces` are consecutive slices of `whole`, except that indices are offset."""
     arrays = [piece.values for piece in pieces if piece.values is not None and piece.values.ndim == len(whole.shape)]
     if whole.values is None or len(arrays) < len(pieces):
         return False
@@ -172,7 +184,7 @@ def _is_renumbered(whole: Summary, pieces: Sequence[Summary]) -> bool:
 
 
 def _are_shifted(whole: NDArray[Any], pieces: list[NDArray[Any]]) -> bool:
-    overlap = int(sum(map(len, pieces)) == len(whole) + len(pieces) - 1)  # as of the borders between graphs
+    overlap = int(sum(map(len, pieces)) == len(whole) + len(pieces) - 1)  # borders of graphs occur twice
     start = 0
     for piece in pieces:
         stretch = whole[start : start + len(piece)]

@@ -1,4 +1,4 @@
-"""Calls that draw random numbers, from torch, NumPy or Python, in one form in which the check can repeat them."""
+"""Wraps calls to the random functions of torch, NumPy and Python in one interface, so the check can repeat them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Shape = tuple[int, ...]
 _NOISE = {"rand", "rand_like", "randn", "randn_like", "uniform_", "normal_", "exponential_"}
 _PERMUTATIONS = {"randperm", "permutation", "shuffle"}
 _SEED_BYTES = 7
-#: Seeds from here on are too large for nnlo to take them for the script's.
+#: The check's seeds are at least this large, so that nnlo does not mistake them for seeds that the script has set.
 LEAST_SEED = 1 << 62
 #: These are bound before the check replaces the functions of the modules.
 _NUMPY_BYTES = np.random.bytes
@@ -29,7 +29,7 @@ _PYTHON_BYTES = random.randbytes
 
 
 class Rows(NamedTuple):
-    """Where a worker's draw, of the shape `part`, lies in the draw of the global batch, of the shape `whole`."""
+    """The position of a worker's random tensor (shape `part`) in the global batch's tensor (shape `whole`)."""
 
     part: Shape
     whole: Shape
@@ -42,7 +42,7 @@ class Rows(NamedTuple):
 
 
 def map_arguments(value: Any, function: Callable[[Any], Any]) -> Any:
-    """An operator's arguments, with `function` applied to each of them and to each tensor of a list."""
+    """Return an operator's arguments with `function` applied to each, also inside tuples, dicts and tensor lists."""
     if isinstance(value, dict):
         return {name: map_arguments(item, function) for name, item in value.items()}
     if type(value) is tuple or (isinstance(value, list) and any(isinstance(item, Tensor) for item in value)):
@@ -51,7 +51,9 @@ def map_arguments(value: Any, function: Callable[[Any], Any]) -> Any:
 
 
 class RandomCall(ABC):
-    """A call with its arguments. Apart from `take_seed` and `run`, its methods draw from the global generators.
+    """An intercepted call of a random function, with its arguments, which the check can repeat under any seed.
+
+    `take_seed` and `run` use the generator that the script has passed, if any. All other methods use the global ones.
 
     Attributes:
         name: The name of the function.
@@ -67,7 +69,7 @@ class RandomCall(ABC):
 
     @property
     def is_noise(self) -> bool:
-        """Whether `make_constant` works."""
+        """Whether the call fills a tensor with noise, as `randn` does, so that `make_constant` is supported."""
         return False
 
     @abstractmethod
@@ -76,31 +78,31 @@ class RandomCall(ABC):
 
     @abstractmethod
     def run(self) -> Any:
-        """Make the call as the script has written it."""
+        """Make the call unchanged, with the script's own arguments and generator, and return its result."""
 
     @abstractmethod
     def draw(self) -> Any:
-        """Make the call, which may be repeated."""
+        """Make the call with the global generators, and return its result. It is safe to call this repeatedly."""
 
     @abstractmethod
     def draw_whole(self, rows: Rows) -> Any:
-        """Make the call for the global batch."""
+        """Make the call with the global batch's shape (`rows.whole`) instead of this worker's; return the result."""
 
     @abstractmethod
     def measure(self, result: Any) -> Shape | None:
-        """The shape of the numbers that were drawn; None if the result does not show them."""
+        """Return the shape of the random numbers in the call's `result`; None if `result` does not show it."""
 
     def make_constant(self, result: Any) -> Any:
-        """The result with one number in all its elements."""
+        """Fill the call's `result` with a single value, so that the noise is the same for any shape; return it."""
         raise NotImplementedError
 
     def overwrite(self, result: Any, values: Any) -> Any:
-        """What the call has to return if its numbers are to be `values`."""
+        """Return `values` as the call's result. Torch operators copy them into `result`, for in-place calls."""
         return values
 
 
 class OperatorCall(RandomCall):
-    """A random operator of torch."""
+    """An intercepted call of a random ATen operator, such as `randn` or `bernoulli_`."""
 
     def __init__(self, operator: Any, arguments: Arguments) -> None:
         self._operator = operator
@@ -113,14 +115,17 @@ class OperatorCall(RandomCall):
         return self.name in _NOISE or self.name == "bernoulli_"
 
     def is_dropout(self, module: str) -> bool:
-        """Whether this is the dropout of one of torch's layers or of its attention, if `module` is the caller."""
+        """Return whether the call draws a dropout mask of a torch layer or of attention.
+
+        `module` is the name of the Python module that has made the call.
+        """
         if self.name != "bernoulli_":
             return self.name == "native_dropout"
         shape = self._arguments[0][0].shape
         return module.startswith("torch.nn.") or (len(shape) > 3 and min(shape[1:]) > 1)
 
     def keep_all(self) -> Any:
-        """The result of a dropout that drops nothing. In training, CUDA's kernel drops a few even at p = 0."""
+        """Return this dropout call's result with nothing dropped. (CUDA's training kernel drops some at p = 0.)"""
         tensor = self._arguments[0][0]
         return tensor.fill_(1) if self.name == "bernoulli_" else self._operator(tensor, 0.0, False)
 
@@ -152,7 +157,7 @@ class OperatorCall(RandomCall):
 
 
 class FunctionCall(RandomCall):
-    """A method of NumPy's or Python's global generator."""
+    """An intercepted call of a function of `numpy.random` or `random`, which uses the global generator."""
 
     def __init__(self, method: Any, arguments: Arguments) -> None:
         self._method = method
@@ -174,7 +179,10 @@ class FunctionCall(RandomCall):
         return self.run()
 
     def draw_whole(self, rows: Rows) -> Any:
-        """The size is all arguments, or else the last argument that looks like it."""
+        """Make the call with the global batch's shape (`rows.whole`) as its size, and return the result.
+
+        For `rand` and `randn`, all arguments are the size; otherwise it is the last argument that equals `rows.part`.
+        """
         if self.name in ("rand", "randn"):
             return self._method(*rows.whole)
         values: list[Any] = [*self._args, *self._kwargs.values()]
@@ -198,14 +206,17 @@ def _is_generator(argument: Any) -> bool:
 
 
 def _shrink(argument: Any, shape: list[int]) -> Any:
-    """The argument for drawing one number."""
+    """Return an operator's argument, changed so that the operator draws one number instead of `shape`."""
     if isinstance(argument, Tensor):
         return argument.new_empty(1)
     return [1] if argument == shape else argument
 
 
 def _extend(argument: Any, rows: Rows) -> Any:
-    """The argument for drawing the global batch. The other workers' rows get the parameters of the nearest own row."""
+    """Return an operator's argument, enlarged so that the operator draws for the whole global batch.
+
+    A tensor of per-sample parameters is padded for the other workers' rows by repeating its first and last row.
+    """
     part, whole, axis, start = rows
     if not isinstance(argument, Tensor):
         return list(whole) if argument == list(part) else argument

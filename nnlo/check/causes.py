@@ -1,4 +1,7 @@
-"""Finds where the difference of a step's gradients begins. A cure is named only for a cause that the records show."""
+"""Finds where the ranks' gradients begin to differ from the single-process run's, and suggests a fix.
+
+A fix (a "cure") is named only for a cause that the records show.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +26,12 @@ _DRAW_CURES = {
 
 
 class Finding(NamedTuple):
-    """Where a difference begins.
+    """The diagnosis shown to the user: where the ranks begin to differ from the single-process run, and the fix.
 
     Attributes:
-        place: Continues "it begins".
-        cure: The cure, if the check has seen the cause.
-        ruled_out: What agrees, for a finding without a cure.
+        place: The location, worded to follow "it begins".
+        cure: The fix to suggest, if the check has seen the cause.
+        ruled_out: What was found to agree; shown if there is no cure.
         is_in_backward: Whether all values of the forward pass agree, as far as the check has seen them.
     """
 
@@ -42,25 +45,25 @@ class Finding(NamedTuple):
 
 
 class _Meeting(NamedTuple):
-    """An event of one process, the same event on the ranks that have it, and how their arrays match."""
+    """A layer call, gather or loss of the single-process run, paired with the same event on the ranks."""
 
     event: Any
     of_ranks: list[Any]
-    matches: list[Match]
+    matches: list[Match]  # for each array of the event
 
     @property
     def gathered(self) -> list[Match]:
-        """For a gather, how its results match."""
+        """For an `nnlo.gather` call, how each result on the ranks matches the single-process run's result."""
         return compare_all(self.event.gathered, [call.gathered for call in self.of_ranks])
 
     def is_used(self, index: int) -> bool:
-        """Whether a gradient has flowed through an array on any rank."""
+        """Return whether a gradient has flowed through the event's array number `index` on any rank."""
         arrays = (call.gathered if isinstance(call, GatherCall) else call.arrays for call in self.of_ranks)
         return any(own[index].is_used for own in arrays)
 
 
 def describe_draws(lines: Mapping[str, Source]) -> Finding:
-    """The finding for draws for the whole batch that differ between the ranks."""
+    """Return the diagnosis that these source `lines` draw for the whole batch, with other numbers on each rank."""
     return Finding(
         f"in {' and in '.join(lines)}, where each rank draws other random numbers for the whole batch",
         "; ".join(dict.fromkeys(_DRAW_CURES[source] for source in lines.values())),
@@ -68,7 +71,11 @@ def describe_draws(lines: Mapping[str, Source]) -> Finding:
 
 
 def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
-    """Where the difference of a step's gradients begins, unless the draws of the step explain it."""
+    """Return where in `step` the `ranks` begin to differ from the single-process run (`alone`), and the fix.
+
+    It examines the batch, the layers, the loss and the backward pass. Call it for a step whose gradients differ, if
+    random draws for the whole batch do not explain that.
+    """
     batches = list(zip(*(record.batches for record in (alone, *ranks)), strict=False))
     in_batches = {match for whole, *parts in batches for match in compare_all(whole, parts)}
     meetings = list(_meet(alone.steps[step], [record.steps[step] for record in ranks]))
@@ -94,7 +101,7 @@ def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
 
 
 def _explain_fixed(is_in_batch: bool) -> Finding:
-    """With fixed micro-batches, all ranks compute what one process does, unless the script has a state of its own."""
+    """Return the diagnosis for a run with `fixed_micro_batches`, where only the script's own state can differ."""
     ruled_out = (
         "the parts, and global random numbers in the dataset and in a micro-batch; but not a draw in the loop outside "
         "run.accumulate(), nor a generator or a counter that the script holds"
@@ -113,7 +120,11 @@ def _find_permutation(step: ObservedStep) -> Finding | None:
 
 
 def _meet(alone: ObservedStep, ranks: Sequence[ObservedStep]) -> Iterator[_Meeting]:
-    """The events of one process that the ranks have as often. A rank without samples may have none."""
+    """Pair each layer call, gather and loss of the single-process step (`alone`) with the ranks' same event.
+
+    An event is skipped if the ranks reach its place another number of times. Ranks that never reach the place, as when
+    they have no samples, are left out of the pair.
+    """
     expected, *of_ranks = map(_group_events, (alone, *ranks))
     counts: Counter[Place | str] = Counter()
     for event in alone.events:
@@ -133,7 +144,10 @@ def _group_events(step: ObservedStep) -> dict[Place | str, list[Event]]:
 
 
 def _differs(meeting: _Meeting) -> bool:
-    """Whether rows have other values. What is gathered counts only if it is trained on, and not if it is logged."""
+    """Return whether the ranks' values at this event differ from the single-process run's.
+
+    A gathered tensor counts only if a gradient flows through it, and not if it is merely logged.
+    """
     is_gather = isinstance(meeting.event, GatherCall)
     return any(
         match is Match.VALUES and (not is_gather or meeting.is_used(index))
@@ -167,7 +181,10 @@ def _begins_with(whole: Summary, first: Summary) -> bool:
 
 
 def _add_padding(finding: Finding, meetings: Sequence[_Meeting]) -> Finding:
-    """For a finding in the loss. Padding that reaches the loss is harmless only if the model and the loss mask it."""
+    """Add to a diagnosis in the loss that each rank's own padding may be the cause, if it reaches the output.
+
+    Such padding is harmless only if the model and the loss mask it.
+    """
     layers = [meeting for meeting in meetings if isinstance(meeting.event, LayerCall)]
     if layers and Match.SHAPES not in layers[-1].matches:
         return finding
@@ -180,7 +197,7 @@ def _add_padding(finding: Finding, meetings: Sequence[_Meeting]) -> Finding:
 
 
 def _explain_values(meetings: Sequence[_Meeting], alone: Record) -> Finding:
-    """The last of these events is the first whose rows have other values."""
+    """Return the diagnosis for a forward pass that differs; `meetings` must end with the first event to differ."""
     *earlier, last = meetings
     place = last.event.place
     if isinstance(last.event, GatherCall):
@@ -211,7 +228,10 @@ def _explain_values(meetings: Sequence[_Meeting], alone: Record) -> Finding:
 
 
 def _find_start(earlier: Sequence[_Meeting], place: Place) -> int:
-    """Where the code that leads to a place begins: at the layer's input, or for an input, at the layer before."""
+    """Return the index of the event in `earlier` at which the code that computes `place` begins, or 0.
+
+    For a layer's output, that event is the layer's input. For a layer's input, it is the previous layer event.
+    """
     starts = (
         index
         for index, (event, *_) in enumerate(earlier)
@@ -229,7 +249,7 @@ def _explain_norm(where: str, place: Place, alone: Record) -> Finding:
 
 
 def _find_gather_fault(meetings: Sequence[_Meeting]) -> Finding | None:
-    """A gather whose result is not what one process has, although its argument is right."""
+    """Return a diagnosis for the first `nnlo.gather` with a right input but a wrong result or gradient, or None."""
     for meeting in meetings:
         if not isinstance(meeting.event, GatherCall):
             continue
@@ -256,7 +276,10 @@ def _find_gather_fault(meetings: Sequence[_Meeting]) -> Finding | None:
 
 
 def _find_loss_fault(meetings: Sequence[_Meeting]) -> Finding | None:
-    """The first loss that is not that of one process, among events whose rows agree."""
+    """Return a diagnosis for the first loss whose value over all ranks is not the single-process loss, or None.
+
+    Pass only the events before the first tensor that differs, so that the cause lies in the loss itself.
+    """
     start = 0
     for index, (loss, of_ranks, _) in enumerate(meetings):
         if isinstance(loss, LossCall):
@@ -267,7 +290,7 @@ def _find_loss_fault(meetings: Sequence[_Meeting]) -> Finding | None:
 
 
 def _explain_backward(meetings: Sequence[_Meeting], alone: Record) -> Finding:
-    """All rows and losses that the check has seen agree."""
+    """Return the diagnosis for gradients that differ although all recorded activations and losses agree."""
     has_loss = any(isinstance(meeting.event, LossCall) for meeting in meetings)
     gathers = [meeting for meeting in meetings if isinstance(meeting.event, GatherCall)]
     if has_loss:  # so only a derivative among the faults of a gather can matter
@@ -284,7 +307,7 @@ def _explain_backward(meetings: Sequence[_Meeting], alone: Record) -> Finding:
 
 
 def _combine(values: Sequence[float], losses: Sequence[LossCall]) -> float:
-    """The number that the ranks' values stand for, if they are weighted like these losses."""
+    """Combine one value per rank as training combines the ranks' `losses`: by their sum or their weighted mean."""
     counted = [(value, loss.weight) for value, loss in zip(values, losses, strict=False) if loss.weight]
     if losses[0].is_summed:
         return sum(value for value, _ in counted)
@@ -294,7 +317,10 @@ def _combine(values: Sequence[float], losses: Sequence[LossCall]) -> float:
 def _explain_value_of_loss(
     earlier: Sequence[_Meeting], latest: Sequence[_Meeting], loss: LossCall, of_ranks: Sequence[LossCall]
 ) -> Finding:
-    """`earlier` are the events before a loss that differs, and `latest` those since the loss before."""
+    """Return the diagnosis for a single-process `loss` that the ranks' losses (`of_ranks`) do not reproduce.
+
+    `earlier` holds all events of the step before this loss, and `latest` only the events since the previous loss.
+    """
     values = [own.value for own in of_ranks]
     if loss.is_summed and all(are_close(loss.value, value) for value in values):
         return Finding("in the loss, which every rank has whole, and which is added up", "drop reduction='sum'")
@@ -319,7 +345,10 @@ def _explain_value_of_loss(
 
 
 def _list_gathers_for_loss(meetings: Sequence[_Meeting]) -> list[_Meeting]:
-    """The gathers that are trained on, except those within a layer that goes on to return the rows of the part."""
+    """Return the `nnlo.gather` calls whose results feed the loss and receive a gradient.
+
+    A gather inside a layer is left out if that layer returns only the worker's own rows again.
+    """
     gathers: dict[int, _Meeting] = {}
     for index, meeting in enumerate(meetings):
         event, _, matches = meeting
@@ -332,7 +361,10 @@ def _list_gathers_for_loss(meetings: Sequence[_Meeting]) -> list[_Meeting]:
 
 
 def _find_scalar(meetings: Sequence[_Meeting], losses: Sequence[LossCall]) -> Finding | None:
-    """An output that is trained on, is a scalar of the part, and is no mean over its samples."""
+    """Return a diagnosis if the loss uses a scalar output that each rank computes from its own samples alone.
+
+    A scalar that is a mean over samples is not reported, since averaging over the ranks reproduces it.
+    """
     for meeting in meetings:
         event, of_ranks, matches = meeting
         for index in (index for index, match in enumerate(matches) if match is Match.SCALARS):

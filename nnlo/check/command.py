@@ -48,7 +48,7 @@ def command() -> Command:
 
 
 def parse(words: Sequence[str]) -> tuple[CheckOptions, list[str]]:
-    """The options, and the script with its arguments. Raises OptionsError."""
+    """Split the command line into the check's options and the script with its arguments. Raises OptionsError."""
     count = 0
     while count < len(words) and words[count].startswith("-") and words[count] not in ("-m", "--"):
         count += 1 if "=" in words[count] else 2
@@ -69,7 +69,7 @@ def parse(words: Sequence[str]) -> tuple[CheckOptions, list[str]]:
 
 
 def check(words: Sequence[str]) -> NoReturn:
-    """Run the check, and end this process. Raises OptionsError."""
+    """Run `nnlo check` with these command-line words, and exit the process. Raises OptionsError on wrong use."""
     options, script = parse(words)
     if not is_launched():
         raise OptionsError(f"there are no ranks to compare one process with: start several, as in: {_EXAMPLE}")

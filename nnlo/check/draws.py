@@ -1,8 +1,9 @@
-"""Takes out the random numbers that have to depend on the parts of a batch, and leaves those that must not.
+"""Makes random numbers equal between the runs where they may depend on the split of a batch, and only there.
 
-Each draw takes a seed from the generator that it would use, so two processes draw alike just if they would in a real
-job. A rank knows the draws of one process. If its own draw has its rows where that has all samples, it gets its rows of
-that draw. A draw that has the same shape as in one process is for the whole batch, whatever its sizes happen to equal.
+A "draw" is one call of a random function. Each draw takes a seed from the generator that it would use, so two processes
+get the same numbers exactly if they would in a real job. Every rank knows the draws of the single-process run. If a
+rank draws a row for each of its samples, it gets its rows of the single-process draw. A draw with the same shape in
+both runs counts as a draw for the whole batch, whatever its sizes happen to equal.
 """
 
 from __future__ import annotations
@@ -27,16 +28,16 @@ from nnlo.model.global_batch.same_random import has_own_numbers
 from nnlo.runtime.rng import RNG_LOCK, isolated_rng
 from nnlo.torch_compat import DISPATCH_MODULES
 
-#: Samplers and streams draw alike on all ranks, and the first rank's initial weights count.
+#: Draws below these modules stay unchanged: samplers and streams agree anyway, and all use rank 0's initial weights.
 _LEFT_ALONE = ("torch.nn.init", "nnlo.data", "nnlo.loop.data")
-#: These parts of nnlo draw as a user's code does. The others draw seeds, or compare generators.
+#: Draws in these packages count as the user's. The rest of nnlo only draws seeds, or compares generators.
 _LIKE_USERS = ("nnlo.data", "nnlo.models")
 _INTERCEPTING = (__name__, "nnlo.check.mode", "nnlo.check.generators", *DISPATCH_MODULES)
-#: A loop may hold so many batches, of several loaders or fetched ahead.
+#: How many recent batches are remembered: a custom loop may hold several, prefetched or from several loaders.
 _HELD_BATCHES = 8
-#: A line's further draws in a step are neither aligned nor recorded.
+#: Beyond this many draws by one source line in a step, draws are neither changed nor recorded.
 _MOST_DRAWS = 1000
-#: The first `_EXTREME_DRAWS` single numbers of a line in a step are the least or the largest of `_CANDIDATES`.
+#: `_choose_extreme` replaces a line's first `_EXTREME_DRAWS` scalar draws in a step, from `_CANDIDATES` tries each.
 _EXTREME_DRAWS = 64
 _CANDIDATES = 256
 
@@ -44,12 +45,12 @@ _is_user_file = cache(is_user_file)
 
 
 def make_seed(text: str) -> int:
-    """A seed that follows from the text."""
+    """Return a seed derived from `text`, which is the same in every process."""
     return LEAST_SEED | zlib.crc32(text.encode())
 
 
 def list_callers() -> Iterator[FrameType]:
-    """The frames of Python that have led to the present call, the innermost first."""
+    """Yield the frames of the current Python stack, innermost first, without the check's interception code."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if not frame.f_globals.get("__name__", __name__).startswith(_INTERCEPTING):
@@ -58,7 +59,7 @@ def list_callers() -> Iterator[FrameType]:
 
 
 def describe_line(callers: Sequence[FrameType]) -> str:
-    """The innermost line outside torch; for a library's line, also the user's line that has led there."""
+    """Return "file.py, line N" for the innermost frame outside torch; if in a library, with the user's line too."""
     outside = [frame for frame in callers if not frame.f_globals["__name__"].startswith("torch.")] or callers
     own = next((frame for frame in outside if _is_user_file(frame.f_code.co_filename)), outside[0])
     inner, outer = (
@@ -68,21 +69,23 @@ def describe_line(callers: Sequence[FrameType]) -> str:
 
 
 class Draws:
-    """Makes the draws of a training step by step, or those of collating one batch.
+    """Carries out and records the intercepted random calls ("draws") of training, or of collating one batch.
+
+    On a rank, it replaces per-sample noise by the numbers of the single-process run, so that gradients can be compared.
 
     Args:
-        expected: The draws of one process in the same step or batch; None in that process itself.
-        turn: Decides whether a line's first extreme number is a least or a largest.
+        expected: The single-process run's draws in the same step or batch; None in that run itself.
+        turn: Its parity decides whether `_choose_extreme` begins with a minimum or a maximum.
 
     Attributes:
-        parts: This worker's rows and the global number of samples, of the latest batches.
-        made: The draws of this step or batch.
-        has_dropout: Whether a dropout has kept everything.
-        aligns_all: Whether draws for the whole batch are those of one process too.
+        parts: For each recent batch, this worker's rows of the global batch, and the size of the global batch.
+        made: The draws recorded in this step or batch, by source line.
+        has_dropout: Whether a dropout call was seen, and disabled.
+        aligns_all: Whether draws for the whole batch also get the numbers of the single-process run.
         leaves_all: Whether all draws stay as in the real job, since they are meant not to depend on the ranks.
     """
 
-    #: The draws of this process's training.
+    #: The instance that handles this process's training steps; None until the recorder is installed.
     of_training: ClassVar[Draws | None] = None
     _reading: ClassVar[threading.local] = threading.local()
 
@@ -97,14 +100,17 @@ class Draws:
         self.made: DrawsByLine = {}
 
     def begin(self, expected: DrawsByLine | None) -> None:
-        """Begin the next step."""
+        """Start recording a new step, in which the single-process run has made the random draws `expected`."""
         self._turns.update(self.made.keys())
         self.made = {}
         self._expected = expected
 
     @classmethod
     def current(cls) -> Draws | None:
-        """The draws of this thread. The training's begin with its first batch, or with the worker's own numbers."""
+        """Return the `Draws` that handles this thread's random calls, or None if they are to run unchanged.
+
+        Outside `use`, that is the training's instance, from the first batch on or while workers have separate seeds.
+        """
         training = cls.of_training if cls.of_training and (cls.of_training.parts or has_own_numbers()) else None
         draws: Draws | None = getattr(cls._reading, "draws", training)
         return draws
@@ -112,7 +118,7 @@ class Draws:
     @classmethod
     @contextmanager
     def use(cls, draws: Draws | None) -> Iterator[None]:
-        """A context in which this thread has other draws than the training; with None, calls are left alone."""
+        """Let `draws` handle this thread's random calls within the context; with None, they run unchanged."""
         cls._reading.draws = draws
         try:
             yield
@@ -120,7 +126,10 @@ class Draws:
             del cls._reading.draws
 
     def draw(self, call: RandomCall) -> Any:
-        """The result of a call that draws."""
+        """Carry out an intercepted random call, and return the result that the script is to see.
+
+        Dropout is disabled, nnlo's internal calls run unchanged, and other calls are recorded by source line.
+        """
         callers = list(list_callers())
         modules = [frame.f_globals["__name__"] for frame in callers]
         is_of_nnlo = not modules or (modules[0].startswith("nnlo.") and not modules[0].startswith(_LIKE_USERS))
@@ -169,12 +178,18 @@ class Draws:
         return result
 
     def _may_be_of_parts(self, call: RandomCall, shape: Shape, source: Source) -> bool:
-        """In one process, whether noise may have a shape from which the ranks cannot take their rows."""
+        """In the single-process run, return whether noise has no batch axis that the ranks could slice.
+
+        Its shape may still depend on the samples, so such noise is replaced by a constant in all runs.
+        """
         has_rows = any(samples in shape[:2] for _, samples in self.parts)
         return call.is_noise and prod(shape) > 1 and source is not Source.SCRIPT and bool(self.parts) and not has_rows
 
     def _align(self, call: RandomCall, result: Any, own: Draw, expected: Draw) -> tuple[DrawKind, Any]:
-        """On a rank, what a draw is by the draw of one process, and its result."""
+        """On a rank, classify its draw `own` by the single-process draw `expected`; return the kind and result.
+
+        Per-sample noise in `result` is replaced by the numbers that the single-process run has for the same samples.
+        """
         if call.is_permutation and own.shape != expected.shape:
             return DrawKind.PERMUTATION, result
         if expected.kind is not DrawKind.CONSTANT and (rows := self._find_rows(own.shape, expected.shape)):
@@ -196,7 +211,11 @@ class Draws:
 
 
 def _choose_extreme(call: RandomCall, result: Any, seed: int, turn: int) -> Any:
-    """In turns the least and the largest of many single numbers, so that a rare decision differs at once."""
+    """Replace a random scalar by the minimum (even `turn`) or maximum (odd `turn`) of many draws.
+
+    Ranks that draw separately then disagree at once, even on a rare branch such as `if random() < 0.01`. A result that
+    is no scalar is returned unchanged.
+    """
     if not (isinstance(result, int | float) or prod(getattr(result, "shape", (0,))) == 1):
         return result
     choose = max if turn % 2 else min
@@ -207,16 +226,16 @@ def _choose_extreme(call: RandomCall, result: Any, seed: int, turn: int) -> Any:
 
 
 def _advance_generator(call: RandomCall, source: Source) -> None:
-    """Advance a generator that the ranks may share by the size of the draw, as the real job does.
+    """Run the call only to advance its generator as the real job would, if the ranks may share that generator.
 
-    A worker's own numbers are not advanced, so that those of the first worker stay those of one process.
+    A worker's separate random stream is not advanced, so that the first worker stays in step with the single process.
     """
     if source is not Source.WORKER:
         call.run()
 
 
 def _repeat(call: RandomCall, result: Any, draw: Draw) -> Any:
-    """The result with the numbers that `draw` has in one process."""
+    """Return the call's result with the random numbers of the single-process run's `draw`, remade from its seed."""
     with isolated_rng(draw.seed):
         return call.make_constant(result) if draw.kind is DrawKind.CONSTANT else call.overwrite(result, call.draw())
 

@@ -1,4 +1,4 @@
-"""The generators of NumPy and Python, which no mode of torch reaches: the global ones, and the script's own."""
+"""Watches the random generators of NumPy and Python, which torch's dispatch mode cannot intercept."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from nnlo.runtime.rng import RNG_LOCK, isolated_rng
 
 _NO_DRAWS = ("seed", "get_state", "set_state", "getstate", "setstate")
 
-#: The script's generators, each with the digest of the state in which it was found.
+#: The generator objects that the script has created, each with a checksum of its state when it was found.
 _own: dict[Any, int] = {}
 #: NumPy's global generator, which virtual ranks replace for a time.
 _GLOBAL_BITS = np.random.get_bit_generator()  # type: ignore[attr-defined]
 
 
 class _WatchedState(np.random.RandomState):
-    """Stands for NumPy's global generator, which SciPy and scikit-learn call directly."""
+    """Replaces NumPy's global `RandomState`, so that direct calls by SciPy and scikit-learn are intercepted too."""
 
 
 @cache
 def watch_global() -> None:
-    """From now on, `Draws` makes the draws of the global generators."""
+    """Patch the functions of `random` and `numpy.random` for good, so that `Draws` intercepts their calls."""
     modules: tuple[Any, ...] = (random, np.random)
     state: Any = np.random.mtrand._rand
     watched = _WatchedState(np.random.get_bit_generator())  # type: ignore[attr-defined]
@@ -57,9 +57,9 @@ def _watch(method: Any, module: str) -> Callable[..., Any]:
 
 
 def find_own() -> None:
-    """Look for the generators that the script or its libraries have made so far.
+    """Register the NumPy and Python generator objects that the script or its libraries have created so far.
 
-    Those of `tempfile` are left out: they name the locks and sockets of loader processes, and never a sample.
+    The generators of `tempfile` are left out: they only name the locks and sockets of DataLoader processes.
     """
     objects = gc.get_objects()
     namers = (item for item in objects if type(item).__module__ == tempfile.__name__)
@@ -91,14 +91,14 @@ def _digest(state: Any) -> int:
 
 
 def digest_own() -> set[int]:
-    """For each of the script's generators that has drawn, a number that changes with each draw."""
+    """Return a checksum of the state of each of the script's generators that was used since `find_own` found it."""
     with RNG_LOCK:
         return {_digest(_get_state(generator)) for generator in _own} - set(_own.values())
 
 
 @contextmanager
 def isolate_all(seed: int) -> Iterator[None]:
-    """Like `isolated_rng`, but for the script's generators too."""
+    """Seed the global random generators and the script's own ones within the context, and restore them after it."""
     with isolated_rng(seed):
         states = {generator: _get_state(generator) for generator in _own}
         for generator in states:

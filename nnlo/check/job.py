@@ -1,7 +1,7 @@
-"""The course of a check on each rank: first one process runs the script, then all ranks do.
+"""Runs `nnlo check` on each rank: first a single process runs the script as the reference, then all ranks do.
 
-The script has the main thread. A second thread sends its record to rank 0, which answers with the exit code, and then
-interrupts the main thread to end the process. So all ranks end in order, whether the script has failed, hangs or waits.
+The script has the main thread. A second thread sends the rank's record to rank 0, receives the exit code, and then
+interrupts the main thread to exit. So all ranks end in order, whether the script has failed, hangs or waits.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES, launched_rank
 
 #: Tells the main thread to end the process. Neither launchers nor scripts use it.
 _END_SIGNAL = signal.SIGURG
-#: Seconds for the main thread to react to that, which it cannot do within native code.
+#: Seconds for the main thread to react to that signal, which it cannot do within native code.
 _END_SECONDS = 10.0
-#: Seconds after a rank's failure in which a lower rank may report the same, or its cause.
+#: Seconds to wait after a rank has failed, since a lower rank may still report the same failure, or its cause.
 _FAILURE_SECONDS = 0.5
 _NATIVE_HANG = "hangs in native code"
-#: The variables by which a process would take itself for a rank.
+#: Prefixes of the launchers' environment variables, which would make the single process act as an MPI rank.
 _MARKS = ("PMI_", "PMIX_", "OMPI_", "PRTE_", "SLURM_STEP", *RANK_VARIABLES, *(known.mark for known in LAUNCHERS))
 
 
 class _OneProcess:
-    """A run of the script without a launcher. It is forked before MPI starts, and waits until it is needed."""
+    """A child process for one single-process run of the script. It is forked before MPI starts, and awaits `run`."""
 
     def __init__(self, script: Sequence[str], steps: int, timeout: float) -> None:
         self._script = script
@@ -61,7 +61,10 @@ class _OneProcess:
         other_end.close()
 
     def run(self, disturbance: int = 0) -> Record:
-        """Start the run, and wait for its record. See `Recorder` for the disturbance."""
+        """Let the child process run the script, and return its record, or a failure if it dies or hangs.
+
+        A `disturbance` other than 0 selects a perturbation of the initial weights by 1e-15.
+        """
         self._connection.send(disturbance)
         deadline = time.monotonic() + self._timeout + _END_SECONDS
         while time.monotonic() < deadline:
@@ -88,7 +91,7 @@ class _OneProcess:
             run_script(self._script, recorder, rank=0)
 
     def _report(self, recorder: Recorder, connection: Connection) -> None:
-        """Send a sign of life after each step, and then the record. Ends the process, also if rank 0 has died."""
+        """In the child, send rank 0 a heartbeat after each step and then the record; exit then, or if rank 0 dies."""
         last_step = recorder.last_step
         with suppress(OSError):
             while not connection.poll(POLL_SECONDS):
@@ -110,17 +113,17 @@ def _handle_signals(get_code: Callable[[], int]) -> None:
 
 
 def _interrupt_script() -> None:
-    """Have the main thread end the process; returns if it has not."""
+    """Signal the main thread, which runs the script, to exit the process. Returns only if it has not in time."""
     signal.pthread_kill(threading.main_thread().ident or 0, _END_SIGNAL)
     time.sleep(_END_SECONDS)
 
 
 class CheckJob:
-    """One rank's part in a check.
+    """Runs `nnlo check` on one MPI rank. Rank 0 also starts the single-process runs, and prints the verdict.
 
     Args:
         script: A file or `-m MODULE`, and its arguments.
-        steps: The steps of each optimizer to compare.
+        steps: How many steps of each optimizer to compare.
         timeout: The seconds to wait for a step.
     """
 
@@ -141,7 +144,7 @@ class CheckJob:
         self._code = 0
 
     def run(self) -> NoReturn:
-        """Take part in the check, and end this process. Only rank 0 has the exit code of the answer."""
+        """Run the script under the check, and exit the process. Only rank 0 exits with the verdict's code."""
         _handle_signals(lambda: self._code)
         threading.Thread(target=self._take_part, daemon=True).start()
         self._may_start.wait()
@@ -167,7 +170,7 @@ class CheckJob:
         self._may_start.set()
 
     def _tell_all(self, message: Record | int | None) -> None:
-        """Send the other ranks the record of one process to start the script, None to end it, or the exit code."""
+        """Send all other ranks an order: a `Record` starts the script, None ends recording, an int is the exit code."""
         for rank in range(1, self._comm.size):
             self._comm.send(message, rank)
 
@@ -185,7 +188,10 @@ class CheckJob:
         return verdict.code
 
     def _collect(self) -> dict[int, Record]:
-        """The records by rank. After a failure, those of the other ranks end where these have got to."""
+        """On rank 0, wait for all ranks' records, and return them by rank. A rank that hangs may be missing.
+
+        If one rank fails, the others are told to send what they have recorded so far.
+        """
         records: dict[int, Record] = {}
         deadline = math.inf
         while len(records) < self._comm.size and time.monotonic() < deadline:
@@ -203,7 +209,7 @@ class CheckJob:
         return dict(sorted(records.items()))
 
     def _receive(self, records: dict[int, Record]) -> None:
-        """Add the records that have been completed, and rest for a moment."""
+        """Add the records that ranks have finished to `records`, by rank, and sleep for one polling interval."""
         if own := poll_record(self._recorder, self._timeout):
             records[0] = own
         while self._comm.iprobe():

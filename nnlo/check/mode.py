@@ -1,6 +1,6 @@
-"""The dispatch mode in which a checked script runs: all floats are float64, and `Draws` makes the random numbers.
+"""The dispatch mode in which a checked script runs: all floats are float64, and `Draws` handles random operators.
 
-In float32, rounding alone moves the gradient of a deep network by percents, as much as a wrong conversion does.
+In float32, rounding alone moves the gradient of a deep network by percents, as much as a bug in the script does.
 A dispatch mode lies below autograd and autocast, and so also holds within backward passes.
 """
 
@@ -34,7 +34,7 @@ _KEEP_TYPES = (
 
 
 class CheckMode(find_dispatch_mode()):  # type: ignore[misc]
-    """Holds on the thread that enters it, and in that thread's forks."""
+    """A `TorchDispatchMode` that computes in float64 and intercepts random operators, in one thread and its forks."""
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         arguments = (args, kwargs or {})
@@ -59,7 +59,7 @@ def _widen(value: Any) -> Any:
 
 
 def enter_everywhere() -> None:
-    """From now on, this thread and all later ones compute in the mode, and nothing is compiled."""
+    """Enter `CheckMode` (float64) for good in this thread and all later ones; turn off torch.compile and cuDNN."""
 
     def enter_in_thread(*_: object) -> None:
         sys.setprofile(None)

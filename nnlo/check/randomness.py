@@ -1,4 +1,4 @@
-"""Tells what the draws of the ranks are, by those of one process: for each sample, for the whole batch, or unclear."""
+"""Compares the ranks' random draws with the single-process run's: are they per sample, per batch, or unclear?"""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from nnlo.check.record import DrawKind, Randomness, Record, Source
 
-#: The random numbers of one step or batch: in one process, and then on each rank.
+#: The random draws of one step, or of reading one batch: first the single-process run's, then each rank's.
 Scope = Sequence[Randomness]
 
 _ADVICE = (
@@ -16,12 +16,12 @@ _ADVICE = (
 
 
 def list_step_scopes(alone: Record, ranks: Sequence[Record]) -> list[Scope]:
-    """The steps that all have taken."""
+    """Return, for each step that all runs took, the random draws of the single process and then of each rank."""
     return list(zip(*([step.randomness for step in record.steps] for record in (alone, *ranks)), strict=False))
 
 
 def list_reading_scopes(alone: Record, ranks: Sequence[Record]) -> list[Scope]:
-    """The batches that one process has read, with the ranks that have read them too."""
+    """Return, for each batch loaded, the random draws of the single process and then of each rank that loaded it."""
     return [
         [own, *(record.reading[name] for record in ranks if name in record.reading)]
         for name, own in alone.reading.items()
@@ -29,14 +29,17 @@ def list_reading_scopes(alone: Record, ranks: Sequence[Record]) -> list[Scope]:
 
 
 def find_lines(scopes: Iterable[Scope], *kinds: DrawKind) -> list[str]:
-    """The lines that have drawn in one of these ways on a rank."""
+    """Return the source lines at which any rank has made a random draw of one of these `kinds`."""
     ranks = (rank for _, *of_ranks in scopes for rank in of_ranks)
     lines = (line for rank in ranks for line, draws in rank.draws.items() if any(draw.kind in kinds for draw in draws))
     return list(dict.fromkeys(lines))
 
 
 def find_batch_draws(scopes: Iterable[Scope]) -> dict[str, Source]:
-    """The lines that draw for the whole batch, with other numbers on a rank than in one process."""
+    """Return the source lines that draw once for the whole batch, but give a rank other numbers than one process.
+
+    Each line maps to the kind of generator that it uses.
+    """
     return {line: source for scope in scopes for line, source in _list_batch_draws(scope)}
 
 
@@ -52,13 +55,13 @@ def _list_batch_draws(scope: Scope) -> Iterator[tuple[str, Source]]:
 
 
 def _is_drawn_sample_by_sample(scope: Scope, line: str) -> bool:
-    """Whether each rank calls this line less often than one process does."""
+    """Return whether each rank draws at this source line less often than one process, as in a loop over samples."""
     whole, *parts = (len(randomness.draws.get(line, ())) for randomness in scope)
     return any(parts) and max(parts) < whole
 
 
 def find_doubt(scopes: Sequence[Scope]) -> str | None:
-    """Why the runs may have had other noise, although the script is right."""
+    """Return a message if randomness that the check cannot control may make even a correct script differ, or None."""
     for scope in scopes:
         alone, *ranks = scope
         unequal = [

@@ -1,4 +1,4 @@
-"""Reads a worker's part of a batch so that each sample is the one that one process gets, whatever it draws from."""
+"""Loads a worker's part of a batch so that even randomly augmented samples equal the single-process run's."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from nnlo.runtime.rng import fingerprint_rng, isolated_rng
 
 
 class ReadingLog:
-    """What the reading of each batch has drawn, in a file without a name, to which loader processes write too."""
+    """Logs the random draws made while loading each batch, in an unnamed file that DataLoader processes share."""
 
     def __init__(self) -> None:
         with tempfile.TemporaryFile("a+b") as file:
@@ -36,23 +36,26 @@ class ReadingLog:
         if Observer.current:
             os.write(self._file, entry)
             return
-        with suppress(OSError), open(f"/proc/{self._owner}/fd/{self._file}", "ab", 0) as file:  # this is no fork
+        with suppress(OSError), open(f"/proc/{self._owner}/fd/{self._file}", "ab", 0) as file:  # in a spawned process
             file.write(entry)
 
     def read(self) -> dict[str, Randomness]:
-        """The first entry of each batch."""
+        """Return the logged random draws by batch name; for a batch that was loaded twice, the first entry."""
         lines = os.pread(self._file, os.fstat(self._file).st_size, 0).decode().split("\n")[:-1]
         return dict(pickle.loads(bytes.fromhex(line)) for line in reversed(lines))
 
 
 class SeededKeys(PartKeys):
-    """Reads all samples of the global batch under one seed, and collates the worker's under a seed of its part.
+    """The dataset indices of a worker's part of a batch, whose `read` gives the same samples in every run.
+
+    `read` loads the whole global batch under one seed, so that augmentation does not depend on the split. It then
+    collates only the worker's rows, under a seed that depends on the first of these rows.
 
     Args:
-        keys: The keys of the global batch.
-        rows: The worker's part.
-        make_draws: Makes the `Draws` of collating, from the name of the batch.
-        log: Gets what was drawn.
+        keys: The dataset indices of the global batch.
+        rows: The worker's slice of `keys`.
+        make_draws: Given the batch's name, returns the `Draws` that handles the random calls of `collate_fn`.
+        log: Receives the random draws that were made.
     """
 
     def __init__(self, keys: Any, rows: slice, make_draws: Callable[[str], Draws], log: ReadingLog) -> None:
@@ -83,6 +86,6 @@ class SeededKeys(PartKeys):
 
 
 def adapt_loader(loader: DataLoader[Any]) -> None:
-    """See `Observer.adapt_loader`. The loader's processes get the same seeds on all ranks."""
+    """Change a DataLoader in place so that it can load `SeededKeys`, and seeds its processes alike on all ranks."""
     dataset = CollatingDataset(loader.dataset, loader.collate_fn)
     vars(loader).update(dataset=dataset, collate_fn=keep_batch, generator=torch.Generator().manual_seed(0))

@@ -1,4 +1,4 @@
-"""What one process has seen of a run."""
+"""The data that `nnlo check` records of one run of the script: batches, layer calls, random draws and gradients."""
 
 from __future__ import annotations
 
@@ -10,29 +10,30 @@ from nnlo.check.arrays import Numbers, Summary
 
 
 class Source(Enum):
-    """The generator of a draw."""
+    """Which random generator a call of a random function has used."""
 
-    #: A global one, while it has the worker's own numbers.
+    #: A global generator, while it is seeded differently on each worker.
     WORKER = auto()
-    #: A global one at another time, as within `same_random`.
+    #: A global generator at any other time, as within `same_random`.
     SCRIPT = auto()
-    #: One that the script has passed to torch.
+    #: A `torch.Generator` that the script has passed to the call.
     GENERATOR = auto()
 
 
 class DrawKind(Enum):
-    """How a draw relates to the draw of one process."""
+    """How a random draw on a rank relates to the corresponding draw of the single-process run."""
 
-    #: It has the same shape and numbers.
+    #: Both draws have the same shape and numbers.
     ALIKE = auto()
-    #: It has the same shape and other numbers.
+    #: The rank's draw has the same shape, but other numbers.
     OWN = auto()
-    #: It has a row for each sample of the part, and was given its rows.
+    #: The rank draws a row for each of its samples, and was given those rows of the single-process draw.
     ROWS = auto()
-    #: It is noise of another shape, and has one number in all elements.
+    #: The draw is noise without a batch axis to slice, and was replaced by a constant.
     CONSTANT = auto()
-    #: It permutes a part instead of the batch.
+    #: The rank permutes only its own samples instead of the global batch.
     PERMUTATION = auto()
+    #: The check could not match the draw with a single-process draw.
     UNALIGNED = auto()
 
 
@@ -49,13 +50,13 @@ DrawsByLine = dict[str, list[Draw]]
 
 @dataclass
 class Randomness:
-    """The random numbers of a step, or of reading a batch.
+    """The random draws that one run has made during one step, or while loading one batch.
 
     Attributes:
         draws: The draws from torch and from the global generators.
-        states: Digests of the script's own generators of NumPy and Python that have drawn.
-        is_augmented: Whether the dataset has drawn.
-        samples: A number that tells the samples of the global batch apart, as they are before `collate_fn`.
+        states: Checksums of the states of the script's own NumPy and Python generators that were used.
+        is_augmented: Whether the dataset has drawn random numbers while loading the samples.
+        samples: A checksum of the samples of the global batch, as they are before `collate_fn`.
     """
 
     draws: DrawsByLine = field(default_factory=dict)
@@ -65,7 +66,7 @@ class Randomness:
 
 
 class Place(NamedTuple):
-    """The input or the output of a layer."""
+    """Identifies where tensors were recorded: at the input or the output of a named layer."""
 
     layer: str
     is_input: bool
@@ -82,12 +83,12 @@ class LayerCall(NamedTuple):
 
 @dataclass
 class GatherCall:
-    """A call of `nnlo.gather` or `run.gather`.
+    """A recorded call of `nnlo.gather` or `run.gather`, the all-gather of the workers' rows.
 
     Attributes:
-        place: Its line of code.
-        arrays: Its argument.
-        gathered: Its result.
+        place: The file and line of the call.
+        arrays: Summaries of the tensors passed in.
+        gathered: Summaries of the tensors returned.
         has_derivative: Whether a derivative was taken through it before the backward pass of a loss.
     """
 
@@ -98,7 +99,7 @@ class GatherCall:
 
 
 class LossCall(NamedTuple):
-    """The start of a backward pass; see `Observer.see_loss`."""
+    """A loss, recorded just before its backward pass, with its weight among the ranks; see `Observer.see_loss`."""
 
     value: float
     weight: float
@@ -112,14 +113,14 @@ Event = LayerCall | GatherCall | LossCall
 
 @dataclass
 class ObservedStep:
-    """A step of an optimizer.
+    """What was recorded of one optimizer step.
 
     Attributes:
         weights: The `sketch` of the weights before the step.
         gradient: The `sketch` of the gradient.
-        events: What has happened since the step before, in its order.
-        randomness: What was drawn in that time.
-        batches: The number of batches so far.
+        events: The layer calls, gathers and losses since the previous step, in order.
+        randomness: The random draws since the previous step.
+        batches: The number of training batches fetched so far.
     """
 
     weights: Numbers
@@ -131,18 +132,18 @@ class ObservedStep:
 
 @dataclass
 class Record:
-    """A run in one process, or on one rank.
+    """Everything that one process has recorded of the script's run, either alone or as one of the ranks.
 
     Attributes:
         steps: The steps of all optimizers.
         batches: The arrays of each training batch.
-        reading: The random numbers of reading each batch, by a name that is alike in all runs.
-        unfinished: The random numbers since the last step.
-        options: The names of the training's options that are set.
+        reading: The random draws made while loading each batch, by a batch name that is the same in all runs.
+        unfinished: The random draws since the last completed step.
+        options: The names of the training options that are set and matter for the diagnosis.
         taken_out: What the check has turned off in this script, apart from noise.
-        omissions: What this run leaves unchecked, beyond what all do.
+        omissions: What the check cannot cover in this script, beyond its usual limits.
         failure: Why the run has ended early, as a sentence about the script without its subject.
-        is_wrong_use: Whether that is the user's wrong use of nnlo, or of the command.
+        is_wrong_use: Whether the failure is a wrong use of nnlo, or of the command.
         is_found_by_nnlo: Whether nnlo has raised the error, as it does when the workers disagree.
     """
 
@@ -158,6 +159,6 @@ class Record:
     is_found_by_nnlo: bool = False
 
     def strip(self) -> Record:
-        """What the ranks have to know of the run in one process: its gradients and its random numbers."""
+        """Return a copy with only the weights, gradients and random draws, for sending to the ranks as reference."""
         steps = [ObservedStep(step.weights, step.gradient, [], step.randomness) for step in self.steps]
         return Record(steps, reading=self.reading)

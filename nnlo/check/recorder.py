@@ -42,31 +42,31 @@ from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.replay import ReplayArguments
 
 _SECTIONS = (CallbackArguments, CheckpointArguments, MonitoringArguments, OutputArguments, ReplayArguments)
-#: The options that read or write files, or change the arithmetic.
+#: The options that the check drops, since they read or write files, or change the arithmetic.
 _DROPPED = {
     *(name for section in (*_SECTIONS, TrackingArguments) for name in option_names(section)),
     *("export", "cache_data", "copy_command", "amp", "compile", "batch_shares"),
 }
-#: The options on which the answer depends.
+#: The options on which the diagnosis depends.
 _RECORDED = ("collate_whole", "compress", "fixed_micro_batches", "micro_batch", "sync_batchnorm")
-#: An optimizer that steps seldom, as a GAN's generator may, is awaited for so many times the steps.
+#: Recording ends after this many times the wanted steps, even if an optimizer, as of a GAN's generator, lags behind.
 _PATIENCE = 10
 _MIXED_PRECISION = "mixed precision"
 
 
 class Recorder(Observer):
-    """Records the run of this process.
+    """Records the batches, layer outputs, losses and gradients of this process's training, and then stops it.
 
     Args:
-        steps: The steps of each optimizer to record.
+        steps: How many steps of each optimizer to record.
         ranks: The number of ranks in this run.
         rank: This process's rank among them.
-        disturbance: A number from 1 that chooses a disturbance of the weights by 1e-15, or 0 for none.
+        disturbance: If not 0, selects a relative perturbation of the initial weights by 1e-15.
 
     Attributes:
         record: What has been seen so far.
-        expected: On a rank, the record of one process, which has to be set before the script starts.
-        has_ended: Is set once the record is complete. The thread that has completed it then waits for ever.
+        expected: On a rank, the record of the single-process run, which has to be set before the script starts.
+        has_ended: Is set once the record is complete. If `end` has completed it, that thread then blocks for ever.
         last_step: The time of the last step, or of the start.
     """
 
@@ -91,7 +91,7 @@ class Recorder(Observer):
         self._reads = 0
 
     def install(self) -> None:
-        """Have nnlo and torch call this recorder from now on."""
+        """Register this recorder with nnlo's observer hooks and torch's module hooks. Call it before the script."""
         Observer.current = self
         Draws.of_training = self._draws
         self._draws.begin(self._expect_draws())
@@ -133,7 +133,7 @@ class Recorder(Observer):
         if self._disturbance and not any(layer in self._names for layer in model.modules()):
             _disturb(model, self._disturbance)
         for name, layer in getattr(model, COMPILED_MODULE, model).named_modules():
-            self._names.setdefault(layer, name)  # a loop's models come once more, joined
+            self._names.setdefault(layer, name)  # a custom loop shows its models again, in one container
         generators.find_own()
 
     def _see_layer(self, layer: nn.Module, arrays: Any, is_input: bool) -> None:
@@ -159,7 +159,7 @@ class Recorder(Observer):
                 array.register_hook(partial(_mark_used, summary))
 
     def _is_training(self) -> bool:
-        """Whether the training has had a batch, and this thread is not reading one."""
+        """Return whether training has received its first batch, and this thread is not loading a batch."""
         return bool(self._draws.parts) and Draws.current() is self._draws
 
     # Gathers and losses.
@@ -217,7 +217,7 @@ class Recorder(Observer):
     def see_step(
         self, weights: Sequence[Any], gradients: Sequence[Any], optimizer: int = 0, optimizers: int = 1
     ) -> None:
-        if not self._draws.parts:  # a trial before the training
+        if not self._draws.parts:  # a trial step of the set-up, before the first batch
             return
         steps = self.record.steps
         randomness = Randomness(self._draws.made, generators.digest_own() - self._first_states)
@@ -237,13 +237,16 @@ class Recorder(Observer):
         _replace_gradients(weights, gradients, len(steps))
 
     def _expect_draws(self) -> DrawsByLine | None:
-        """On a rank, the draws of one process in the step that begins."""
+        """Return the single-process run's random draws for the step that begins now; None in that run itself."""
         if self.expected is None:
             return None
         return next((step.randomness.draws for step in self.expected.steps[len(self.record.steps) :]), {})
 
     def _has_other_gradient(self) -> bool:
-        """Whether the last step differs from that of one process. The next ones then show if draws are the cause."""
+        """Return whether the latest step's gradient differs from the single-process run's.
+
+        If so, later steps get all random numbers of that run, which shows whether random draws are the cause.
+        """
         steps = self.record.steps
         expected = self.expected.steps[len(steps) - 1 : len(steps)] if self.expected else []
         return any(not are_close(step.gradient, steps[-1].gradient) for step in expected)
@@ -261,13 +264,13 @@ class Recorder(Observer):
             self.end(f"{'is refused' if is_refusal else 'fails'}: {describe_with_location(error)}", is_refusal)
 
     def end(self, failure: str | None = None, is_wrong_use: bool = False) -> NoReturn:
-        """Complete the record, and wait for the end of the process. An exception would run more of the script."""
+        """Finish the record, and block until the process exits, since an exception would run more of the script."""
         self.complete(failure, is_wrong_use)
         while True:
             time.sleep(1)
 
     def complete(self, failure: str | None = None, is_wrong_use: bool = False) -> None:
-        """Complete the record, unless it is complete."""
+        """Finish the record, with the `failure` if any, and set `has_ended`. Later calls do nothing."""
         record = self.record
         if self.has_ended.is_set():
             return
@@ -290,24 +293,27 @@ def _mark_used(summary: Summary, _: object) -> None:
 
 @torch.no_grad()
 def _disturb(model: nn.Module, number: int) -> None:
-    """Change the last digits of the weights. Equal weights stay equal, and zeros stay zeros."""
+    """Perturb the weights by a relative 1e-15, in a pattern chosen by `number`, to test sensitivity to rounding.
+
+    Equal weights stay equal, and zeros stay zeros.
+    """
     for weight in model.parameters():
         if not nn.parameter.is_lazy(weight) and weight.is_floating_point():
             weight.mul_(1 + 1e-15 * torch.cos(1e4 * weight + number))
 
 
 def _widen_in_place(tensor: torch.Tensor | None) -> None:
-    """A tensor that was loaded from a file keeps its type, and autograd would round its gradient to that."""
+    """Convert a float tensor to float64 in place: one loaded from a file would get a gradient in its old dtype."""
     if tensor is not None and tensor.is_floating_point() and tensor.dtype is not torch.float64:
         tensor.data = tensor.data.double()
 
 
 @torch.no_grad()
 def _replace_gradients(weights: Sequence[Any], gradients: Sequence[Any], step: int) -> None:
-    """Give the optimizer a gradient that follows from the weights alone.
+    """Overwrite the gradients with values that depend only on the weights and the step number.
 
-    Adam would amplify the rounding of the true one. This way, all runs keep the same weights without exchanging them,
-    unless their optimizers differ.
+    Adam would amplify the rounding errors of the true gradients. This way, all runs keep the same weights without
+    exchanging them, unless their optimizers differ.
     """
     for weight, gradient in zip(weights, gradients, strict=True):
         if gradient is not None:

@@ -34,11 +34,14 @@ _EXIT_SECONDS = 30
 
 
 def run_script(script: Sequence[str], recorder: Recorder, rank: int) -> NoReturn:
-    """Run a file or `-m MODULE` with its arguments, until the recorder has ended; then wait for ever."""
+    """Run a file or `-m MODULE` as `__main__`, in float64, with `recorder` installed and stdout hidden.
+
+    It never returns: once the record is complete, it blocks until another thread ends the process.
+    """
     with open(os.devnull, "w") as nothing:
         os.dup2(nothing.fileno(), 1)
     sys.dont_write_bytecode = True
-    seed = make_seed(f"rank {rank}")  # as without a seed, the ranks differ; one process is like the first
+    seed = make_seed(f"rank {rank}")  # ranks differ, as if unseeded; the single process has rank 0's seed
     torch.manual_seed(seed)  # which starts no device, as the script may still choose them
     np.random.seed(seed % 2**32)
     random.seed(seed)
@@ -67,7 +70,10 @@ def run_script(script: Sequence[str], recorder: Recorder, rank: int) -> NoReturn
 
 
 def poll_record(recorder: Recorder, timeout: float) -> Record | None:
-    """On another thread than the script's: its record, once that is complete or a step takes too long."""
+    """Return the script's record if it is complete, else None. Call this from another thread than the script's.
+
+    If the script has taken no step for `timeout` seconds, the record is completed as a failure that names its line.
+    """
     if time.monotonic() > recorder.last_step + timeout:
         frame = sys._current_frames()[threading.main_thread().ident or 0]
         entries = traceback.extract_stack(frame)
@@ -78,7 +84,7 @@ def poll_record(recorder: Recorder, timeout: float) -> Record | None:
 
 
 def end_children() -> None:
-    """Kill the processes that this one has started, and remove the folders in which loader processes have sockets."""
+    """Kill all descendants of this process, and remove the temporary socket folders of DataLoader processes."""
     for child in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):
             child.suspend()
@@ -90,7 +96,7 @@ def end_children() -> None:
 
 
 def exit_process(code: int, finalizes: bool = True) -> NoReturn:
-    """On the main thread: end this process and its children, without running more of the script."""
+    """Kill all child processes, and exit without running the script's clean-up. Call it on the main thread."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch raises an error for a loader process that is killed
     end_children()
     mpi = find_loaded_mpi()
@@ -103,7 +109,7 @@ def exit_process(code: int, finalizes: bool = True) -> NoReturn:
 
 
 def exit_on(number: signal.Signals, get_code: Callable[[], int], finalizes: bool = True) -> None:
-    """Have this signal call `exit_process`, which interrupts the script wherever it runs Python. Forks are exempt."""
+    """Install a handler by which signal `number` exits this process with `get_code()`. Forks do not inherit it."""
 
     def handle(*_: object) -> None:
         exit_process(get_code(), finalizes)

@@ -1,4 +1,4 @@
-"""Compares the record of one process with those of the ranks, and words the answer."""
+"""Compares the record of the single-process run with the ranks' records, and words the verdict."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ DIFFERS = 1
 WRONG_USE = 2
 CANNOT_TELL = 3
 
-#: A single ReLU at its kink takes the same side in every other run, so several disturbed runs look for it.
+#: The most reruns with perturbed weights. A single rerun misses a ReLU input at zero half of the time.
 DISTURBED_RUNS = 3
 #: Relative distances up to this may be the rounding of float32 in code that torch does not run.
 _DOUBTFUL = 1e-6
-#: A disturbance explains a distance that is up to so many times its own.
+#: A difference counts as rounding if it is at most this many times what perturbing the weights causes.
 _ROUNDING_FACTOR = 10
 _OMISSIONS = ("later steps", "validation", "callbacks", "changes from your original script")
 
@@ -35,7 +35,7 @@ _IN_UPDATE = Finding(
     "let neither the learning rate nor any other change of the weights depend on the ranks or the part",
 )
 
-#: Runs one process again. With a number from 1, its weights get that disturbance of 1e-15, and with 0 none.
+#: Repeats the single-process run. An argument other than 0 selects a perturbation of the weights by 1e-15.
 Repeat = Callable[[int], Record]
 
 
@@ -45,7 +45,7 @@ class Judgement(NamedTuple):
 
 
 class _Difference(NamedTuple):
-    """The step that differs, by how much, the sentence that says so, and where the difference begins."""
+    """A step at which the runs differ: its index, the relative distance, the sentence to print, the diagnosis."""
 
     step: int
     distance: float
@@ -54,7 +54,7 @@ class _Difference(NamedTuple):
 
 
 def judge_failure(record: Record, where: str, draws: Finding | None = None) -> Judgement:
-    """The answer if a run has ended early; `where` is "in one process", or names the rank."""
+    """Return the exit code and message for a run that has ended early; `where` is "in one process" or the rank."""
     text = f"{where}, the script {record.failure}"
     if record.is_wrong_use:
         return Judgement(WRONG_USE, f"nnlo check: {text}")
@@ -64,7 +64,10 @@ def judge_failure(record: Record, where: str, draws: Finding | None = None) -> J
 
 
 def find_draws_before_failure(alone: Record, ranks: Sequence[Record]) -> Finding | None:
-    """The draws for the whole batch by which the ranks may have gone different ways, as to rows of other shapes."""
+    """After a rank has failed, return a diagnosis if the ranks drew different numbers for the batch in that step.
+
+    Such draws can send the ranks down different branches, for example to tensors of different shapes.
+    """
     number = min(len(record.steps) for record in ranks)
     drawn = [record.unfinished for record in ranks if len(record.steps) == number]
     lines = find_batch_draws([step.randomness, *drawn] for step in alone.steps[number : number + 1])
@@ -72,7 +75,10 @@ def find_draws_before_failure(alone: Record, ranks: Sequence[Record]) -> Finding
 
 
 def judge(alone: Record, ranks: Sequence[Record], repeat: Repeat) -> Judgement:
-    """The answer for complete runs."""
+    """Compare the `ranks` with the single-process run (`alone`), and return the exit code and message.
+
+    No run may have failed. `repeat` reruns the single process, to tell a real difference from chance or rounding.
+    """
     distances = _measure(alone, ranks)
     first = next((number for number, pair in enumerate(distances) if max(pair) > TOLERANCE), None)
     if not all(np.isfinite(step.gradient).all() for step in alone.steps[: None if first is None else first + 1]):
@@ -104,7 +110,7 @@ def _describe_omissions(alone: Record, further: Sequence[str] = ()) -> str:
 
 
 def _list_taken_out(alone: Record, scopes: Sequence[Scope]) -> list[str]:
-    """What the runs of the check have alike, and real runs do not."""
+    """Return phrases for what the check has disabled or made equal, such as dropout, and real runs will have."""
     found = sorted(alone.taken_out)
     if any(reading.is_augmented for reading in alone.reading.values()):
         found.append("the random numbers of the dataset")
@@ -116,7 +122,7 @@ def _list_taken_out(alone: Record, scopes: Sequence[Scope]) -> list[str]:
 
 
 def _measure(alone: Record, others: Sequence[Record]) -> list[tuple[float, float]]:
-    """For each step that all have taken, the largest distance of the weights and that of the gradients."""
+    """Return, for each common step, the largest relative distances from run `alone`: (of weights, of gradients)."""
     return [
         (
             max(measure_distance(step.weights, other.weights) for other in steps),
@@ -127,7 +133,11 @@ def _measure(alone: Record, others: Sequence[Record]) -> list[tuple[float, float
 
 
 def _judge_difference(alone: Record, ranks: Sequence[Record], first: int, repeat: Repeat) -> Judgement:
-    """After the first difference, the ranks have drawn like one process, which shows whether draws are its cause."""
+    """Return the verdict for ranks that differ from the single-process run from step `first` on.
+
+    After that step the ranks were given the single process's random numbers. So if later steps agree, draws are the
+    cause.
+    """
     distances = _measure(alone, ranks)
     scopes = list_step_scopes(alone, ranks)
     draws = find_batch_draws(scopes[: first + 1])
@@ -154,7 +164,10 @@ def _judge_difference(alone: Record, ranks: Sequence[Record], first: int, repeat
 
 
 def _list_aligned_steps(alone: Record, lines: Sequence[str], first: int, steps: int) -> range:
-    """The steps after `first`, from the one by which all these lines have drawn anew."""
+    """Return the steps after `first` in which all source `lines` have redrawn, with equal numbers in all runs.
+
+    The range begins at the step by which each line has drawn again, and is empty if a line never does.
+    """
     waiting = set(lines)
     for number in range(first + 1, steps):
         waiting -= alone.steps[number].randomness.draws.keys()
@@ -164,7 +177,7 @@ def _list_aligned_steps(alone: Record, lines: Sequence[str], first: int, steps: 
 
 
 def _judge_by_repeating(alone: Record, difference: _Difference, repeat: Repeat) -> Judgement:
-    """Run one process again, to tell whether a difference is chance or rounding."""
+    """Return the verdict on a difference, after rerunning the single process to rule out chance and rounding."""
     step, distance, fact, finding = difference
 
     def doubt(reason: str) -> Judgement:
