@@ -1,4 +1,4 @@
-"""The second step of set-up: from what each has found, the ranks agree on the step and on what messages carry."""
+"""The second step of set-up: the ranks merge what their trial steps showed, and agree on the message layout."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ class Agreement:
 
     Attributes:
         job: The job, with its adapted step.
-        plan: Its exchange protocol.
-        layout: What messages carry.
+        plan: How the ranks exchange updates.
+        layout: Which parameters and buffers messages carry, and where.
         unused: The parameters that have got a gradient on no rank, if they were looked for.
     """
 
@@ -44,7 +44,9 @@ class Agreement:
 
 
 async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.Module, facts: ModelFacts) -> Agreement:
-    """Combine the facts of all ranks, each of which calls this. It does not run the model.
+    """Merge all ranks' `facts` about the model into one job, exchange plan and message layout.
+
+    Every rank must call this. It does not run the model.
 
     Raises:
         OptionsError: On every rank, if models or steps differ, or the job cannot keep what the forward pass changes.
@@ -93,9 +95,10 @@ def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[
 async def _agree_on_layout(
     transport: Transport, job: Job, plan: ExchangePlan, module: nn.Module, own: StateChanges | None
 ) -> Layout:
-    """The layout with all that changes on any rank, and with the buffers that differ between ranks.
+    """Return the message layout, which includes each buffer that changes on any rank or differs between ranks.
 
-    A run that continues one in which all buffers were sent, as in stored format 1, keeps that one's layout.
+    Every rank must call this; it raises OptionsError if their models differ. A run that continues a run which sent all
+    buffers, as in stored format 1, keeps the earlier layout.
     """
     own_checksums = {name: compute_checksum(buffer) for name, buffer in module.named_buffers()}
     own = own or StateChanges(frozenset(own_checksums))
@@ -123,7 +126,10 @@ async def _agree_on_layout(
 
 
 async def _adopt_earlier_layout(transport: Transport, job: Job, module: nn.Module, layout: Layout) -> Layout:
-    """The layout with all buffers and no frozen parameter, if the run to continue had that one; else `layout`."""
+    """Return the message layout of the resumed or replayed run if that sent all buffers; otherwise `layout`.
+
+    Such a layout has no frozen parameters. Every rank must call this.
+    """
     full = Layout.of(module)
     if full.digest == layout.digest:
         return layout
@@ -135,7 +141,7 @@ async def _adopt_earlier_layout(transport: Transport, job: Job, module: nn.Modul
 
 
 def _read_earlier_digest(job: Job) -> str | None:
-    """The layout's digest in the checkpoint to resume from, or in the record to replay."""
+    """Return the hash of the message layout stored in the checkpoint to resume or the record to replay, if any."""
     if job.config.replay.replay is not None:
         return read_recorded_run(job.config.replay.replay).job_info.get("digest")
     saved = job.config.checkpoints.source and find_latest_checkpoint(job.config.checkpoints.source)

@@ -18,7 +18,9 @@ from nnlo.training.job import Job
 
 
 async def prepare_shares(transport: Transport, job: Job, context: RankContext) -> RankContext:
-    """Return `context` with its `read_ahead`. Every rank calls this, once the checkpoint to resume from is known.
+    """Check `--batch-shares`; for automatic shares, add to `context` the most batches that any worker prefetches.
+
+    Every rank must call this, once the checkpoint to resume from is known.
 
     Raises:
         OptionsError: On every rank, if a new run does not have a share for each worker.
@@ -32,7 +34,10 @@ async def prepare_shares(transport: Transport, job: Job, context: RankContext) -
 
 
 def _check_share_count(job: Job, is_resumed: bool) -> None:
-    """Raise OptionsError unless fixed shares fit the workers. A restart may have lost hosts, so it only warns."""
+    """Raise OptionsError unless `--batch-shares` has one share per worker.
+
+    A resumed run only gets a warning, since it may have lost hosts.
+    """
     count = len(job.config.ranks.fixed_shares)
     if count == job.topology.workers:
         return

@@ -39,12 +39,12 @@ from nnlo.tensors.structure import is_array
 from nnlo.topology import Role
 from nnlo.training.job import Job
 
-#: A step is repeated to tell a constant from the noise of a generator of the user's own.
+#: How often the step is run, to tell a differing constant from the noise of a user's own random generator.
 _REPEATS = 4
 
 
 class _Trial(NamedTuple):
-    """The fingerprints of a rank's loss and output for the common batch, and what else they depend on."""
+    """One rank's result for a batch that all ranks run: fingerprints of loss and output, and what they depend on."""
 
     numbers: list[list[float]]
     weights: list[int]
@@ -52,7 +52,7 @@ class _Trial(NamedTuple):
     draws: bool
 
     def contradicts(self, other: _Trial) -> bool:
-        """Whether the numbers differ by more than rounding, or the random generators of two devices, can explain."""
+        """Return whether two ranks with equal weights differ by more than rounding or their devices' RNGs explain."""
         is_alike = self.hardware == other.hardware
         if self.weights != other.weights or (self.draws and not is_alike):
             return False
@@ -62,7 +62,7 @@ class _Trial(NamedTuple):
 async def warn_of_different_constants(
     transport: Transport, job: Job, module: nn.Module, sample: ProbeBatch | None
 ) -> None:
-    """Warn if equal weights, samples and seeds give the ranks different losses or outputs. Every rank calls this."""
+    """Warn if equal weights, samples and seeds give the ranks different losses or outputs. All ranks must call it."""
     if transport.is_one_process:
         return
     members = list_reachable(job, module)
@@ -93,7 +93,7 @@ async def warn_of_different_constants(
 
 
 async def _find_differing(transport: Transport, members: Sequence[Member]) -> list[str]:
-    """The paths of the values that differ between ranks."""
+    """All-gather checksums of `members`, and return the paths (as "model.scale") whose values differ between ranks."""
     own = {}
     for member in members:
         with suppress(Exception):  # a tensor may have no values to read
@@ -106,7 +106,7 @@ async def _find_differing(transport: Transport, members: Sequence[Member]) -> li
 
 
 def _digest(value: Any) -> int | None:
-    """A checksum of an array, a table of pandas, a plain value or a container of plain values; else None."""
+    """Return a checksum of an array, a pandas table, a plain value or a container of plain values; else None."""
     if is_array(value) and not isinstance(value, nn.Parameter):
         while is_large(value):
             value = value[: len(value) // 2] if len(value) > 1 else value[0]
@@ -117,7 +117,10 @@ def _digest(value: Any) -> int | None:
 
 
 def _try_step(job: Job, module: nn.Module, batch: Batch, members: Sequence[Member], repeats: int) -> _Trial | None:
-    """Run the step under a fixed seed, and undo its effects; None if it is not repeatable, or cannot be undone."""
+    """Run the step `repeats` times under a fixed seed, undo its side effects, and return its fingerprints.
+
+    Returns None if the repeats disagree, or if the step may advance an iterator, which cannot be undone.
+    """
     if has_iterator(members):
         return None
     passes: list[list[list[float]]] = []
@@ -133,7 +136,7 @@ def _try_step(job: Job, module: nn.Module, batch: Batch, members: Sequence[Membe
 
 
 def _fingerprint_steps(job: Job, module: nn.Module, batch: Batch) -> list[list[float]]:
-    """The fingerprint of the loss and the output of each step; in eval mode, without dropout, if that works."""
+    """Run the training and validation steps, in eval mode if possible; return fingerprints of loss and output."""
 
     def run(validates: bool) -> list[float]:
         result = run_step(module, *batch_on_device(batch, module), job.loss, validates)

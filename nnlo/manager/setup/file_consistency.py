@@ -1,4 +1,4 @@
-"""Checks that all hosts have the same data files: each file is read on one of them to count its samples."""
+"""Checks that all hosts have the same data files, since only one host reads each file to count its samples."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from nnlo.io_errors import stat_file
 
 
 async def check_same_files(transport: Transport, files: Sequence[str], flag: str) -> None:
-    """Raises DataError on every rank unless all list files of the same names and sizes, in the same order.
+    """Raise DataError on every rank unless all ranks list files of the same names and sizes, in the same order.
 
-    Their folders may differ, as those of local disks do.
+    The folders may differ, as on local disks. `flag` names the option in the message.
     """
     names = [os.path.basename(file) for file in files]
     by_rank = await all_gather_object(transport, [len(files), _digest(names), socket.gethostname()])
@@ -35,9 +35,9 @@ async def check_same_files(transport: Transport, files: Sequence[str], flag: str
 
 
 async def check_same_sizes(transport: Transport, hosts: Sequence[str], files: Sequence[str], flag: str) -> None:
-    """Raises DataError on every rank unless all `hosts`, one for each rank, have the files in the same sizes.
+    """Raise DataError on every rank if a file has different sizes on two hosts; `hosts` has each rank's host.
 
-    The ranks of a host share its files: each looks at the same ones as a rank of every other host.
+    The ranks of a host divide the files among them, in the same way on every host.
     """
     host = hosts[transport.rank]
     shares = min(Counter(hosts).values())
@@ -66,7 +66,7 @@ def _digest(values: Sequence[object]) -> str:
 
 
 def _file_size(file: str) -> int | None:
-    """The size in bytes; None if there is no such file, as where a user's class reads something else."""
+    """Return the file's size in bytes; None if it is missing, as when a user's `Data` class reads something else."""
     status = stat_file(file)
     return None if status is None else status.st_size
 

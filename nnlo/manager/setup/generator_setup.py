@@ -42,16 +42,16 @@ _SEED_ADVICE = "write random.seed(0); np.random.seed(0); torch.manual_seed(0) be
 
 @dataclass
 class _GeneratorProbe:
-    """What a worker finds out about its generator before training.
+    """What a worker finds out by running the user's batch generator before training.
 
     Attributes:
         sample: The first batch; None if there is none.
-        in_turn: Whether workers share its batches: in turn, or by splitting each.
-        samples: The samples of an epoch.
-        order: A digest of their order, if that has to be the same on all workers.
-        needs_stream: Whether it needs a random stream of its own: it shares torch's with training, or draws an order
-            that all workers need.
-        layout: With split batches, where the first batch has its samples.
+        in_turn: Whether all workers see the same batches, and so take them round-robin or split each batch.
+        samples: The number of samples in an epoch.
+        order: A checksum of the sample order, if the order has to be the same on all workers.
+        needs_stream: Whether the generator needs its own random state: it uses torch's RNG, as training does, or
+            draws an order that has to be the same on all workers.
+        layout: With split batches, where the samples lie in the arrays of a batch.
     """
 
     sample: ProbeBatch | None = None
@@ -65,7 +65,7 @@ class _GeneratorProbe:
 async def plan_generator(
     transport: Transport, job: Job, data: Data, unsharded: Data, checks_balance: bool
 ) -> TrainingDataPlan:
-    """The plan for a user's generator: each worker makes its own batches; the samples of an epoch are counted here.
+    """Return the plan by which each worker runs the user's batch generator, after counting an epoch's samples.
 
     Args:
         transport: All ranks of the job.
@@ -128,7 +128,7 @@ async def plan_generator(
 async def _plan_split_generator(
     transport: Transport, job: Job, data: Data, worker: int, checks_balance: bool
 ) -> TrainingDataPlan:
-    """The plan in which every worker runs the generator as a single worker would, and keeps its rows of each batch."""
+    """Return the data plan for `split_batches`: each worker runs the whole generator, and keeps its rows of a batch."""
     await _begin_first_epoch(transport, job, data)
     if data.shards_itself and not isinstance(data, PyDatasetData):
         await run_on_all(transport, partial(refuse, OWN_SHARDS, fault="the training data have shards_itself = True"))
@@ -167,7 +167,9 @@ async def _require_samples(transport: Transport, data: Data, samples: int) -> No
 async def follow_torch_group(
     transport: Transport, job: Job, plan: TrainingDataPlan, is_member: bool
 ) -> TrainingDataPlan:
-    """The plan once the workers have a group in torch.distributed, by which a stream may take its share.
+    """Return the data plan, changed so that nnlo does not shard a stream that shards itself by torch.distributed.
+
+    Every rank must call this, once the workers' process group exists; `is_member` says whether this rank is in it.
 
     Raises:
         OptionsError: On every rank, if a validation would get only the first worker's share.
@@ -196,19 +198,19 @@ async def follow_torch_group(
 
 
 def _as_worker(data: Data) -> WorkerContext:
-    """The context in which a worker tries its generator."""
+    """Return a context in which `get_worker_info()` reports the worker that `data` belongs to."""
     return WorkerContext(WorkerInfo, data.worker, data.num_workers)
 
 
 def _fingerprint_first_batch(data: Data, worker: int) -> list[float]:
-    """The `fingerprint` of the first batch under a fixed seed, if `get_worker_info()` names this worker."""
+    """Return a fingerprint of the first batch that `data` yields, under a fixed seed, when run as `worker`."""
     with isolated_rng(0), WorkerContext(WorkerInfo, worker, data.num_workers):
         sample = read_first_batch(data)
     return fingerprint(sample and (sample.x, sample.y))
 
 
 async def _begin_first_epoch(transport: Transport, job: Job, data: Data) -> bool:
-    """Bring a generator to its first epoch. Returns True after a warning that the ranks have different batches."""
+    """Set the dataset to epoch 0. Return True, after a warning, if a Keras `PyDataset` differs between ranks."""
     if isinstance(data, PyDatasetData) and job.seeds_batches:
         data.seed = derive_seed(job.seed, SeedPurpose.SHUFFLE)
     if hasattr(data, "set_epoch"):
@@ -232,7 +234,10 @@ async def _begin_first_epoch(transport: Transport, job: Job, data: Data) -> bool
 
 
 async def _probe_on_workers(transport: Transport, job: Job, data: Data) -> _GeneratorProbe:
-    """Try the generator on each worker. A `PyDataset` is shuffled only afterwards, so that its short batch is last."""
+    """Try the user's generator on each worker, and return this rank's findings. Every rank must call this.
+
+    Shuffling of a Keras `PyDataset` is turned on only afterwards, so that the trial sees its short batch last.
+    """
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await run_on_all(transport, partial(_probe_generator, job, data) if is_worker else _GeneratorProbe)
     if isinstance(data, PyDatasetData):
@@ -288,7 +293,7 @@ async def _refuse_different_orders(transport: Transport, job: Job, data: Data) -
 
 
 def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
-    """Run the generator, from the same random state on every worker."""
+    """Try the user's generator under a fixed seed; return its first batch, epoch size, and how to shard it."""
     probe = _GeneratorProbe()
 
     def run() -> None:
@@ -303,7 +308,10 @@ def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
 
 
 def _find_full_batch(data: Data, probe: _GeneratorProbe) -> None:
-    """Let the probe go by the first full batch, if there is one: a short batch looks like a batch with time first."""
+    """Set `probe.sample` and `probe.layout` from the first batch of full size, if an early batch has that size.
+
+    A short batch would be mistaken for a batch whose first axis is time.
+    """
     way = "" if data.guesses_batch_size else "state the true batch size (--batch), or "
     probe.layout = BatchLayout(f"{way}in a custom loop {UNPREPARED}", data.stacks_samples, warns=not data.worker)
     if probe.sample and data.guesses_batch_size:
@@ -316,7 +324,7 @@ def _find_full_batch(data: Data, probe: _GeneratorProbe) -> None:
 
 
 def _require_rows(job: Job, data: Data, sample: ProbeBatch) -> None:
-    """Raises OptionsError if a generator's batch is larger than a micro-batch, and cannot be cut."""
+    """Raise OptionsError if a generator's batch exceeds `--micro-batch`, and cannot be sliced by sample."""
     size = job.config.ranks.micro_batch
     samples = count_batch(sample.x, sample.y)
     layout = BatchLayout(stacks=data.stacks_samples, warns=False)
@@ -373,7 +381,7 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
 
 
 async def plan_generator_validation(transport: Transport, job: Job, data: Data) -> ValidationDataPlan:
-    """The plan for a generator of validation data, whose random draws are the same in each pass.
+    """Return the data plan for a validation generator, seeded so that every validation sees the same samples.
 
     Raises:
         DataError: On every rank, if it yields no sample.

@@ -24,7 +24,7 @@ def _has_slices(job: Job) -> bool:
 
 
 def warn_of_separate_states(job: Job) -> None:
-    """Warn if no single state stands for the whole training."""
+    """Warn if the script passed an optimizer object, but each worker keeps its own optimizer state in this mode."""
     if job.instances and job.topology.workers > 1 and not (_master_steps(job) or "optimizer" in job.algorithm.alike):
         LOG.warning(
             "each worker has an optimizer state of its own in this mode, and your optimizer will hold the first "
@@ -33,14 +33,17 @@ def warn_of_separate_states(job: Job) -> None:
 
 
 def keep_trained_state(job: Job, model: OptimizedModel, peer: int) -> None:
-    """Copy the state of this peer's optimizer, which may lie in shared memory, when its role has ended."""
+    """When role `peer` has ended, save a CPU copy of its optimizer state for the script's optimizer object.
+
+    Only roles that step the optimizer do so; the original may lie in shared memory. `model.stepper` is always cleared.
+    """
     if job.instances and model.stepper and (peer < job.topology.servers) == _master_steps(job):
         job.instances.trained[peer] = map_tensors(model.stepper.state_dict(), lambda part: part.to("cpu", copy=True))
     model.stepper = None
 
 
 def keep_finished_state(job: Job, restored: RestoredCheckpoint) -> None:
-    """Take the state from the checkpoint of a finished training."""
+    """Keep the optimizer and scheduler state of a finished run's checkpoint, for the script's own objects."""
     if job.instances is None:
         return
     job.instances.keep_control(restored.master["control"])
@@ -52,7 +55,7 @@ def keep_finished_state(job: Job, restored: RestoredCheckpoint) -> None:
 
 
 async def share_trained_state(transport: Transport, job: Job) -> None:
-    """Give every rank the trained state, and rank 0's rates and schedulers; all ranks call this."""
+    """Send all ranks the trained optimizer state, and rank 0's learning rates and schedulers. All must call it."""
     if (instances := job.instances) is None:
         return
     holders = await all_gather_tensors(transport, list(instances.trained))
@@ -65,7 +68,7 @@ async def share_trained_state(transport: Transport, job: Job) -> None:
 
 
 def load_trained_state(job: Job) -> None:
-    """Update the script's objects, once the model is back on its own device."""
+    """Load the trained state into the script's optimizer and schedulers, once the model is back on its device."""
     if (instances := job.instances) is None:
         return
     instances.load_trained(_has_slices(job))

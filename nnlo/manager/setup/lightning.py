@@ -17,15 +17,15 @@ from nnlo.logs import LOG, warn_once
 from nnlo.runtime.worker_info import WorkerInfo, get_worker_info
 from nnlo.training.job import Job
 
-#: How the names of the methods begin that only a `Trainer` calls.
+#: Prefixes of the `LightningModule` methods that only a `Trainer` calls.
 _HOOKS = ("on_", "configure_", "optimizer_", "lr_scheduler_", "backward", "setup", "teardown", "prepare_", "transfer_")
 
 
 class TrainerStandIn:
-    """What a Lightning module reads of its `_trainer`. All but counters and ranks answers as without a `Trainer`.
+    """Stands in for a Lightning module's `Trainer`, to tell the module its epoch, step and rank.
 
-    As in Lightning, only the ranks that train are counted. A rank that only validates or runs callbacks has the
-    number 0, like the first worker.
+    Everything else behaves as without a `Trainer`. As in Lightning, only the ranks that train are counted. A rank that
+    only validates or runs callbacks has the number 0, like the first worker.
 
     Args:
         module: The Lightning module.
@@ -33,8 +33,8 @@ class TrainerStandIn:
         hosts: The host of each rank that trains.
 
     Attributes:
-        locate: Gives the place in the training outside a step, as in a callback.
-        count_steps: Gives the optimizer's steps before a place.
+        locate: Returns the current epoch and batch when no step is running, as in a callback.
+        count_steps: Returns the number of optimizer steps before a given epoch and batch.
     """
 
     sanity_checking = False
@@ -66,7 +66,7 @@ class TrainerStandIn:
 
     @property
     def barebones(self) -> bool:
-        """Makes `self.log` return at once."""
+        """Always True, which makes Lightning's `self.log` return at once; warns once that nothing is logged."""
         warn_once("what the module gives to self.log is not recorded: return it from the step, in a dict with 'loss'")
         return True
 
@@ -82,19 +82,19 @@ class TrainerStandIn:
 
 
 def _find_base(module: nn.Module) -> type | None:
-    """The class `LightningModule`, if `module` is an instance."""
+    """Return the class `LightningModule` if `module` is an instance of it, else None, without importing Lightning."""
     packages = filter(None, map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")))
     return next((each.LightningModule for each in packages if isinstance(module, each.LightningModule)), None)
 
 
 def list_stand_ins(module: nn.Module) -> list[TrainerStandIn]:
-    """The stand-ins of the module and its submodules."""
+    """Return the stand-ins for Lightning's `Trainer` that are attached to `module` and its submodules."""
     trainers = (vars(part).get("_trainer") for part in module.modules())
     return [trainer for trainer in trainers if isinstance(trainer, TrainerStandIn)]
 
 
 def attach_stand_ins(module: nn.Module, rank: int, hosts: Mapping[int, str], loan: ExitStack) -> None:
-    """Give each Lightning module in the model a `TrainerStandIn`, until `loan` is closed."""
+    """Give each Lightning module in the model a `TrainerStandIn` as its trainer, until `loan` is closed."""
     if list_stand_ins(module):  # two roles of a process share the model
         return
     for part in filter(_find_base, module.modules()):
@@ -106,12 +106,12 @@ def attach_stand_ins(module: nn.Module, rank: int, hosts: Mapping[int, str], loa
 
 
 def _remove_filter(entry: object) -> None:
-    """Unlike `catch_warnings`, this works for virtual ranks, which end in any order."""
+    """Remove one entry from `warnings.filters`. `catch_warnings` would not do: virtual ranks end in any order."""
     warnings.filters = [other for other in warnings.filters if other != entry]
 
 
 def count_optimizer_steps(job: Job, locator: BatchLocator, place: WorkerInfo) -> int:
-    """The optimizer's steps before a place in the training; with asynchronous workers, as if all were equally fast."""
+    """Return the number of optimizer steps before the batch at `place`, assuming equally fast async workers."""
     algorithm = job.algorithm
     if algorithm.worker_optimizer is not None or algorithm.pattern is Pattern.GOSSIP:
         return place.step
@@ -126,7 +126,7 @@ def count_optimizer_steps(job: Job, locator: BatchLocator, place: WorkerInfo) ->
 
 
 def warn_of_hooks(job: Job, module: nn.Module) -> None:
-    """Name, in one warning, the methods that a Lightning module overrides in vain."""
+    """Log one warning that lists the Lightning hooks which `module` overrides, but which nnlo never calls."""
     base = _find_base(module)
     if base is None:
         return

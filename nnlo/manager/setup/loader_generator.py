@@ -19,12 +19,12 @@ from nnlo.training.job import Job
 async def align_generators(
     transport: Transport, job: Job, earlier: Mapping[str, Any] | None, cleanup: ExitStack
 ) -> Job:
-    """Give the `generator` that orders split batches one state on all ranks; returns the job with that state.
+    """With `split_batches`, give the DataLoader's `generator` one state on all ranks; return the job with it.
 
     Args:
         transport: All ranks of the job. Their generators get the state of rank 0's.
         job: The job.
-        earlier: The fingerprint of the run to resume, whose first state takes precedence.
+        earlier: The stored settings of the run to resume, if any. Its initial generator state takes precedence.
         cleanup: Rewinds the generator after a trial, so that a search does not depend on the order of its trials.
     """
     generator = find_generator(job.data)

@@ -1,4 +1,8 @@
-"""Decides whether the loss gets the rows of the global batch, and warns of a loss that needs them and gets a part."""
+"""Decides whether `fit` all-gathers outputs and labels, so that the loss sees the whole global batch.
+
+The global batch, of the effective batch size, is cut into a part for each worker, or into micro-batches for gradient
+accumulation. That is harmless only for a loss that is a mean over samples; any other loss is gathered or warned of.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ from nnlo.training.job import Job
 
 #: Above this size, a global batch is gathered only if the user asks for it.
 _MOST_BYTES = 256 << 20
-#: Above this size, version 0.4.0 did not gather a loss that its trial took for a mean. Its runs go on so.
+#: Above this size, version 0.4.0 did not gather a loss that seemed to be a mean. Resumed runs of it still do not.
 _OLD_BYTES = 1 << 20
 
 _GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, labels))"
@@ -45,7 +49,9 @@ _GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, l
 async def choose_loss_rule(
     transport: Transport, job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts | None
 ) -> Job:
-    """The job with its `loss_rule`. Every rank calls this.
+    """Decide whether the loss is computed on the all-gathered global batch; return the job with that `loss_rule`.
+
+    Every rank must call this. It may run the step on a few samples, to see whether the loss is a mean over samples.
 
     Args:
         transport: All ranks of the job.
@@ -78,24 +84,24 @@ async def choose_loss_rule(
 
 
 def count_global_batch(job: Job, data: TrainingDataPlan) -> int:
-    """The samples of a full batch, before it is cut into parts or micro-batches."""
+    """Return the number of samples in a full batch, before it is split among workers or into micro-batches."""
     return data.samples if job.data.is_full_batch else min(data.generated_size or job.data.batch_size, data.samples)
 
 
 def _can_defer(job: Job, facts: StepFacts) -> bool:
-    """Whether nnlo computes the loss from outputs and labels."""
+    """Return whether nnlo computes the loss from outputs and labels, and so can gather these before the loss."""
     return not facts.gives_loss or job.loss.step.reduction is not None
 
 
 def _may_need_batch(job: Job, facts: StepFacts) -> bool:
-    """Whether nnlo computes a loss that is no known mean, and cuts its batch into parts or micro-batches."""
+    """Return whether gathering may be needed: the batch is split, and nnlo computes a loss that is no known mean."""
     is_cut = job.data.is_full_batch or (job.splits_batches and job.batch_parts > 1)
     is_cut |= _accumulates(job) and job.topology.processes == 1
     return is_cut and _can_defer(job, facts) and job.loss.reduction is not LossReduction.MEAN
 
 
 def _can_read_one_batch(job: Job) -> bool:
-    """Whether the job has no `--batch all`, or that can be read as one batch, of which each worker takes a part."""
+    """Return False only if the job has `--batch all`, and its data cannot be loaded as a single global batch."""
     has_own_samples = job.data_split is not None and job.data_split.name != "shared"
     return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples or job.topology.processes > 1))
 
@@ -115,7 +121,7 @@ def _try_loss(job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFa
 
 
 def _can_repeat(job: Job, module: nn.Module, data: TrainingDataPlan) -> bool:
-    """Whether the batch has rows to cut, and the model neither BatchNorm nor a random generator of its own."""
+    """Return whether two forward passes over micro-batches are safe: rows to slice, no BatchNorm, no private RNG."""
     assert data.sample is not None
     if list_norms(module, includes_plain=True) or has_generator(list_reachable(job, module)):
         return False
@@ -125,6 +131,7 @@ def _can_repeat(job: Job, module: nn.Module, data: TrainingDataPlan) -> bool:
 def _decide(
     job: Job, data: TrainingDataPlan, steps: Sequence[StepFacts], findings: Sequence[LossFindings], warns: bool
 ) -> LossRule:
+    """Return the `LossRule` that follows from all workers' trials; warn or raise if the loss lacks samples it needs."""
     wanted = job.config.ranks.gather_loss
     calls_gather = any(step.calls_gather for step in steps)
     rule = LossRule(calls_gather=calls_gather and (job.batch_parts > 1 or job.data.is_full_batch or _accumulates(job)))
@@ -171,7 +178,7 @@ def _decide(
 
 
 def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:
-    """How a loss that gets only a part can get the global batch; `is_optional` if nnlo has decided not to gather it."""
+    """Return advice on how to give the loss the global batch; `is_optional` if nnlo itself chose not to gather."""
     cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
     if not _can_read_one_batch(job):
         cures = ["give --split-batches, and the number of samples as the batch size"]
@@ -193,7 +200,10 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
 
 
 def _find_reason_to_stay_local(job: Job, samples: int, facts: StepFacts, findings: Sequence[LossFindings]) -> str:
-    """Empty if the loss is to be gathered. Raises OptionsError if the user asks for that, and it cannot be done."""
+    """Return why the loss is computed on each worker's own samples, or "" if outputs and labels are gathered.
+
+    Raises OptionsError if `--gather-loss` is given, but gathering is impossible.
+    """
     wanted = job.config.ranks.gather_loss
     obstacle = next((found.obstacle for found in findings if found.obstacle), "")
     if wanted and obstacle:
@@ -215,7 +225,7 @@ def _find_reason_to_stay_local(job: Job, samples: int, facts: StepFacts, finding
 
 
 def _check_idle_option(job: Job, facts: StepFacts, warns: bool) -> None:
-    """Refuse `--gather-loss` for a loss that nnlo cannot gather, and warn if the loss does not need it."""
+    """For a loss that is not gathered, raise OptionsError if `--gather-loss` cannot work, or warn if it is needless."""
     if not _can_defer(job, facts):
         raise OptionsError(f"--gather-loss: the step or the model computes the loss: drop it, and {_GATHER_IN_STEP}")
     if not _can_read_one_batch(job):
@@ -233,7 +243,7 @@ def _accumulates(job: Job) -> bool:
 
 
 def with_one_batch(job: Job, samples: int) -> Job:
-    """The job whose `--batch all` reads up to so many samples as one batch, in their order."""
+    """Return the job with `samples` as its batch size, so that `--batch all` loads one unshuffled batch."""
 
     def enlarge(data: Data) -> Data:
         data = copy.copy(data)
@@ -250,9 +260,9 @@ def with_one_batch(job: Job, samples: int) -> Job:
 
 
 def plan_gathers(job: Job, plan: ExchangePlan, module: nn.Module) -> ExchangePlan:
-    """The plan for a step that calls `nnlo.gather`. Raises OptionsError if the step cannot pause for that."""
+    """Return the exchange plan, adapted if the step calls `nnlo.gather`; raise OptionsError if it cannot block."""
     if not job.loss_rule.calls_gather or job.batch_parts == 1:
         return plan
     if fixes := list_fixes_for_pausing(job, plan, module):
         raise OptionsError(f"nnlo.gather() cannot wait for the other workers in this step: {'; '.join(fixes)}")
-    return replace(plan, calls_gather=True, bucket_bytes=0)  # a worker without samples knows no order of both
+    return replace(plan, calls_gather=True, bucket_bytes=0)  # an idle worker cannot order gathers and buckets

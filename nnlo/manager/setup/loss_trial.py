@@ -1,4 +1,4 @@
-"""Tries a loss on parts of a first batch: whether it is a mean over samples, and whether it takes their joined rows."""
+"""Tries the loss on slices of a first batch: is it a mean over samples, and does it work on gathered outputs?"""
 
 from __future__ import annotations
 
@@ -49,13 +49,15 @@ _NOISE_FACTOR = 1000
 
 @dataclass(frozen=True)
 class LossFindings:
-    """What a first batch shows of a loss, as plain values. The sizes and faults are those of gathering it.
+    """What trying the loss on a first batch has shown: whether it needs the global batch, and can be given it.
+
+    A "part" is one worker's slice of the batch. The fields are plain values, so that the ranks can exchange them.
 
     Attributes:
         is_mean: Whether the loss of a batch is the weighted mean over its parts; None if that could not be observed.
         obstacle: Why the loss cannot be computed from the joined rows of the parts; empty if it can.
-        doubt: Why it may then not be the loss of the whole batch; empty if it is.
-        needs_whole_collation: Whether a part's labels mean something only within that part, and can be cut off.
+        doubt: Why the loss of the joined rows may not be the loss of the whole batch; empty if it is.
+        needs_whole_collation: Whether `collate_fn` makes labels that depend on the batch, and `collate_whole` helps.
         gathers_itself: Whether the loss calls `nnlo.gather`, or the model returns gathered rows.
         input_bytes: The size of a sample.
         output_bytes: The size of the model's output for a sample.
@@ -74,12 +76,12 @@ class LossFindings:
     can_repeat: bool = False
 
     def shrink(self, factor: float) -> LossFindings:
-        """The findings with sizes that are smaller by this factor."""
+        """Return a copy with the byte sizes divided by `factor`, to undo the float64 of `nnlo check`."""
         return replace(self, input_bytes=self.input_bytes / factor, output_bytes=self.output_bytes / factor)
 
 
 class _BatchLoss(NamedTuple):
-    """The step on some samples.
+    """The result of one trial run of the training step and its loss on a batch, or on a slice of a batch.
 
     Attributes:
         value: The loss; NaN if it has failed.
@@ -90,7 +92,7 @@ class _BatchLoss(NamedTuple):
         failure: The error of the loss, if any.
         is_comparable: False if the samples have influenced each other, as by statistics that the step updates.
         gathers_in_step: Whether the step or the model has called `nnlo.gather`.
-        gathers_in_loss: Whether the loss has.
+        gathers_in_loss: Whether the loss function has called `nnlo.gather`.
     """
 
     value: float
@@ -105,7 +107,10 @@ class _BatchLoss(NamedTuple):
 
 
 def observe_mean(job: Job, module: nn.Module, data: TrainingDataPlan, trains: bool, **fixed: Any) -> bool | None:
-    """Try whether the job's loss is a mean over samples; None if that cannot be seen. See `_LossTrial` for the rest."""
+    """Return whether a first batch's loss equals the weighted mean of its slices' losses; None if that is unclear.
+
+    `trains` selects training mode. `fixed` overrides fields of the step's result.
+    """
     # A step may need whole batches.
     with suppress_unless_io_error("--train-data"), warnings.catch_warnings(action="ignore"):
         if not (trial := _LossTrial(job, module, trains, **fixed)).can_restore:
@@ -121,7 +126,7 @@ def observe_mean(job: Job, module: nn.Module, data: TrainingDataPlan, trains: bo
 
 
 def observe_added_terms(job: Job, module: nn.Module, data: TrainingDataPlan) -> bool:
-    """Try the terms of Keras' `add_loss` alone, in both modes; returns True if they are no mean over samples."""
+    """Return True if a Keras model's `add_loss` terms are not a mean over samples, in eval or in training mode."""
     step = replace(job.loss.step, reduction=LossReduction.UNKNOWN)  # which keeps the terms apart from any loss
     job = replace(job, loss=job.loss.with_step(step))
     modes = (False, True) if adapter_of(module).is_keras and not step.training else ()
@@ -131,7 +136,10 @@ def observe_added_terms(job: Job, module: nn.Module, data: TrainingDataPlan) -> 
 def observe_joining(
     job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts, sample: ProbeBatch | None
 ) -> LossFindings:
-    """Try the job's loss on the joined rows of parts. `sample` is a whole batch, for a loss that fails on less."""
+    """Test whether the loss, given the concatenated outputs of a batch's slices, equals the whole batch's loss.
+
+    That shows whether outputs can be all-gathered for it. Pass a full-size batch as `sample` if the loss fails on less.
+    """
     # Keras' added terms stay with each part, and have their own trial; version 0.4.0 counted them in this one.
     trial = _LossTrial(job, module, False, **({} if job.earlier_loss == "unrecorded" else {"penalty": None}))
     obstacle = "the outputs or labels are not tensors with a row for each sample" if facts.output_bytes is None else ""
@@ -167,7 +175,10 @@ def _try_joining(
 
 
 def _collate(job: Job, module: nn.Module, most: int) -> list[Batch]:
-    """A batch of up to `most` samples twice, and then its parts; nothing unless a user's `collate_fn` makes parts."""
+    """Collate up to `most` samples with the user's `collate_fn`; return that batch twice, and then its slices.
+
+    Returns [] unless each worker's samples are collated separately by a `collate_fn` of the user's.
+    """
     if job.config.ranks.collate_whole or not isinstance(job.data, DatasetData):
         return []
     collated = job.data.collate_parts(most, lambda size: [slice(size), slice(size), *_cut_rows(size)])
@@ -175,7 +186,7 @@ def _collate(job: Job, module: nn.Module, most: int) -> list[Batch]:
 
 
 def _have_labels_by_part(job: Job, module: nn.Module, batches: Sequence[Batch]) -> bool:
-    """Whether a batch has other labels than its two halves together, such as positions or a count of tokens."""
+    """Return whether labels depend on the collated batch, as token counts do; `batches` is a batch and its halves."""
     labels = [split_labels(module, batch.x)[1] if batch.y is None else batch.y for batch in batches]
     whole, *halves = (list_non_tensors(map_tensors(y, lambda t: None if list_rows(t) else t.item())) for y in labels)
     numbers = [[value for value in values if not isinstance(value, str)] for values in (whole, *halves)]
@@ -190,10 +201,12 @@ def _have_labels_by_part(job: Job, module: nn.Module, batches: Sequence[Batch]) 
 
 
 class _LossTrial:
-    """Runs the step, in training mode if `trains`, with `fixed` fields in its result, and restores what it changes.
+    """Runs the training step and its loss on trial batches, and undoes the side effects.
+
+    `trains` selects training mode instead of eval mode. `fixed` overrides fields of the step's result.
 
     Attributes:
-        can_restore: Whether that can be done; otherwise the step must not be run.
+        can_restore: Whether the side effects can be undone; otherwise the step must not be run.
     """
 
     def __init__(self, job: Job, module: nn.Module, trains: bool, **fixed: Any) -> None:
@@ -207,7 +220,7 @@ class _LossTrial:
         self.can_restore = _can_restore(self._members, module)
 
     def run_on_few(self, batch: Batch) -> tuple[Batch, _BatchLoss, float]:
-        """The first samples of a batch, or all if the step needs them, with their result of `run_twice`."""
+        """Call `run_twice` on the first 32 samples, or all if that fails; return those samples, result and noise."""
         if _can_cut(batch) and batch.samples > _MOST_SAMPLES:
             with suppress(Exception):
                 few = take_samples(batch, slice(_MOST_SAMPLES))
@@ -217,14 +230,17 @@ class _LossTrial:
         return batch, *self.run_twice(batch, batch)
 
     def run_twice(self, batch: Batch, same: Batch) -> tuple[_BatchLoss, float]:
-        """The step on a batch, and the differences that chance may cause; NaN if the loss cannot be compared."""
+        """Run the step on `batch` and its copy `same` under two seeds; return the first result and a noise bound.
+
+        The bound is how far losses may differ by chance. It is NaN if samples influence each other, as in BatchNorm.
+        """
         with preserve_members(self._members, self._module):  # once, so that the user's own generators advance
             whole, again = self._compute(batch, 0), self._compute(same, 1)
         is_comparable = whole.is_comparable and not self._relates_samples
         return whole, _NOISE_FACTOR * abs(whole.value - again.value) if is_comparable else math.nan
 
     def switch_to_training(self, batch: Batch, whole: _BatchLoss) -> bool:
-        """Go on in training mode if the model has other outputs there, such as those of an auxiliary head."""
+        """Switch to training mode and return True if the outputs differ in form there, as with an auxiliary head."""
         self._mode = training_mode
         with suppress(Exception):  # BatchNorm may need more samples
             if digest_rows(self.run(batch).rows) != digest_rows(whole.rows):
@@ -233,12 +249,12 @@ class _LossTrial:
         return False
 
     def returns_gathered_rows(self, batch: Batch, whole: _BatchLoss) -> bool:
-        """Whether the outputs grow with the rows that `nnlo.gather` gives the model."""
+        """Return whether the model outputs gathered rows: its output grows if `nnlo.gather` doubles each row."""
         with preserve_members(self._members, self._module):
             return self._compute(batch, 0, doubles=True).output_bytes > whole.output_bytes
 
     def join(self, batch: Batch, whole: _BatchLoss, noise: float) -> LossFindings:
-        """Do what the workers would do with the parts of the batch, and compare with `whole`."""
+        """Simulate two workers that gather their outputs for the loss, and compare with the unsplit loss `whole`."""
         outcomes = []
         with suppress(Exception):  # the model may need more samples
             parts = [take_samples(batch, rows) for rows in _cut_rows(batch.samples)] if _can_cut(batch) else []
@@ -264,7 +280,7 @@ class _LossTrial:
         return LossFindings(abs(_average(pair) - joined[0].value) <= joined[0].rounding and is_mean is not False)
 
     def run(self, batch: Batch, parts: Parts | None = None) -> _BatchLoss:
-        """The step on a batch; with `parts`, its loss gets the joined rows."""
+        """Run the step on `batch` without side effects; with `parts`, the loss gets all workers' joined outputs."""
         with preserve_members(self._members, self._module):
             return self._compute(batch, 0, parts)
 
@@ -301,13 +317,16 @@ def _can_cut(batch: Batch) -> bool:
 
 
 def _cut_rows(size: int) -> list[slice]:
-    """The two parts of a batch, for one or two ways to cut it."""
+    """Return pairs of slices that cut `size` samples in two: at the half, and from 6 samples first at a third."""
     cuts = [size // 3, size // 2] if size >= 6 else [size // 2]  # halves may have equal numbers of masked labels
     return [rows for cut in cuts for rows in (slice(cut), slice(cut, size))]
 
 
 def _can_join(whole: _BatchLoss, first: list[Tensor], second: list[Tensor], samples: int) -> bool:
-    """Whether the rows of the parts make up those of the batch; for an uncut batch, whether they are its samples."""
+    """Return whether the tensors of two slices, `first` and `second`, concatenate to the shapes of `whole`.
+
+    For a batch that could not be cut (`first is second`), return whether each tensor has a row for each sample.
+    """
     if not whole.rows or len({digest_rows(rows) for rows in (whole.rows, first, second)}) > 1:
         return False
     if first is second:
@@ -316,13 +335,14 @@ def _can_join(whole: _BatchLoss, first: list[Tensor], second: list[Tensor], samp
 
 
 def _is_mean(whole: _BatchLoss, noise: float, parts: Sequence[_BatchLoss]) -> bool | None:
+    """Return whether the loss `whole` is the weighted mean of each consecutive pair in `parts`; None if unknown."""
     if math.isnan(noise) or not parts or any(part.failure for part in parts):
         return None
     return not any(_differs(whole.value, parts[first : first + 2], noise) for first in range(0, len(parts), 2))
 
 
 def _differs(value: float, parts: Sequence[_BatchLoss], noise: float = 0.0) -> bool:
-    """Whether a loss is known to differ from the weighted mean over `parts`."""
+    """Return whether the loss `value` differs from the weighted mean of `parts` by more than noise and rounding."""
     return abs(_average(parts) - value) > noise + max(part.rounding for part in parts)
 
 
@@ -343,7 +363,7 @@ def _always_uses_batch_statistics(layer: nn.Module) -> bool:
 
 
 def _read_batch(data: TrainingDataPlan, dtype: torch.dtype) -> Batch:
-    """A first batch. The plan's sample of files has too few rows to show a mask."""
+    """Return a first training batch. Files are read again, since the plan's sample is too small to show masking."""
     assert data.sample is not None
     source = data.source
     if source is None or source.data.whole_files:

@@ -1,4 +1,4 @@
-"""Records in a history what the run measures, which only the set-up has found out."""
+"""Records in the history which loss and metrics the run uses, which is known only after the set-up."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from nnlo.training.metric_monitor import MeasuredNames, known_mode
 
 
 def record_measured(history: History, job: Job, module: nn.Module) -> None:
-    """Drop a default loss and default metrics that the adapted `job` does not use, and describe its step's numbers."""
+    """Write into `history` the metrics that the run really measures, with their modes; drop an unused default loss."""
     arguments = history["arguments"]
     step = job.loss.step
     if job.loop or step.training or step.label_name or adapter_of(module).computes_loss(job):

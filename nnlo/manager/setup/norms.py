@@ -19,9 +19,9 @@ from nnlo.training.job import Job
 
 
 def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> ExchangePlan:
-    """The plan in which the layers are synchronised that `--sync-batchnorm` or their class asks for.
+    """Return the exchange plan, set to synchronise BatchNorm if `--sync-batchnorm` or `SyncBatchNorm` asks for it.
 
-    With `warns`, it says so if layers normalise a worker's samples alone although the user has not chosen that.
+    With `warns`, it warns if layers normalise each worker's samples separately, and the user has not chosen that.
 
     Raises:
         OptionsError: If the option is given, and the run cannot synchronise the layers.
@@ -51,14 +51,14 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
         if warns:
             _warn(job, f"SyncBatchNorm normalises each rank's batch by itself here: to synchronise it, {fixes}")
         return plan
-    if job.loop:  # `Run.prepare` has seen to it
+    if job.loop:  # `Run.prepare` has already set the layers up
         return plan
-    # Buckets would be summed between the layers' sums, of which an idle worker knows no order.
+    # No gradient buckets: their all-reduces would interleave with the layers' in an order unknown to an idle worker.
     return replace(plan, syncs_norms=True, bucket_bytes=0)
 
 
 def _check_micro_batches(job: Job, module: nn.Module, warns: bool) -> None:
-    """Refuse layers that ask for the statistics of the whole batch, and warn of those that silently lack them."""
+    """With `--micro-batch`, raise OptionsError for SyncBatchNorm, and warn that BatchNorm sees only micro-batches."""
     if list_norms(module, includes_plain=False):
         raise OptionsError(
             "SyncBatchNorm needs the whole batch at each layer, which --micro-batch does not hold: drop that option, "
@@ -74,12 +74,12 @@ def _check_micro_batches(job: Job, module: nn.Module, warns: bool) -> None:
 
 
 def _is_frozen(job: Job, layer: Any) -> bool:
-    """Whether the model's `train` keeps a layer of torch at its running statistics. A loop sets the modes itself."""
+    """Return whether a BatchNorm layer stays in eval mode, on running statistics; always False in a custom loop."""
     return job.loop is None and not layer.training and getattr(layer, "running_mean", None) is not None
 
 
 def _list_fixes(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
-    """What the user has to change before the workers can meet at each layer."""
+    """Return what the user has to change before BatchNorm can be synchronised across workers; [] if nothing."""
     obstacles = {
         "give --mode allreduce": not isinstance(job.algorithm, Allreduce),
         "drop --n-processes, and start more workers": job.topology.processes > 1,

@@ -1,4 +1,4 @@
-"""Gives each rank its model: the very object that the builder returns, unless another virtual rank has that."""
+"""Gives each rank its model: the object that the builder returns, or a copy if another virtual rank uses it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _BUILDER_ADVICE = "give MPIManager a ModelBuilder that builds a new model each t
 
 
 def build_model(job: Job) -> nn.Module:
-    """The builder's model, with its initial weights. Raises OptionsError."""
+    """Seed the random generators, and return the job's model as a torch module. Raises OptionsError if it is unfit."""
     seed_everything(derive_seed(job.seed, SeedPurpose.MODEL))
     module = as_torch_module(job.builder.build_model())
     if not isinstance(module, nn.Module):
@@ -51,7 +51,9 @@ def build_model(job: Job) -> nn.Module:
 
 
 async def borrow_model(transport: Transport, job: Job, loan: ExitStack) -> nn.Module:
-    """This rank's model, which closing `loan` gives back. A worker in the process of rank 0 shares that one's.
+    """Build and return this rank's model. Closing `loan` gives its parameters their own memory back.
+
+    Every rank must call this. A worker that runs in the process of rank 0 shares rank 0's model.
 
     Raises:
         OptionsError: On every rank, if a model cannot be built.
@@ -64,7 +66,7 @@ async def borrow_model(transport: Transport, job: Job, loan: ExitStack) -> nn.Mo
         module = built[rank] = build_model(job)
         return module
 
-    if is_guest:  # it takes part in both agreements, and has its model once rank 0 has built that
+    if is_guest:  # it joins both collective calls below, and gets the model once rank 0 has built it
         await raise_on_all(transport, None)
         return await run_on_all(transport, lambda: built[0])
     module = await run_on_all(transport, build)  # `built` refers to it only weakly
@@ -75,7 +77,7 @@ async def borrow_model(transport: Transport, job: Job, loan: ExitStack) -> nn.Mo
 
 
 def _find_original(job: Job, rank: int) -> nn.Module | None:
-    """The model of a lower rank of this process, if the builder has returned the same one for `rank`."""
+    """Return the model of a lower virtual rank in this process if the builder gave `rank` the same model, or None."""
     module = job.built_modules.get(rank)
     for other_rank in range(rank):
         other = job.built_modules.get(other_rank)
@@ -98,7 +100,7 @@ def _copy_if_taken(job: Job, rank: int) -> nn.Module:
 
 
 class _UseDetector(TorchFunctionMode):
-    """Notices if anything is computed from certain tensors, other than by the function `ignored`."""
+    """Sets `is_used` when a torch function other than `ignored` computes a tensor from one of `tensors`."""
 
     def __init__(self, tensors: Sequence[Tensor], ignored: object = None) -> None:
         super().__init__()
@@ -116,14 +118,14 @@ class _UseDetector(TorchFunctionMode):
 
 
 def _list_tensors(values: Sequence[Any]) -> list[Tensor]:
-    """The tensors in `values`, and in the lists and tuples among them."""
+    """Return the tensors in `values`, including those one level down in lists and tuples."""
     lists = (value if isinstance(value, list | tuple) else [value] for value in values)
     return [item for items in lists for item in items if isinstance(item, Tensor)]
 
 
 @contextmanager
 def forbid_original(job: Job, rank: int) -> Iterator[None]:
-    """Raises OptionsError if this rank has a copy of the model, and the body computes with the original's weights."""
+    """Raise OptionsError if this virtual rank trains a model copy, but the `with` body uses the original's weights."""
     original = _find_original(job, rank)
     if original is None:
         yield
@@ -141,7 +143,7 @@ def forbid_original(job: Job, rank: int) -> Iterator[None]:
 
 @contextmanager
 def forbid_old_views(module: nn.Module) -> Iterator[None]:
-    """Raises OptionsError if the body computes with a view of trained weights that was taken before.
+    """Raise OptionsError if the `with` body uses a view of a trainable parameter that was created before it.
 
     Training moves the weights to a flat vector, and such a view would keep the values of the start.
     """
@@ -159,7 +161,7 @@ def forbid_old_views(module: nn.Module) -> Iterator[None]:
 
 
 def _find_views(module: nn.Module) -> list[Tensor]:
-    """The tensors in the memory of trained parameters that are no parameters or buffers themselves."""
+    """Return all live tensors that share storage with a trainable parameter, but are no parameters or buffers."""
     shared = set()
     for parameter in module.parameters():
         is_dense = type(parameter) is nn.Parameter and parameter.layout is torch.strided
@@ -173,7 +175,7 @@ def _find_views(module: nn.Module) -> list[Tensor]:
 
 
 def shape_and_place(job: Job, module: nn.Module, sample: ProbeBatch | None, device: torch.device) -> None:
-    """Move the model to `device`, and give lazy modules their shapes and weights. Raises OptionsError."""
+    """Move the model to `device`, and initialise its lazy modules by a forward pass. Raises OptionsError."""
     if has_lazy_tensors(module) and sample is None:
         with torch.random.fork_rng(devices=[]):
             sample = read_first_batch(unsharded_copy(job))  # only workers have run a generator
@@ -190,9 +192,9 @@ def shape_and_place(job: Job, module: nn.Module, sample: ProbeBatch | None, devi
 
 
 async def collect_local_state(transport: Transport, state: LocalState) -> bool:
-    """After training, give rank 0 the tensors that have changed without being sent, from the first rank that has any.
+    """After training, send rank 0 the buffers and frozen parameters that changed but were never synchronised.
 
-    Every rank has to call this. Returns whether there are any.
+    They come from the first rank that has any. Every rank must call this. Returns whether any were sent.
     """
     if not state.may_change:
         return False

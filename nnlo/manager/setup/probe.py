@@ -1,4 +1,4 @@
-"""The first step of set-up: a rank tries its model on a few samples, on its device, and leaves no trace."""
+"""The first step of set-up: each rank tries ("probes") its model on a few samples, and undoes the side effects."""
 
 from __future__ import annotations
 
@@ -43,20 +43,20 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class StepFacts:
-    """What a first batch shows of a step, as plain values; the first five are those of `BatchStep`.
+    """What running a step on a first batch has shown, as plain values; the first five fields are `BatchStep`'s.
 
     Attributes:
         is_weight_known: False if `weight` may not be what the model's own loss is the mean over.
         fits_default_metrics: Whether the metrics that nobody asked for can be measured; otherwise they are left out.
         unused: The trainable parameters that got no gradient, if they were asked for.
-        needs_threshold: Whether a metric has to know what the output stands for, and the loss does not tell.
+        needs_threshold: Whether a metric has to know if outputs are logits, and the loss does not tell.
         threshold: In that case, the observed `Metric.threshold`.
-        batch_dependent: The functions among the metrics that a batch of validation shows to be no means over samples.
+        batch_dependent: The names of metric functions that turned out not to be means over samples in validation.
         gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
         output_bytes: The size of a sample's output; None unless the rows of output and labels are the samples.
         has_single_value: Whether the output for several samples has a tensor of the shape (1,).
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
-        failure_on_part: Their error on a part of a batch, if they work only on as many samples as the batch has.
+        failure_on_part: The error on one worker's part of a batch, if the step works only on a whole batch.
     """
 
     input_names: Collection[str] = ()
@@ -79,7 +79,7 @@ class StepFacts:
 
 @dataclass(frozen=True)
 class ModelFacts:
-    """What a rank knows of its model. The defaults are for a step that cannot be tried, and reports only its loss.
+    """What a rank has learnt by trying its model. The defaults suit an untried step that reports only a loss.
 
     Attributes:
         training: The facts of the training step; None on a rank that has not run it.
@@ -97,7 +97,7 @@ NO_FACTS = ModelFacts(None, None, StateChanges(frozenset()))
 
 
 def refuse_unused_methods(job: Job, module: nn.Module) -> None:
-    """Raises OptionsError if the model says how it is trained, as in Lightning, and nnlo's defaults would be used."""
+    """Raise OptionsError if nnlo would silently ignore the model's `training_step` or `configure_optimizers`."""
     lines = {}
     if hasattr(module, "training_step") and job.loss.step.prefers_model_loss and not job.loss.step.training:
         lines["training_step"] = "step=lambda model, batch: model.training_step(batch, 0)"
@@ -111,11 +111,11 @@ def refuse_unused_methods(job: Job, module: nn.Module) -> None:
 
 
 def probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unused: bool = False) -> ModelFacts:
-    """Try the training step, the loss and the metrics; most models take one forward pass for that.
+    """Try the training step, loss and metrics without side effects; return what the step outputs and changes.
 
     Args:
         job: The job, whose loss and metrics are on the model's device.
-        module: Its model.
+        module: The model. Most models take one forward pass here.
         sample: A first batch, of which a few samples are used if the step can take them.
         finds_unused: Whether to look for parameters without a gradient, which takes the whole batch.
 
@@ -129,7 +129,7 @@ def probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unused
 
 
 def repeat_samples(sample: ProbeBatch, module: nn.Module, count: int) -> ProbeBatch | None:
-    """A batch of `count` samples that repeats those of `sample`; None if it has that many, or has no rows."""
+    """Return `sample` repeated up to `count` samples; None if it has that many already, or cannot be sliced."""
     batch = sample.to_batch(parameter_dtype(module))
     if batch.samples >= count or not has_sample_rows(batch):
         return None
@@ -189,7 +189,7 @@ def _try_training(
 
 
 def probe_validation(job: Job, module: nn.Module, sample: ProbeBatch) -> StepFacts:
-    """Try the validation step, the loss and the metrics on `sample`, in eval mode. Raises OptionsError."""
+    """Try the validation step, loss and metrics in eval mode, and return what they show. Raises OptionsError."""
     loss = _unadapted_loss(job, module, sample)
 
     def try_batch(batch: Batch) -> StepFacts:
@@ -207,7 +207,7 @@ def probe_validation(job: Job, module: nn.Module, sample: ProbeBatch) -> StepFac
 
 
 def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
-    """One forward pass of the training step, on at most one micro-batch, in the mode that the model is in."""
+    """Run one forward pass of the training step on at most one micro-batch, in the model's current mode."""
     step = _unadapted_loss(job, module, sample).step
 
     def run(batch: Batch) -> None:
@@ -220,7 +220,7 @@ def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
 
 
 def adapt_job(job: Job, facts: StepFacts) -> Job:
-    """The job with the step that `facts` describe, and without default metrics that do not apply."""
+    """Return the job with its step configured from the trial's `facts`, and without default metrics that fail."""
     step = replace(job.loss.step, input_names=tuple(facts.input_names), names=tuple(facts.names))
     step = replace(step, label_name=facts.label_name, weight=BatchWeight(facts.weight), classes=facts.classes)
     if job.has_default_metrics:
@@ -236,7 +236,10 @@ def _needs_threshold(loss: Loss, metrics: Collection[Metric], result: StepResult
 
 
 def _with_threshold(facts: StepFacts, module: nn.Module, loss: Loss, batch: Batch, validates: bool) -> StepFacts:
-    """The facts with the threshold, if a metric needs it. A model may apply its sigmoid only in eval mode."""
+    """Return `facts` with the output value that separates classes (0 for logits, or 0.5), if a metric needs it.
+
+    Training and validation are observed separately, since a model may apply its sigmoid only in eval mode.
+    """
 
     def run() -> StepResult:
         with isolated_rng(0):
@@ -262,7 +265,7 @@ def _unadapted_loss(job: Job, module: nn.Module, sample: ProbeBatch) -> Loss:
 
 
 def _fits_default_metrics(job: Job, loss: Loss, result: StepResult) -> bool:
-    """Whether the default metrics apply: they need a loss function, or a model that takes its batches' labels."""
+    """Return whether the default metrics work on `result`; they need a loss function, or a model that takes labels."""
     if not job.has_default_metrics or (result.loss is not None and not loss.step.label_name):
         return False
     try:
@@ -273,7 +276,7 @@ def _fits_default_metrics(job: Job, loss: Loss, result: StepResult) -> bool:
 
 
 def _count_classes(loss: Loss, result: StepResult) -> int:
-    """The number of classes that the model tells apart; 0 if its loss is not known to be that of a classifier."""
+    """Return the number of classes, from the output's shape; 0 unless the loss is known to be a classifier's."""
     output = getattr(result.output, "logits", result.output)
     labels = result.labels
     if not (isinstance(output, Tensor) and isinstance(labels, Tensor) and labels.numel()):
@@ -316,14 +319,14 @@ def _read_result(
 
 
 def _has_sample_items(value: object, samples: int) -> bool:
-    """Whether a structure describes single samples outside tensors: in NumPy's arrays, or in a list of other values."""
+    """Return whether `value` has per-sample data outside tensors: a NumPy array, or a list of `samples` values."""
     lists: list[Sized] = []
     map_leaves(value, lambda part: type(part) in (list, tuple) and not list_arrays(part), lists.append)
     return samples in map(len, filter(list_non_tensors, lists)) or any(map(is_array, list_non_tensors(value)))
 
 
 def list_trial_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:
-    """The batches to try: the first few samples if they can be cut off, then all, since a step may need that many."""
+    """Return the batches to try a step on, in order: a few samples if `sample` can be sliced, then all of it."""
     batch = sample.to_batch(parameter_dtype(module))
     if batch.y is None and isinstance(batch.x, Tensor):  # a step that expects (x, y) would unpack two rows
         rows = batch.x[: SAMPLE_ROWS + 1]
@@ -334,12 +337,12 @@ def list_trial_batches(sample: ProbeBatch, module: nn.Module) -> list[Batch]:
 
 
 def has_sample_rows(batch: Batch) -> bool:
-    """Whether every array of a batch has a row for each sample."""
+    """Return whether the first axis of every array in the batch has one entry for each sample."""
     return all(array.shape[:1] == (batch.samples,) for array in list_arrays([batch.x, batch.y]))
 
 
 def _try_in_turn(attempt: Callable[[Batch], T], batches: list[Batch]) -> T:
-    """The result for the first batch that works; raises the error of the last."""
+    """Return `attempt(batch)` for the first batch on which it does not raise; if all fail, raise the last error."""
     for batch in batches[:-1]:
         with suppress(Exception):
             return attempt(batch)

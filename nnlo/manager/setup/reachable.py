@@ -1,4 +1,4 @@
-"""Finds the values that a model, a step and a loss can reach, and restores them after a trial."""
+"""Finds the Python values that the model, step and loss can reach, and restores them after a trial step."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _MOST_NUMBERS = 1 << 20
 
 
 def list_reachable(job: Job, module: nn.Module) -> list[Member]:
-    """The attributes of the model, the steps and the loss, and the variables that their code reads."""
+    """Return the attributes of the model, the steps and the loss, and the variables that their code reads."""
     return list(walk(_list_roots(job, module), _list_constants))
 
 
@@ -42,25 +42,25 @@ def _list_roots(job: Job, module: nn.Module) -> dict[str, Any]:
 
 
 def _list_constants(path: str, value: Any) -> dict[Any, Any]:
-    """The settings of an object, and the numpy arrays of a class or a Python module, which are no settings."""
+    """Return an object's settings by name, plus its NumPy arrays if it is a class or a Python module."""
     scope = vars(value) if isinstance(value, (type, ModuleType)) else {}
     return list_settings(path, value) | {name: item for name, item in scope.items() if type(item) is np.ndarray}
 
 
 def is_large(value: Any) -> bool:
-    """Whether an array or a container is too large for `preserve_members` to save."""
+    """Return whether an array or container is too large to be backed up before a trial step."""
     if is_array(value):
         return bool(np.prod(value.shape) > _MOST_NUMBERS)
     return isinstance(value, CONTAINERS) and count_items(value) > MOST_ELEMENTS
 
 
 def has_iterator(members: Sequence[Member]) -> bool:
-    """Whether a trial might advance an iterator, which cannot be undone."""
+    """Return whether the user's code can reach an iterator, which a trial step might advance irreversibly."""
     return any(isinstance(value, Iterator) and not isinstance(value, io.IOBase) for value in _list_values(members))
 
 
 def has_generator(members: Sequence[Member]) -> bool:
-    """Whether the user's code has a random generator of its own."""
+    """Return whether the values that the user's code can reach include a random generator object."""
     kinds = (Generator, np.random.Generator, np.random.RandomState, random.Random)
     return any(isinstance(value, kinds) for value in _list_values(members))
 
@@ -71,7 +71,7 @@ def _list_values(members: Sequence[Member]) -> list[Any]:
 
 @contextmanager
 def preserve_members(members: Sequence[Member], module: nn.Module) -> Iterator[None]:
-    """Afterwards the members are as they were, apart from large values and the module's parameters and buffers."""
+    """Restore the values in `members` on exit, except large ones and the module's parameters and buffers."""
     values = _list_values(members)
     state = ObjectState(values, constants=[*filter(is_large, values), *named_tensors(module).values()])
     try:

@@ -1,4 +1,4 @@
-"""Chooses how the training samples of files are mixed, at the least cost in reading that their labels allow."""
+"""Chooses how training samples from files are shuffled: with the least reading that still mixes the labels well."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from nnlo.roles.context import RankContext
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run
 
-#: The labels of this many shuffle buffers are looked at, or of as many as hold this many samples, if those are more.
+#: To judge the mixing, the labels of enough shuffle buffers are read to reach both of these numbers.
 _PROBED_BUFFERS = 8
 _PROBED_SAMPLES = 1024
 #: The name of the order of data that are shuffled as a whole.
@@ -33,12 +33,10 @@ _WHOLE = "whole"
 
 
 async def choose_order(transport: Transport, job: Job, context: RankContext) -> RankContext:
-    """Choose the order of the training samples. Every rank calls this, once the checkpoint to resume from is known.
+    """Choose how the training samples are shuffled, and return `context` with a data plan for that order.
 
-    A checkpoint or record that names no order was begun in blocks of consecutive samples, and goes on in those.
-
-    Returns:
-        `context` with a training data plan that reads the samples in that order.
+    Every rank must call this, once the checkpoint to resume from is known. A checkpoint or record that names no order
+    was begun in blocks of consecutive samples, and keeps that order.
 
     Raises:
         DataError: On every rank, if a file or the record to replay cannot be read.
@@ -72,7 +70,7 @@ def _make_ordered_loader(source: FileSource, dtype: torch.dtype, stride: int) ->
 
 
 def _keep_stride(context: RankContext, stored: str | None) -> RankContext:
-    """The context in which the batches are numbered as in the run that is resumed, whatever the workers."""
+    """Return `context` with unshuffled batches numbered as in the resumed run, even if the worker count changed."""
     if stored is None or not stored.startswith(DATASET_ORDER):
         return context
     make_loader = partial(context.train_data.make_loader, stride=int(stored.removeprefix(DATASET_ORDER)))  # type: ignore[call-arg]
@@ -80,7 +78,7 @@ def _keep_stride(context: RankContext, stored: str | None) -> RankContext:
 
 
 def _stored_order(job: Job, context: RankContext) -> list[str | None]:
-    """The order that the checkpoint, or else the record, names; empty if there is neither."""
+    """Return [name of the sample order] from the checkpoint or replayed run, [None] if unnamed; [] for a new run."""
     if context.restored:
         return [context.restored.checkpoint.manifest["job"].get("order")]
     if job.config.replay.replay:
@@ -89,7 +87,7 @@ def _stored_order(job: Job, context: RankContext) -> list[str | None]:
 
 
 async def _mix(transport: Transport, job: Job, context: RankContext, source: FileSource) -> TrainingDataPlan:
-    """The plan with the sample order of a new run."""
+    """Return the data plan that shuffles all samples at once if memory and options allow, else buffer by buffer."""
     plan = context.train_data
     if source.largest_part <= source.buffer:
         return replace(plan, order=_WHOLE)
@@ -133,12 +131,12 @@ async def _mix(transport: Transport, job: Job, context: RankContext, source: Fil
 
 
 def _stored_bytes(source: FileSource, dtype: torch.dtype) -> int:
-    """The size of a sample in a shuffle buffer."""
+    """Return the number of bytes that one sample takes in the shuffle buffer."""
     return sum(array[:1].size * storage_dtype(array.dtype, dtype).itemsize for array in source.sample.arrays)
 
 
 async def _share_chunk_rows(transport: Transport, source: FileSource) -> dict[str, int]:
-    """The rows of a chunk in each file, 0 if it is loaded whole. Each rank looks at its share of the files."""
+    """Return the rows per storage chunk of each file, 0 if it is loaded whole. All ranks share the work."""
     files = source.index.files
     if source.data.whole_files:
         return dict.fromkeys(files, 0)
@@ -148,7 +146,10 @@ async def _share_chunk_rows(transport: Transport, source: FileSource) -> dict[st
 
 
 async def _measure_skew(transport: Transport, job: Job, context: RankContext, order: WindowShuffle | None) -> float:
-    """The `label_skew` of the shuffle buffers of `order`, or of the consecutive ones; the worst of all data splits."""
+    """Return how unevenly `order` spreads the labels over shuffle buffers: 0 is random. All ranks must call it.
+
+    With None, buffers hold consecutive samples. If workers have separate data, the worst value is returned.
+    """
     source = context.train_data.source
     assert source is not None
     probes = transport.rank == 0

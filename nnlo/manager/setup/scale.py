@@ -1,4 +1,4 @@
-"""Fits the scale of a job to its data and its model, and warns if the data are too few for the workers."""
+"""Adapts `--scale auto` to the job's data and model, and warns if the data are too few for the workers."""
 
 from __future__ import annotations
 
@@ -22,21 +22,22 @@ from nnlo.training.job import Job
 
 
 def fit_scale(job: Job, data: TrainingDataPlan, module: nn.Module) -> Job:
-    """The job with the scale that suits its batches and its model. Raises OptionsError."""
+    """Return the job with `--scale auto` resolved for its batch count and its model. Raises OptionsError."""
     if job.auto_scale is None:
         return job
     return job.scaled(job.auto_scale.earlier, data.batches, _find_model_optimizer(job, module), _measure_width(module))
 
 
 def _measure_width(module: nn.Module) -> float:
-    """The width of the widest layer, taken to be square, since torch and Keras differ in the order of dimensions."""
+    """Return the model's width, estimated as the square root of the size of its largest non-embedding weight."""
+    # The shapes are no help, since torch and Keras order the dimensions differently.
     layers = [part for part in module.modules() if not isinstance(part, nn.Embedding | nn.EmbeddingBag)]
     sizes = [weights.numel() for layer in layers for weights in layer.parameters(recurse=False) if not is_lazy(weights)]
     return math.sqrt(max([1, *sizes]))
 
 
 def _find_model_optimizer(job: Job, module: nn.Module) -> OptimizerSpec | None:
-    """The optimizer that the model has in the default mode; None unless it may replace the workers' SGD."""
+    """Return the model's default optimizer if `--scale auto` may use it in place of the workers' SGD, else None."""
     if job.optimizer is not None or job.is_optimizer_chosen or job.topology.workers <= FEW_WORKERS:
         return None
     if parameter_dtype(module) not in (torch.float32, torch.float64):  # Adam's squares would underflow, or stall
@@ -53,7 +54,7 @@ def _find_model_optimizer(job: Job, module: nn.Module) -> OptimizerSpec | None:
 
 
 def warn_of_few_batches(job: Job, batches: int) -> None:
-    """Warn if an epoch of so many batches leaves workers idle, or if many workers leave the run too few steps."""
+    """Warn if `batches` per epoch leave some workers idle, or if many workers leave the run too few steps."""
     workers = job.topology.workers
     if workers <= FEW_WORKERS or job.data.is_full_batch or job.splits_batches:
         return

@@ -1,4 +1,4 @@
-"""Makes the schedulers that an optimizer function returns those of the job."""
+"""Lets the job use the learning-rate schedulers that the user's optimizer function returns."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from nnlo.training.job import Job
 
 
 def adopt_schedulers(job: Job, module: nn.Module) -> Job:
-    """The job with the schedulers that its optimizer function returns, if it returns any.
+    """Return the job, set to use any learning-rate schedulers that the user's optimizer function returns.
 
     Raises:
         OptionsError: If the function fails, or the job has another scheduler or rate.
@@ -62,7 +62,7 @@ def _call_function(job: Job, spec: OptimizerSpec, module: nn.Module) -> tuple[li
 
 
 def _create_schedulers(job: Job, spec: OptimizerSpec, module: nn.Module, target: Optimizer) -> list[SchedulerConfig]:
-    """New schedulers that act on `target`, since their own optimizers get its parameter groups."""
+    """Call the user's optimizer function again; return its schedulers, rewired to `target`'s parameter groups."""
     optimizers, configs = _call_function(job, spec, module)
     own_groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     shared = {}

@@ -1,4 +1,4 @@
-"""Fits the algorithm and the plan to a manual step, to an optimizer with a closure and to the full batch."""
+"""Adapts the algorithm and exchange plan to manual optimization, optimizers with a closure, and `--batch all`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from nnlo.training.job import Job
 def plan_steps(
     job: Job, plan: ExchangePlan, model: OptimizedModel, module: nn.Module, data: TrainingDataPlan, node: Node
 ) -> tuple[Job, ExchangePlan]:
-    """Fit the job and its plan to the kind of step, and return both; for ordinary steps they stay as they are.
+    """Return the job and plan, adapted to manual optimization, a closure optimizer or `--batch all`, if used.
 
     Args:
         job: The job.
@@ -57,7 +57,10 @@ def plan_steps(
 
 
 def list_fixes_for_pausing(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
-    """What the user has to change before a step can wait for the other workers; a loss scale may repeat it on one."""
+    """Return what the user has to change before the step can block in a collective, such as `nnlo.gather`.
+
+    Loss scaling is an obstacle, for example, because it may repeat the step on one worker alone.
+    """
     is_shared = any(map(adapter_of(module).shares_model, job.built_modules.values()))
     obstacles = {
         "give --amp bf16 instead of fp16": job.amp is torch.float16,
@@ -90,7 +93,7 @@ def _prepare_manual_step(job: Job, step: TrialStep, model: OptimizedModel, lacks
 
 
 def _prepare_full_batch(job: Job, module: nn.Module, data: TrainingDataPlan, warns: bool) -> Job:
-    """The job in which a round takes all batches of an epoch."""
+    """Return the job for `--batch all`: it accumulates the gradients of a whole epoch for each optimizer step."""
     size = job.data.batch_size
     has_batch_norm = any(isinstance(part, BATCH_NORMS) for part in module.modules())
     if warns and has_batch_norm and data.samples > size and not job.config.ranks.micro_batch:
@@ -100,5 +103,5 @@ def _prepare_full_batch(job: Job, module: nn.Module, data: TrainingDataPlan, war
 
 
 def _with_allreduce(job: Job, sync_every: int) -> Job:
-    """The job with plain allreduce as its algorithm. With one worker, that takes the same steps as Downpour."""
+    """Return the job with plain allreduce as its algorithm, which with one worker steps exactly like Downpour."""
     return replace(job, algorithm=Allreduce(AllreduceOptions(sync_every=sync_every)))
