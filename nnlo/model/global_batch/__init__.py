@@ -1,1 +1,1 @@
-"""Gives a loss, or any code within a step, the rows of the global batch."""
+"""Lets a loss, or other code in a step, see the global batch: all workers' samples, of the effective batch size."""

@@ -1,4 +1,4 @@
-"""The backward pass of gathered tensors, which adds up the workers' gradients, in `fit` and in custom loops."""
+"""The backward pass of `nnlo.gather`: it sums the gradients of the gathered tensors over all workers."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ AddUp = Callable[[Tensor], Tensor]
 
 
 class Backflow(NamedTuple):
-    """The collectives of the backward pass. Each sum follows a call of `find_used`.
+    """The collectives that the backward pass of an all-gather needs. Call `find_used` before each sum.
 
     Attributes:
         find_used: Given which tensors have a gradient on this worker, tells which have one on any worker.
-        add_up: The sum for a derivative with a graph, which is a part of the forward pass.
-        add_up_gradients: The sum of vectors that are linear in each worker's gradient.
+        add_up: Sums a vector over the workers for a derivative with `create_graph`, which counts as forward pass.
+        add_up_gradients: Sums a vector that is linear in each worker's gradient, in an ordinary backward pass.
         is_counted: Tells whether this worker's gradient enters the sum.
-        is_training: Tells whether a call of `backward` is the one that trains.
+        is_training: Tells whether the running backward pass is the training loss's, as in `run.backward`.
     """
 
     find_used: Callable[[list[bool]], list[bool]]
@@ -38,7 +38,7 @@ class Backflow(NamedTuple):
 
 
 def with_summed_gradients(tensors: Sequence[Tensor], flow: Backflow) -> list[Tensor]:
-    """Return tensors that all workers have alike, such that their gradients are added up over the workers."""
+    """Return the all-gathered `tensors` unchanged, but such that backward sums their gradients over the workers."""
     tracked = [tensor for tensor in tensors if tensor.requires_grad]
     if not (tracked and torch.is_grad_enabled()):
         return list(tensors)
@@ -47,15 +47,16 @@ def with_summed_gradients(tensors: Sequence[Tensor], flow: Backflow) -> list[Ten
 
 
 def choose_backward_sum(add_up: T, add_up_gradients: T) -> tuple[T, T]:
-    """The sum for a backward pass, and the sum for the backward pass through that one.
+    """Return the all-reduce to use in the running backward pass, and then the one for its double backward.
 
-    A derivative with a graph of its own, as for forces or a gradient penalty, is a part of the step's forward pass.
+    With `create_graph`, as for forces or a gradient penalty, the pass belongs to the step's forward computation, and
+    uses `add_up`. An ordinary backward pass uses `add_up_gradients`.
     """
     return (add_up, add_up_gradients) if torch.is_grad_enabled() else (add_up_gradients, add_up)
 
 
 class _SummedGradients(torch.autograd.Function):
-    """The gradients of all tensors travel in one vector. A tensor that no worker's loss has used gets none."""
+    """The identity, whose backward sums all gradients over the workers in one vector; unused tensors get None."""
 
     @staticmethod
     def forward(context: Any, flow: Backflow, *tensors: Tensor) -> tuple[Tensor, ...]:
@@ -91,7 +92,7 @@ class _SummedGradients(torch.autograd.Function):
 
 
 class _VectorSum(torch.autograd.Function):
-    """The sum of a vector over the workers by `add_up`. Its gradient is a sum by the `adjoint`."""
+    """A differentiable all-reduce: forward sums a vector over the workers by `add_up`, and backward by `adjoint`."""
 
     @staticmethod
     def forward(context: Any, vector: Tensor, flow: Backflow, add_up: AddUp, adjoint: AddUp) -> Tensor:
@@ -105,11 +106,11 @@ class _VectorSum(torch.autograd.Function):
 
 
 def _check_derivative(thread: int, is_training: bool) -> None:
-    """Refuse a derivative that the sum over the workers would make wrong.
+    """Raise OptionsError if the running autograd call would give a wrong derivative through `nnlo.gather`.
 
-    That sum is right if each worker differentiates a term of its own rows by its own inputs, as for a gradient penalty
-    on a model that gathers within. A value of gathered rows alone would count once for each worker, and a derivative
-    by weights would lack the other workers' rows.
+    The gather's backward sums over the workers. That is right if each worker differentiates a term of its own rows by
+    its own inputs, as for a gradient penalty on a model that gathers within. A value of gathered rows alone would count
+    once for each worker, and a derivative by weights would lack the other workers' rows.
     """
     name, arguments = _find_autograd_call(thread)
     if name == "grad":
@@ -133,7 +134,10 @@ def _check_derivative(thread: int, is_training: bool) -> None:
 
 
 def _find_autograd_call(thread: int) -> tuple[str, dict[str, Any]]:
-    """The name and the arguments of a thread's outermost call of autograd, of which torch tells a node nothing."""
+    """Return the name and arguments of the outermost `torch.autograd.grad` or `backward` call on `thread`.
+
+    They are read from the stack, since torch does not tell an autograd node. The name is "" without such a call.
+    """
     found: tuple[str, dict[str, Any]] = ("", {})
     frame = sys._current_frames().get(thread)
     while frame is not None:
@@ -152,7 +156,7 @@ def _walk_to_gathers(outputs: Any) -> Iterator[Any]:
 
 
 def _walk(roots: list[Any], is_left_out: Callable[[Any], bool]) -> Iterator[Any]:
-    """The nodes of a graph that the roots reach without a node that `is_left_out`."""
+    """Yield the autograd nodes reachable from `roots`, without entering a node for which `is_left_out` is true."""
     seen = set()
     while roots:
         node = roots.pop()
@@ -163,6 +167,9 @@ def _walk(roots: list[Any], is_left_out: Callable[[Any], bool]) -> Iterator[Any]
 
 
 def stop_nan(loss: Tensor) -> None:
-    """Make zeros of NaN in the backward pass of a mean over nothing, which has to run for the other workers' sake."""
+    """Hook the graph of `loss` so that its backward pass turns NaN gradients into zeros. Call it before backward.
+
+    A mean over no samples is NaN, but the worker must still run backward to join the other workers' collectives.
+    """
     for node in _walk([loss.grad_fn], lambda node: hasattr(node, "variable")):
         node.register_hook(lambda parts, _: tuple(None if part is None else part.nan_to_num() for part in parts))

@@ -1,9 +1,9 @@
-"""The loss of a global batch, of which each worker has computed some rows.
+"""Computes the loss of the global batch from all-gathered outputs, of which each worker has computed a part.
 
 Each worker computes the same loss, in which only its own rows have a gradient. The workers' gradients are then averaged
-by the weights of their parts. So the gradient of the own rows is multiplied by the weight of the batch over the weight
-of the part, and the backward pass needs no collective. What the loss reads directly, such as weights for a penalty, has
-its whole gradient on every worker, and stays as it is.
+by the weights of their parts, usually their numbers of samples. So the gradient of a worker's own rows is multiplied by
+(weight of the batch / weight of its part), and the backward pass needs no collective. Tensors that the loss reads
+directly, such as weights for a penalty, have their whole gradient on every worker, and are not scaled.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from nnlo.tensors.rows import Parts, list_rows, replace_rows
 
 @dataclass(frozen=True)
 class LossRule:
-    """Which samples a job's loss sees. By default, it sees those of the rank that computes it.
+    """Whether a job's loss sees the all-gathered global batch or, by default, only the samples of its own rank.
 
     Attributes:
-        most_bytes: The loss gets the rows of the global batch while they are not larger than this.
-        is_required: The user has asked for that, so a batch whose rows cannot be joined is an error.
+        most_bytes: Outputs and labels are gathered as long as they take at most this many bytes; 0 for never.
+        is_required: The user has asked for gathering, so a batch whose rows cannot be joined is an error.
         calls_gather: The step or the model calls `nnlo.gather`.
-        summary: What holds, for the first line of the log.
+        summary: The decision in words, for the first line of the log.
         decision: For checkpoints: "batch" or "part", or "none" if there was nothing to decide.
     """
 
@@ -45,12 +45,12 @@ class LossRule:
 
 
 def list_loss_rows(result: StepResult) -> list[Tensor]:
-    """The tensors from which the loss of a step's result is still to be computed."""
+    """Return the non-scalar tensors that the loss will be computed from: usually the step's outputs and labels."""
     return list_rows(result.criterion.arguments if result.criterion else (result.output, result.labels))
 
 
 def replace_loss_rows(result: StepResult, rows: Sequence[Tensor]) -> StepResult:
-    """The result with these tensors in the places of `list_loss_rows(result)`."""
+    """Return the step's `result` with `rows` in place of the loss's input tensors, as `list_loss_rows` lists them."""
     if criterion := result.criterion:
         return result._replace(criterion=criterion._replace(arguments=replace_rows(criterion.arguments, rows)))
     output, labels = replace_rows((result.output, result.labels), rows)
@@ -58,7 +58,11 @@ def replace_loss_rows(result: StepResult, rows: Sequence[Tensor]) -> StepResult:
 
 
 def join_result(loss: Loss, result: StepResult, parts: Parts) -> StepResult:
-    """The result with the loss of the global batch; where the job's loss function computes that, with its rows too."""
+    """Return the step's `result` with the loss of the global batch, computed from all workers' tensors (`parts`).
+
+    Output and labels become the global batch's too, unless the step has its own `criterion`. With one part, `result` is
+    returned unchanged.
+    """
     if len(parts.tensors) == 1:
         return result
     weight = parts.weights[parts.own]
@@ -71,7 +75,7 @@ def join_result(loss: Loss, result: StepResult, parts: Parts) -> StepResult:
 
 
 def describe_shapes(tensors: Sequence[Tensor]) -> str:
-    """The shapes of a part's tensors, for a message."""
+    """Return the tensors' shapes as comma-separated text, for an error message."""
     return ", ".join(str(tuple(tensor.shape)) for tensor in tensors)
 
 
@@ -80,7 +84,7 @@ def _scale_gradient(tensor: Tensor, factor: float) -> Any:
 
 
 class _ScaledGradient(torch.autograd.Function):
-    """The tensor as it is, whose gradient is multiplied by a factor."""
+    """The identity in the forward pass; the backward pass multiplies the gradient by `factor`."""
 
     @staticmethod
     def forward(context: Any, tensor: Tensor, factor: float) -> Tensor:

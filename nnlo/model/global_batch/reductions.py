@@ -1,4 +1,4 @@
-"""How a loss function combines the samples of a batch, as far as its library says so."""
+"""Finds out whether a loss function of torch or Keras takes the mean or the sum over the samples of a batch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import nn
 
 
 class LossReduction(StrEnum):
-    """What the loss of a batch is of the losses of its samples."""
+    """How a loss function reduces the losses of a batch's samples to one number."""
 
     MEAN = "mean"
     SUM = "sum"
@@ -34,7 +34,7 @@ _KERAS_BATCH_LOSSES = ("circle", "dice", "tversky")
 
 
 def find_reduction(function: Callable[..., Any]) -> LossReduction:
-    """The reduction of a loss of torch or Keras. That of a user's own function or class is never known as a mean."""
+    """Return how a torch or Keras loss reduces over samples: MEAN, SUM or UNKNOWN. A custom loss is never MEAN."""
     reduction = getattr(function, "reduction", "mean")
     if isinstance(function, partial):
         keywords = dict(function.keywords)
@@ -48,7 +48,7 @@ def find_reduction(function: Callable[..., Any]) -> LossReduction:
 
 
 def combine_reductions(reductions: Iterable[LossReduction]) -> LossReduction:
-    """The reduction of a sum of losses; one that has a summing term counts as a sum."""
+    """Return the reduction of several losses added up: SUM if any is, else UNKNOWN if any is, else MEAN."""
     found = set(reductions)
     return next((kind for kind in (LossReduction.SUM, LossReduction.UNKNOWN) if kind in found), LossReduction.MEAN)
 

@@ -1,4 +1,4 @@
-"""`same_random`: random numbers that all workers share within a step, although each has a stream of its own there."""
+"""`same_random`: random numbers that are equal on all workers, within a step where each has its own random stream."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from nnlo.torch_compat import is_in_backward_pass, outside_compiler
 
 
 class SameNumbers:
-    """Seeds the blocks of `same_random` in one training. `fit` enters it as a context for each step.
+    """Gives each `with same_random():` block a seed that is equal on all workers. `fit` enters it for each step.
 
     Args:
         locate: Returns the step, and the place within it, in plain values that are the same on all workers.
-        holds_part: Tells whether the global generators are this worker's own.
+        holds_part: Tells whether the global generators are in this worker's separate state, as during its batch.
     """
 
     def __init__(self, locate: Callable[[], tuple[Hashable, Hashable]], holds_part: Callable[[], bool]) -> None:
@@ -43,15 +43,16 @@ class SameNumbers:
         _OF_STEP.reset(self._tokens.pop())
 
     def restart(self) -> None:
-        """Forget the blocks of the current step, which is about to be computed again."""
+        """Reset the count of `same_random` blocks, so that a rerun of the current step gets the same seeds."""
         self._counts = self._first_counts.copy()
         self._seeds.clear()
 
     def choose_seed(self) -> int:
-        """The seed of the block that begins now, from its place and the number of blocks before it.
+        """Return the seed for the `same_random` block that begins now, from the step and the blocks before it.
 
-        Activation checkpointing repeats a block with torch's generator as it was. So a block is known by a ticket from
-        that generator, and gets its first seed again. No ticket is taken from the script's own generator.
+        Activation checkpointing reruns a block with torch's generator restored. So a number drawn from that generator
+        (a ticket) identifies the block, which gets its first seed again. A ticket is drawn only from the worker's
+        separate random state, never from the script's.
         """
         ticket = int(torch.randint(2**62, (), device="cpu")) if self.holds_part() else None
         if is_in_backward_pass() and ticket in self._seeds:
@@ -60,7 +61,7 @@ class SameNumbers:
         return seed
 
     def _count(self, purpose: Hashable) -> int:
-        """Count a use of the numbers at the current place; returns its seed."""
+        """Count one more request at this place in the step, and return a seed hashed from step, place and count."""
         step, place = self._locate()
         if step != self._step:
             self._step = step
@@ -71,13 +72,13 @@ class SameNumbers:
 
 
 class RepeatedNumbers(SameNumbers):
-    """The numbers of the current step for its micro-batches, each of which gets the same ones after `restart`.
+    """Seeds `same_random` during gradient accumulation: after `restart`, each micro-batch gets the same numbers.
 
     Args:
-        is_fixed: Whether `seed` is to be the same on all workers, and not a draw of this one.
+        is_fixed: Whether `seed` is to be the same on all workers, instead of drawn by this worker.
 
     Attributes:
-        seed: From which the micro-batches' own seeds follow.
+        seed: The base from which each micro-batch's own seed is derived.
     """
 
     def __init__(self, is_fixed: bool) -> None:
@@ -90,16 +91,16 @@ class RepeatedNumbers(SameNumbers):
         self._first_counts = outer._counts if outer else Counter()
 
     def close(self) -> None:
-        """Let the rest of the step go on after the blocks of one micro-batch."""
+        """After the last micro-batch, pass its count of `same_random` blocks on to the rest of the step."""
         if self._outer:
             self._outer._counts = self._counts
 
 
-#: The numbers of the step of `fit` that runs in this thread.
+#: The `SameNumbers` of the step of `fit` that runs in this thread.
 _OF_STEP: ContextVar[SameNumbers | None] = ContextVar("nnlo same random", default=None)
-#: Those of all such steps, the newest last. On a GPU, a backward pass runs in a thread of torch's.
+#: The `SameNumbers` of the running steps of all threads, newest last: on a GPU, backward runs in a thread of torch's.
 _ENTERED: list[SameNumbers] = []
-#: Those of the custom loops that train, the newest last.
+#: The `SameNumbers` of the custom training loops that are running, the newest last.
 LOOP_NUMBERS: list[SameNumbers] = []
 
 
@@ -111,28 +112,29 @@ def _find_numbers() -> SameNumbers | None:
 
 
 def restart_step() -> None:
-    """In `fit`, let the forward pass that begins now have the same numbers as any earlier attempt at its batch."""
+    """In `fit`, call this before a forward pass, so that `same_random` repeats its numbers if a batch is retried."""
     if numbers := _OF_STEP.get():
         numbers.restart()
 
 
 def has_own_numbers() -> bool:
-    """Whether the global generators differ between the workers by design, since each holds a part of a batch."""
+    """Return whether the global RNGs now differ between workers by design: on a split batch, outside `same_random`."""
     numbers = _find_numbers()
     return numbers is not None and numbers.holds_part() and not numbers.open_blocks
 
 
 @contextmanager
 def same_random() -> Iterator[None]:
-    """A context in which all workers draw the same random numbers, for a decision about the whole batch.
+    """Make all workers draw the same random numbers within this context, for a decision about the whole batch.
 
-    With `split_batches`, each worker has numbers of its own while it holds a part of a batch. That suits dropout and a
-    sample's noise, but not a lead time, a scale or a skipped layer that is drawn once for the batch. Within this
-    context, the global generators of torch, NumPy and Python are alike on all workers, also those of the devices.
+    With `split_batches`, each worker has its own random stream while it works on its part of a batch. That suits
+    dropout and per-sample noise, but not a lead time, a scale or a skipped layer that is drawn once for the batch. In
+    this context, the global generators of torch, NumPy and Python are alike on all workers, also on the devices.
 
-    It works in a loop, a step and a model's `forward`, and sends no message. The numbers follow from the run's seed,
-    the step, and how often the step has entered the context before. So they depend on neither the number of ranks nor
-    a resume, as long as all workers enter it equally often. Outside a training with split batches, it does nothing.
+    It works in a custom training loop, a step and a model's `forward`, and sends no message. The numbers follow from
+    the run's seed, the step, and how often the step has entered the context before. So they depend on neither the
+    number of ranks nor a resume, as long as all workers enter it equally often. Outside a training with split batches,
+    it does nothing.
 
     Example:
         >>> with nnlo.same_random():
@@ -149,7 +151,10 @@ def same_random() -> Iterator[None]:
 
 @outside_compiler
 def _open_block() -> tuple[SameNumbers, RngState] | None:
-    """Unlike `isolated_rng`, a block does not keep the lock: it may wait for other ranks of this process."""
+    """Seed the global RNGs for a `same_random` block; return what `_close_block` needs, or None outside training.
+
+    Unlike `isolated_rng`, it releases `RNG_LOCK`, since the block may wait for other virtual ranks of this process.
+    """
     numbers = _find_numbers()
     if numbers is None:
         return None

@@ -1,4 +1,4 @@
-"""What the code within a step can ask of the workers that compute the other parts of its batch."""
+"""`nnlo.gather`, and the collectives that layers can call within a step whose batch is split among the workers."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ Gather = Callable[[Any], Any]
 
 
 class StepGroup(Protocol):
-    """The workers of a step, in `fit` or in a custom loop. All make the same calls in the same order.
+    """The all-reduces by which layers such as BatchNorm reach the other workers, in `fit` or a custom loop.
 
-    A call's `layer` is a number from 1, by which the group finds workers that are at different layers.
-    Vectors are float64 on the CPU, and so are their sums.
+    All workers must make the same calls in the same order. `layer` numbers the caller from 1, so that workers at
+    different layers are detected. Vectors and their sums are float64 on the CPU, unless `sums_on_device`.
     """
 
     @property
@@ -33,27 +33,30 @@ class StepGroup(Protocol):
         """Whether the other workers run the current forward pass too, on their parts of its batch."""
 
     def counts(self, x: Tensor) -> bool:
-        """False if a layer's input comes from a padding batch, whose samples must not enter any statistics."""
+        """Return False if layer input `x` is of a padding batch: a dummy that must not enter any statistics."""
 
     @property
     def sums_on_device(self) -> bool:
-        """Whether a vector may also be on the worker's GPU, in any type. The host then does not wait for the sum."""
+        """Whether `add_up` also takes GPU vectors of any dtype, for which the host does not wait for the sum."""
 
     def add_up(self, layer: int, vector: Tensor) -> Tensor:
-        """In a forward pass, the sum of the workers' vectors."""
+        """In a forward pass, return the sum of `vector` over all workers (an all-reduce)."""
 
     def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
-        """In a backward pass, the sum of vectors that are linear in each worker's gradient, at this worker's scale."""
+        """In a backward pass, return the sum over all workers of `vector`, which must be linear in the gradient.
+
+        If the workers' gradients are weighted later, the sum allows for that: it has the scale of this worker's.
+        """
 
 
-#: How the step that runs in this thread gathers. None outside the steps of nnlo.
+#: The implementation of `gather` for the step that runs in this thread; None outside nnlo's steps.
 _STEP_GATHER: ContextVar[Gather | None] = ContextVar("nnlo gather", default=None)
-#: How the open runs of custom loops gather, the newest last. A script may call `gather` from any thread.
+#: The implementations of `gather` of the open custom loops, the newest last. A script may gather from any thread.
 LOOP_GATHERS: list[Gather] = []
 
 
 class GatherContext:
-    """A context in which `gather` on this thread returns `function(value)`. It is entered for every batch."""
+    """A context in which `nnlo.gather(value)` on this thread returns `function(value)`; entered for every batch."""
 
     def __init__(self, function: Gather) -> None:
         self._function = function
@@ -67,7 +70,7 @@ class GatherContext:
 
 
 class GatherCalls(GatherContext):
-    """A context that counts the calls of `gather`, which returns its argument, or with `doubles` each row twice."""
+    """Counts `nnlo.gather` calls in a trial step. Each returns its input, with the rows repeated if `doubles`."""
 
     def __init__(self, doubles: bool = False) -> None:
         super().__init__(self._note)
@@ -81,12 +84,12 @@ class GatherCalls(GatherContext):
 
 @outside_compiler
 def gather(value: T) -> T:
-    """The rows of the global batch, from those of this worker's part. Every worker has to make the same calls.
+    """All-gather the workers' parts of a batch into the global batch. Every worker has to make the same calls.
 
-    Call it in a custom loop, in a step or in a model's `forward`, before code that relates a batch's samples to each
-    other. Gradients flow back to each worker's own rows, from whatever any worker computes with them. It returns its
-    argument wherever a rank has the whole batch: in one process, in the validation of `fit`, and on a loader that is
-    not prepared.
+    Call it in a custom training loop, in a step or in a model's `forward`, before code that relates a batch's samples
+    to each other. Gradients flow back to each worker's own rows, from whatever any worker computes with them. It
+    returns its argument wherever a rank has the whole batch: in one process, in the validation of `fit`, and on a
+    loader that is not prepared.
 
     Take derivatives, such as forces, before the call. `torch.autograd.grad` of gathered rows is refused.
 
@@ -111,12 +114,12 @@ def gather(value: T) -> T:
 
 
 def find_gather() -> Gather:
-    """What `gather` does at this place."""
+    """Return the function that implements `nnlo.gather` now: the step's, the custom loop's, or the identity."""
     return _STEP_GATHER.get() or (LOOP_GATHERS[-1] if LOOP_GATHERS else lambda value: value)
 
 
 def list_rows_to_gather(value: Any) -> list[Tensor]:
-    """The tensors that `gather` joins. Raises OptionsError for anything else that may have a row for each sample."""
+    """Return the tensors in `value` to all-gather. Raise OptionsError for non-tensors that may be per-sample data."""
 
     def refuse(part: Any) -> NoReturn:
         raise OptionsError(f"nnlo.gather() takes tensors, not a {type(part).__name__}: give torch.as_tensor() of it")
@@ -133,7 +136,7 @@ def _is_list_of_numbers(part: Any) -> bool:
 
 
 def describe_single_value(tensors: Sequence[Tensor], samples: int) -> str:
-    """A warning if a part of several samples has a single number with an axis, which is joined like a row; or ""."""
+    """Return a warning if a one-element float tensor would be gathered as a row despite `samples` > 1; else ""."""
     for tensor in tensors:
         if samples > 1 and tensor.numel() == 1 and tensor.is_floating_point():
             return (
