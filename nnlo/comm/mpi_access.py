@@ -57,4 +57,4 @@ def is_mpi_private() -> bool:
 
 def find_loaded_mpi() -> Any:
     """The module `mpi4py.MPI` if nnlo or other code has imported it; else None."""
-    return _hidden_modules.get("mpi4py.MPI") or sys.modules.get("mpi4py.MPI")
+    return sys.modules.get("mpi4py.MPI", _hidden_modules.get("mpi4py.MPI"))

@@ -20,6 +20,7 @@ from nnlo.runtime.alarm import alarm_scope, set_alarm
 from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.launcher import detach_from_srun_shell
 from nnlo.runtime.mpi_library import (
+    THREAD_LEVELS,
     MpiLibrary,
     check_before_init,
     check_launched_alone,
@@ -51,6 +52,11 @@ KILL_DELAY = 1.0
 def loaded_library() -> MpiLibrary:
     """The MPI library that mpi4py has loaded."""
     return MpiLibrary.loaded(MPI.Get_library_version())
+
+
+def query_thread_level() -> str:
+    """The thread level that MPI has granted, one of THREAD_LEVELS."""
+    return next(name for name in THREAD_LEVELS if getattr(MPI, f"THREAD_{name.upper()}") == MPI.Query_thread())
 
 
 def has_ulfm() -> bool:

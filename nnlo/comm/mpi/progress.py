@@ -122,7 +122,7 @@ class ProgressEngine:
         self.host_of: dict[int, int] = {}
         self.uses_native_collectives = False
         self.is_open_mpi_over_tcp = False
-        self.thread = ProgressThread(self._poll, warns=comm.rank == 0)
+        self.thread = ProgressThread(self._poll)
         self.pipelines: set[Callable[[], None]] = set()
         self._comm = comm
         self.uses_mpi = host is None or len(host.peers) < comm.size

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 
 from nnlo.comm.background import BackgroundExecutor
 from nnlo.comm.base import BackgroundProgress
-from nnlo.comm.mpi.lifecycle import MPI
 from nnlo.comm.mpi_access import PROGRESS_LOCK, is_mpi_private
 from nnlo.errors import PeerLost
 from nnlo.logs import warn_once
@@ -28,16 +27,17 @@ class ProgressThread(BackgroundProgress):
 
     Args:
         poll: Advances all communication without waiting; returns whether a transfer has ended.
-        warns: Whether this rank tells the user if MPI's thread level rules the thread out.
 
     Attributes:
+        level: The thread level that MPI has granted, one of THREAD_LEVELS.
+        warns: Whether this rank tells the user if that level rules the thread out.
         error: What a poll has raised. The rank's own thread has to raise it at its next wait.
     """
 
-    def __init__(self, poll: Callable[[], bool], warns: bool) -> None:
+    def __init__(self, poll: Callable[[], bool]) -> None:
         self._poll = poll
-        self._warns = warns
-        self._level = MPI.Query_thread()
+        self.level = "single"
+        self.warns = False
         self._executor = BackgroundExecutor()
         self._changed = threading.Condition(PROGRESS_LOCK)
         self._is_done: Callable[[], bool] | None = None  # given within `running`
@@ -46,7 +46,7 @@ class ProgressThread(BackgroundProgress):
 
     @property
     def _is_allowed(self) -> bool:
-        return self._level == MPI.THREAD_MULTIPLE or (self._level == MPI.THREAD_SERIALIZED and is_mpi_private())
+        return self.level == "multiple" or (self.level == "serialized" and is_mpi_private())
 
     @contextmanager
     def running(self, is_done: Callable[[], bool]) -> Iterator[None]:
@@ -78,10 +78,10 @@ class ProgressThread(BackgroundProgress):
                 self._changed.notify()
 
     def _explain_refusal(self) -> None:
-        if not self._warns:
+        if not self.warns:
             return
-        self._warns = False
-        if self._level == MPI.THREAD_SERIALIZED:
+        self.warns = False
+        if self.level == "serialized":
             warn_once(_TOO_LOW.format(cause="your code may call MPI too"))
         else:
             warn_once(_TOO_LOW.format(cause="MPI's thread level allows no second thread"))

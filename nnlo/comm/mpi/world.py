@@ -25,7 +25,15 @@ from nnlo.comm.mpi.hosting import (
     JointTransport,
     Loopback,
 )
-from nnlo.comm.mpi.lifecycle import MPI, PROBES, abort, has_ulfm, loaded_library, unlink_mpich_memory
+from nnlo.comm.mpi.lifecycle import (
+    MPI,
+    PROBES,
+    abort,
+    has_ulfm,
+    loaded_library,
+    query_thread_level,
+    unlink_mpich_memory,
+)
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.shm.host import HostEndpoint
@@ -155,6 +163,8 @@ class MpiWorld(World):
         engine = self._engine_class(host, comm, failures, direct=self.transport == "auto", rank_in_job=self.rank_in_job)
         engine.host_of = host_of
         engine.is_open_mpi_over_tcp = _is_open_mpi_over_tcp(self.comm)
+        engine.thread.level = query_thread_level()
+        engine.thread.warns = comm.rank == 0
         return MpiTransport(comm, peers, self.spin, engine)
 
     def start(self, main: Main[T]) -> Generator[None, Any, T | None]:
