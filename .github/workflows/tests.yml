@@ -4,13 +4,20 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
+
+env:
+  PIP_NO_CACHE_DIR: "1" # torch's CUDA build would take the runner's disk twice
+  UCX_TLS: self,sm,tcp # on a runner with Azure's MANA network card, UCX can otherwise abort in MPI_Init
 
 jobs:
   make:
@@ -21,8 +28,6 @@ jobs:
       fail-fast: false
       matrix:
         target: [test, lint, test-oldest]
-    env:
-      PIP_NO_CACHE_DIR: "1" # torch's CUDA build would take the runner's disk twice
     steps:
       - uses: actions/checkout@v5
         with:
@@ -31,3 +36,17 @@ jobs:
         with:
           python-version: "3.11"
       - run: make ${{ matrix.target }}
+
+  slow:
+    name: make test-slow
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make test-slow
