@@ -4,6 +4,8 @@
 # bsub reads the #BSUB lines only from its standard input.
 # NOT TRIED: it was written by LSF's and jsrun's manuals, without either at hand. Only its shell was run.
 #BSUB -J nnlo
+# the project that is charged: put yours here
+#BSUB -P PROJECT
 # nodes
 #BSUB -nnodes 2
 # minutes, no longer than this
@@ -25,7 +27,9 @@ TRAIN=${TRAIN:---model mnist}  # what is trained: options of TrainingDriver
 
 source "$VENV/bin/activate"    # load the site's MPI (Spectrum MPI) and Python modules before it
 # One resource set for each node, not for each GPU: NCCL can fail if a rank cannot see the other GPUs of its node.
+# With Spectrum MPI's GPU hooks, CUDA calls before MPI_Init can fail.
+# jsrun sets OMP_NUM_THREADS, which nnlo would take for your choice. Without it, nnlo divides the cores among the ranks.
 exec jsrun --nrs "$NODES" --rs_per_host 1 --tasks_per_rs "$RANKS" \
-    --cpu_per_rs ALL_CPUS --gpu_per_rs ALL_GPUS --bind none \
-    TrainingDriver --trial-name "$LSB_JOBID" --output "$OUTPUT" \
+    --cpu_per_rs ALL_CPUS --gpu_per_rs ALL_GPUS --bind none --smpiargs="-disable_gpu_hooks" \
+    env -u OMP_NUM_THREADS TrainingDriver --trial-name "$LSB_JOBID" --output "$OUTPUT" \
     --checkpoint "$CHECKPOINT" --checkpoint-every 30m --restore auto $TRAIN
