@@ -37,6 +37,7 @@ from nnlo.resolve.training import Values, training_options
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RNG_LOCK
 from nnlo.runtime.scoped import keep_torch_threads
+from nnlo.runtime.trial_scope import TrialScope
 from nnlo.tensors.placement import device_of
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import DataArguments, OutputArguments
@@ -149,6 +150,8 @@ def fit(
         manager = build_fit_manager(option_set, options, model, (train_data, val_data), comm, verbose=verbose)
         if "seed" not in options:
             manager.job = replace(manager.job, seeds=replace(seeds, split=split_seed, earlier_fits=earlier_fits))
+        if TrialScope.current is None and not options.keys() & {"split_batches", "mode"}:
+            manager.job = replace(manager.job, explains_mode=True)
         history = manager.train_in_place(model)
     load_trained_state(manager.job)
     adapter_of(model).keep_history(history)

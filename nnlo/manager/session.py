@@ -43,7 +43,7 @@ from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.setup.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
-from nnlo.reporting.advice import describe_global_batch
+from nnlo.reporting.advice import describe_default_mode, describe_global_batch
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
@@ -342,6 +342,8 @@ class Session:
         summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, batch, job.loss_rule.summary, steps]))
         is_notable = job.scheduler or job.loop or job.counts_batches or batch or job.loss_rule.summary
         announce(summary, job.config.verbose and bool(is_notable))
+        if job.explains_mode and not isinstance(self.world, LocalWorld):
+            announce(describe_default_mode(job), job.config.verbose)
         LOG.info("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
 

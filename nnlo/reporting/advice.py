@@ -31,6 +31,19 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     return ""
 
 
+def describe_default_mode(job: Job) -> str:
+    """Say how the default mode trains on several ranks, and name the option that gives the result of one process."""
+    if job.topology.workers == 1:
+        method = "only one worker computes gradients"
+    else:
+        steps = "synchronous" if job.algorithm.synchronous else "asynchronous"
+        method = f"{job.topology.workers} workers each take batches of their own, and updates are {steps}"
+    return (
+        f"by default, rank 0 is a parameter server, {method}; "
+        "give split_batches=True to split each batch among all ranks, and get the weights of one process"
+    )
+
+
 def announce_server_wait(job: Job, waits: Sequence[float], seconds: float) -> None:
     """Say so if workers have waited long for the server in a run of so many `seconds`.
 

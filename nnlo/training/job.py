@@ -63,6 +63,7 @@ class Job:
         has_default_metrics: The user has named no metrics, so a step or a model with a loss of its own has none.
         is_optimizer_chosen: The user or the model file has named the optimizer.
         has_user_rate: The learning rate is the user's choice.
+        explains_mode: Whether rank 0 says how the default mode trains, since the user has not chosen a mode.
         auto_scale: The request to fit the job to its number of workers; None if there is none.
         scale: What `scaled` has made of it; None if nothing has changed.
         seeds: What its random numbers follow from.
@@ -96,6 +97,7 @@ class Job:
     has_default_metrics: bool = False
     is_optimizer_chosen: bool = True
     has_user_rate: bool = False
+    explains_mode: bool = False
     auto_scale: AutoScale | None = None
     scale: Scale | None = None
     snapshots_per_epoch: int = 0

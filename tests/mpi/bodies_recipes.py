@@ -1,5 +1,11 @@
 """Bodies for test_recipes.py: a recipe that stale gradients ruin."""
 
+import io
+from contextlib import redirect_stderr
+
+import torch
+
+import nnlo
 from tests.support.recipes import MOMENTUM, cnn, fit_digits
 
 
@@ -14,3 +20,10 @@ def body_sgd_with_momentum_learns_as_in_allreduce(comm):
 def body_rounds_count_batches(comm):
     history = fit_digits(cnn(), comm, epochs=None, rounds=10, **MOMENTUM)
     assert history["epochs"][-1]["samples"] == 10 * 32
+
+
+def body_only_rank_zero_explains_the_default_mode(comm):
+    with redirect_stderr(io.StringIO()) as said:
+        nnlo.fit(torch.nn.Linear(2, 1), (torch.ones(8, 2), torch.ones(8, 1)), loss="mse", batch=2, epochs=1, comm=comm)
+    line = f"{comm.size - 1} workers each take batches of their own, and updates are asynchronous; give split_batches"
+    assert said.getvalue().count(line) == (comm.rank == 0)
