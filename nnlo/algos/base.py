@@ -102,7 +102,13 @@ Place = InitContext
 class SyncEveryOptions(Options):
     """Exchanges (every mode except dinno, dsgt, next and prox-pda)."""
 
-    sync_every: int = option(1, help="batches per exchange", metavar="TAU", at_least=1)
+    sync_every: int = option(
+        1,
+        help="batches per exchange; in modes that send gradients, such as downpour and allreduce, this is gradient "
+        "accumulation over TAU batches",
+        metavar="TAU",
+        at_least=1,
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

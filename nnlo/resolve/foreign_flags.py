@@ -40,8 +40,8 @@ _WORLD_SIZE = "rank 0 trains only with --split-batches or --master-trains"
 _NUM_WORKERS = "if you mean processes that read data, give that number to a DataLoader"
 _ACCUMULATION = (
     "micro_batch",
-    ", the most samples that the model gets at once; the batch is then all samples of a worker's update, so multiply "
-    "its size by the steps of accumulation",
+    " for gradient accumulation; it is the most samples that the model gets at once, so set it to your present batch "
+    "size, and multiply the batch size by the accumulation steps",
 )
 _UPDATES = ", the number of updates; with a parameter server, each worker's update may count by itself"
 _MIXED = " with bf16 or fp16, for mixed precision; the weights keep their type"

@@ -80,8 +80,8 @@ class DataArguments(Options):
     )
     batch: int | Literal["all"] = option(
         100,
-        help="samples per batch and worker, or with --split-batches per global batch; all: each step takes all "
-        "training samples",
+        help="samples per batch and worker, or with --split-batches per global batch (the effective batch size); all: "
+        "each step takes all training samples",
         metavar="N",
         at_least=1,
     )

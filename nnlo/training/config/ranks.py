@@ -21,8 +21,8 @@ class RanksArguments(Options):
 
     split_batches: bool = option(
         False,
-        help="make --batch the global batch, of which each worker takes a part, so that any number of ranks gives the "
-        "weights of one process; implies --mode allreduce and --master-trains",
+        help="make --batch the global batch (the effective batch size), of which each worker takes a part, so that any "
+        "number of ranks gives the weights of one process; implies --mode allreduce and --master-trains",
     )
     batch_shares: str | None = option(
         None,
@@ -46,7 +46,7 @@ class RanksArguments(Options):
     )
     micro_batch: int | None = option(
         None,
-        help="accumulate gradients: the model gets at most N samples at once, and the weights stay those of the whole "
+        help="gradient accumulation: the model gets at most N samples at once, and the weights stay those of the whole "
         "batch; with --batch all, the default is 256",
         metavar="N",
         at_least=1,
