@@ -4,10 +4,10 @@
 # make test-oldest  runs the quick tests with the lowest versions that pyproject.toml allows, in .venv-oldest
 # make test-gpu     runs the tests of devices on a real one; DEVICE=xpu selects another type than cuda
 #                   DEVICE=standin runs every row of the conformance table on the stand-in, which takes an hour
-# make lint         runs ruff and mypy
+# make lint         runs ruff and mypy, the latter also on the calls of fit, init, predict and search in the manual
 # make check        does test, lint and test-slow, which every change must pass
 # make docs         builds the documentation into site/; open site/index.html
-# make options      updates the tables in docs/reference after a change of an option, or of nnlo/compatibility.py
+# make options      updates docs/reference and nnlo/signatures after a change of an option, or of nnlo/compatibility.py
 #
 # Each target creates .venv and installs what it needs, again only after a change of the metadata. For a new .venv:
 #   PYTHON=python3.12           selects the interpreter
@@ -78,7 +78,7 @@ check: test lint test-slow
 lint: $(VENV)/.dev
 	@$(RUN) ruff check
 	@$(RUN) ruff format --check
-	@$(RUN) mypy
+	@$(RUN) python -m tests.typed.run_mypy
 
 docs: $(VENV)/.docs
 	@$(RUN) NO_MKDOCS_2_WARNING=1 mkdocs build --strict
@@ -86,6 +86,7 @@ docs: $(VENV)/.docs
 
 options: $(VENV)/.dev
 	@$(RUN) python -m nnlo.cli.manual docs/reference/options.md docs/reference/combinations.md
+	@$(RUN) python -m nnlo.cli.signatures
 
 $(VENV)/.python $(OLDEST)/.python:
 	@for python in $(TORCH_FROM) $(PYTHON) python3 python3.14 python3.13 python3.12 python3.11; do \

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
@@ -38,8 +38,9 @@ from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RNG_LOCK
 from nnlo.runtime.scoped import keep_torch_threads
 from nnlo.runtime.trial_scope import TrialScope
+from nnlo.signatures.training import FitKeywords, PredictKeywords
+from nnlo.signatures.values import Callbacks
 from nnlo.tensors.placement import device_of
-from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import DataArguments, OutputArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
 
 __all__ = ["SearchResult", "fit", "predict", "search"]
 
-_PREDICTION_OPTIONS = (
+PREDICTION_OPTIONS = (
     "batch",
     "micro_batch",
     "device",
@@ -76,19 +77,41 @@ def fit(
     validation_step: Callable[..., Any] | None = None,
     scheduler: LRScheduler | Sequence[LRScheduler] | Callable[..., Any] | None = None,
     sample_weights: Any = None,
-    callbacks: Sequence[Callback] = (),
+    callbacks: Callbacks = (),
     verbose: bool = True,
     comm: Any = None,
-    **options: Any,
+    **options: Unpack[FitKeywords],
 ) -> History:
     """Train a model in this process or, under mpirun, on all ranks, each of which calls this.
 
     Training starts from the weights and buffers that `model` has on rank 0. Each rank trains the object that
     it passes, and at the end all have the same weights. Files are written only with an option such as `output`.
 
-    With `split_batches=True`, the batch size is the size of the global batch. Each rank computes a part of every batch,
-    so any number of ranks takes the steps of one process. Without this option, each worker takes batches of its
-    own, and by default rank 0 is a parameter server.
+    These are the twenty options that most trainings need:
+
+    - `split_batches`: True makes `batch` the global batch (the effective batch size). Each rank computes a part of
+      every batch, so any number of ranks takes the steps of one process.
+    - `mode`: How ranks exchange updates, such as "allreduce" or "local". With neither this nor `split_batches`, rank 0
+      is a parameter server, and each worker takes batches of its own. Updates are then asynchronous, but synchronous
+      if you give `lr`, a scheduler or an optimizer object, and with 8 workers or more.
+    - `epochs`: The passes over the training data; 10 by default.
+    - `batch`: The samples in a batch; by default the `batch_size` of a `DataLoader`, or else 100.
+    - `micro_batch`: Gradient accumulation: the most samples that the model gets at once.
+    - `loss`: A name, a loss of `torch.nn`, or a function of (output, labels); cross-entropy by default.
+    - `metrics`: A list or dict of names, functions or metric objects; accuracy by default for classification.
+    - `optimizer`: A name, a class, an optimizer object, or a function of the model; "adam" by default.
+    - `lr`: The learning rate.
+    - `weight_decay`: The optimizer's weight decay.
+    - `schedule`: How the learning rate changes over the epochs, such as "cosine".
+    - `clip_norm`: Scales gradients with a larger norm down to this norm.
+    - `train_split`: The share of `train_data` to train on, such as 0.9; the rest is for validation.
+    - `early_stopping`: A rule such as "val_loss,<,4", which stops after 4 validations without a new best.
+    - `amp`: Mixed precision, "bf16" or "fp16".
+    - `device`: What workers compute on, such as "cpu" or "cuda"; by default GPUs if there are any.
+    - `seed`: The seed for all random numbers; by default the one that rank 0 has given `torch.manual_seed`.
+    - `output`: A folder for the history and the trained weights.
+    - `checkpoint`: A folder for checkpoints.
+    - `restore`: "auto" resumes from the folder of `checkpoint` if that has a checkpoint.
 
     Args:
         model: A torch module or a Keras model. A Keras model keeps the loss, metrics and optimizer of its `compile()`,
@@ -109,10 +132,9 @@ def fit(
         comm: An mpi4py communicator or a `VirtualWorld`; by default all ranks that the launcher has started.
             In a callback, a metric or a step of a running job, the default is the calling rank alone.
             In the function of a search, it is the ranks of the trial.
-        **options: The options of `TrainingDriver` by their names, with its defaults: `epochs=3`, `mode="easgd"`.
-            `loss`, `optimizer` and `metrics` take objects too, as in `Algo`. `seed` is by default the seed that the
-            script has given `torch.manual_seed` on rank 0. A torch optimizer or scheduler object continues from
-            its state, and holds the trained state afterwards.
+        **options: The options above, and the other options of a training by `TrainingDriver`, with its defaults:
+            `sync_every=4` for `--sync-every 4`. A torch optimizer or scheduler object continues from its state, and
+            holds the trained state afterwards.
 
     Returns:
         The history, on every rank. If `restore` finds a training that has finished, `model` gets its final weights,
@@ -136,21 +158,21 @@ def fit(
     given = model
     model = check_model(model)
     option_set = training_options()
-    options |= {"step": step, "validation_step": validation_step, "scheduler": scheduler}
-    options |= {"sample_weights": sample_weights, "callbacks": callbacks}
-    options = check_keywords(option_set, wrap_instances(options, model), "fit()", adapter_of(model).is_keras)
-    options = adapt_to_trial(options)
-    if options.keys() & {"log_level", "log_file"}:
-        output = build_options(OutputArguments, options)
+    values: dict[str, Any] = {**options, "step": step, "validation_step": validation_step, "scheduler": scheduler}
+    values |= {"sample_weights": sample_weights, "callbacks": callbacks}
+    values = check_keywords(option_set, wrap_instances(values, model), "fit()", adapter_of(model).is_keras)
+    values = adapt_to_trial(values)
+    if values.keys() & {"log_level", "log_file"}:
+        output = build_options(OutputArguments, values)
         configure_logging(output.level, output.log_file, launched_rank())
     seeds = JobSeeds.of_script()
     earlier_fits, split_seed = EARLIER_FITS.get(given, (0, seeds.split))
     with keep_random_state(), ExitStack() as at_end:
         at_end.callback(adapter_of(model).unwrap)  # a Keras model may be left with the weights of a copy
-        manager = build_fit_manager(option_set, options, model, (train_data, val_data), comm, verbose=verbose)
-        if "seed" not in options:
+        manager = build_fit_manager(option_set, values, model, (train_data, val_data), comm, verbose=verbose)
+        if "seed" not in values:
             manager.job = replace(manager.job, seeds=replace(seeds, split=split_seed, earlier_fits=earlier_fits))
-        if TrialScope.current is None and not options.keys() & {"split_batches", "mode"}:
+        if TrialScope.current is None and not values.keys() & {"split_batches", "mode"}:
             manager.job = replace(manager.job, explains_mode=True)
         history = manager.train_in_place(model)
     load_trained_state(manager.job)
@@ -167,8 +189,8 @@ def predict(
     step: Callable[..., Any] | None = None,
     verbose: bool = False,
     comm: Any = None,
-    **options: Any,
-) -> Tensor | dict[str, Any]:
+    **options: Unpack[PredictKeywords],
+) -> Any:  # a tensor or a dict, by the model; a union would make each caller check which
     """Compute a model's outputs in eval mode, in this process or, under mpirun, on all ranks, each of which calls this.
 
     A model that draws random numbers, as for Monte Carlo dropout, gets new ones in each call. They follow from the
@@ -203,19 +225,19 @@ def predict(
     model = check_model(model)
     if step is not None and not callable(step):
         raise OptionsError(f"step must be a function of (model, batch), not {step!r}")
-    if unknown := sorted(options.keys() - _PREDICTION_OPTIONS):
-        raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(_PREDICTION_OPTIONS)}")
-    options = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **training_options().checked(options)}
+    if unknown := sorted(options.keys() - PREDICTION_OPTIONS):
+        raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(PREDICTION_OPTIONS)}")
+    values = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **training_options().checked(options)}
     if is_inside_job():
-        options.setdefault("device", str(device_of(model)))
-    options = adapt_to_trial(options)
+        values.setdefault("device", str(device_of(model)))
+    values = adapt_to_trial(values)
     world = choose_masterless_world(comm)
 
     async def run(transport: Transport) -> Tensor | dict[str, Any]:
         if not isinstance(world, VirtualWorld):
             await broadcast_model(transport, model, model)
         inputs = await align_batches(transport, data)
-        predictor = await run_on_all(transport, partial(_make_predictor, model, inputs, step, options, verbose))
+        predictor = await run_on_all(transport, partial(_make_predictor, model, inputs, step, values, verbose))
         async with noise.draw(transport):
             return await predictor.collect(transport)
 

@@ -15,9 +15,16 @@ from nnlo.resolve.keywords import name_keywords
 from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.scoped import keep_torch_threads
 from nnlo.runtime.trial_scope import TrialScope
+from nnlo.signatures.search import SearchSignature
 from nnlo.training.seeds import keep_random_state
 
 
+def _declare_keywords(function: Callable[..., SearchResult]) -> SearchSignature:
+    """Return the function unchanged, under the type that lists its keywords for editors and type checkers."""
+    return function
+
+
+@_declare_keywords
 @name_keywords(search_options)
 def search(
     build: Callable[..., Any],

@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 from weakref import WeakSet
 
 from torch import Tensor, nn
@@ -56,8 +56,9 @@ from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
 from nnlo.runtime.launcher import launched_rank
+from nnlo.signatures.training import InitKeywords
+from nnlo.signatures.values import Callbacks
 from nnlo.torch_compat import outside_compiler
-from nnlo.training.callbacks import Callback
 from nnlo.training.config.core import ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments, choose_start_timeout
@@ -82,13 +83,13 @@ _open_runs: list[Run] = []
 @name_keywords(training_options)
 def init(
     *,
-    callbacks: Sequence[Callback] = (),
+    callbacks: Callbacks = (),
     verbose: bool = True,
     comm: Any = None,
     process_group: bool | str = False,
-    **options: Any,
+    **options: Unpack[InitKeywords],
 ) -> Run:
-    """Begin a training with a loop of your own, in this process or, under mpirun, on all ranks.
+    """Begin a run for a custom training loop, in this process or, under mpirun, on all ranks.
 
     Args:
         callbacks: Called on rank 0, as in `fit`. They may log and stop; changing the training is up to the loop.
@@ -100,11 +101,11 @@ def init(
             "cpu:gloo,cuda:nccl" for shards that are offloaded to the CPU.
         **options: The options of `fit` that are not about the data, the loss or the optimizer: `mode`, which is
             "allreduce" by default, the options of that mode, `checkpoint`, `restore`, `device`, `output` and others.
-            With `split_batches=True`, a loader's batch is the global batch, and any number of workers gives the weights
-            of one process. `batch` then states the size of ready batches, such as the items of a loader with
-            `batch_size=None`. `batch_shares`, a list or "auto", gives unequal workers unequal parts.
+            With `split_batches=True`, a loader's batch is the global batch (the effective batch size), and any number
+            of workers gives the weights of one process. `batch` then states the size of ready batches, such as the
+            items of a loader with `batch_size=None`. `batch_shares`, a list or "auto", gives workers unequal parts.
             `sync_batchnorm=True` lets BatchNorm see the global batch, and `collate_whole=True` a `collate_fn`.
-            `micro_batch` and `fixed_micro_batches` are for `Run.accumulate`.
+            `micro_batch` and `fixed_micro_batches` are for gradient accumulation with `Run.accumulate`.
 
     Returns:
         The run. An earlier run of this process is finished first.
@@ -124,14 +125,14 @@ def init(
         >>> run.finish()
     """
     given = {name: value for name, value in options.items() if value is not None}
-    options = training_options().checked({"mode": "allreduce"} | given)
-    options["mode"] = MODES.canonical(options["mode"])
-    check_options(options)
-    options = adapt_to_trial(options)
-    if process_group and options.get("on_worker_loss") == "continue":
+    values = training_options().checked({"mode": "allreduce"} | given)
+    values["mode"] = MODES.canonical(values["mode"])
+    check_options(values)
+    values = adapt_to_trial(values)
+    if process_group and values.get("on_worker_loss") == "continue":
         refuse(DISTRIBUTED_LOSS, kind=f"process_group={process_group!r}")
-    if options.keys() & {"log_level", "log_file"}:
-        output = build_options(OutputArguments, options)
+    if values.keys() & {"log_level", "log_file"}:
+        output = build_options(OutputArguments, values)
         configure_logging(output.level, output.log_file, launched_rank())
     for earlier in list(_open_runs):
         if read_script_seed() is None:
@@ -143,9 +144,9 @@ def init(
             earlier.finish()  # which gives the script its random state back
         with keep_random_state():  # the script may have seeded torch for this run
             earlier._disconnect()
-    if "seed" in options:
-        seed_everything(derive_seed(options["seed"], SeedPurpose.MODEL))
-    return Run(choose_comm(comm), options, {"callbacks": callbacks, "verbose": verbose}, process_group)
+    if "seed" in values:
+        seed_everything(derive_seed(values["seed"], SeedPurpose.MODEL))
+    return Run(choose_comm(comm), values, {"callbacks": callbacks, "verbose": verbose}, process_group)
 
 
 def _choose_stepping(algorithm: Algorithm, splits_batches: bool) -> type[Stepping]:

@@ -35,6 +35,10 @@ class OptionSet:
                 if field.metadata["also"]:
                     self._aliases[field.metadata["also"]] = field.name
 
+    def fields(self) -> dict[str, dataclasses.Field[Any]]:
+        """The field that declares each option, by its name."""
+        return {name: field for name, (field, _) in self._fields.items()}
+
     def field(self, name: str) -> dataclasses.Field[Any] | None:
         """The field that declares an option; None for the general ones, such as `config`."""
         return self._fields[name][0] if name in self._fields else None

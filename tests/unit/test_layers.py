@@ -38,6 +38,7 @@ LAYERS = (
     ("manager",),
     ("resolve",),
     ("optimize", "experiments", "prediction", "landscape", "lidar"),
+    ("signatures",),
     ("api", "search_api", "loop"),
     ("cli", "check", "doctor", "supervisor"),
     ("main", "__main__", "drivers", "models", "mpi", "train"),

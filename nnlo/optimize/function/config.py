@@ -36,7 +36,7 @@ from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.metric_monitor import known_mode
 
 #: The options that a search of a function takes. All others are for the trainings, which are up to the function.
-_TAKEN = {
+FUNCTION_OPTIONS = {
     *option_names(SearchArguments),
     *("output", "checkpoint", "trial_name", "overwrite", "track", "log_level", "log_file"),
     *("seed", "epochs", "device", "max_gpus"),
@@ -147,10 +147,12 @@ def _check_keywords(keywords: Mapping[str, Any], trials: int | None) -> dict[str
     option_set = OptionSet([SearchArguments, _BlockArguments, *training_sections()], "help(nnlo.search)")
     options = translate_keywords(keywords, trials, UNNAMED)
     options = {name: value for name, value in options.items() if value is not None}
-    untaken = [name for name in options if name not in _TAKEN and (option_set.field(name) or name in OBJECT_KEYWORDS)]
+    untaken = [
+        name for name in options if name not in FUNCTION_OPTIONS and (option_set.field(name) or name in OBJECT_KEYWORDS)
+    ]
     if not untaken:
         options = option_set.checked(options)  # which also gives options their first names
-        untaken = [name for name in options if name not in _TAKEN]
+        untaken = [name for name in options if name not in FUNCTION_OPTIONS]
     if untaken:
         refuse(FUNCTION_OPTION, option=untaken[0])
     return options

@@ -59,7 +59,7 @@ from nnlo.training.seeds import SeedPurpose, derive_seed, get_random_state, seed
 from nnlo.training.stopping import EarlyStopping
 
 #: Options of `fit` for files that are named after one training.
-_FILE_OPTIONS = (
+FILE_OPTIONS = (
     *("csv", "jsonl", "tensorboard", "save_best", "snapshots_per_epoch"),
     *("export", "timeline", "record", "replay"),
 )
@@ -131,7 +131,7 @@ class PythonSearchConfig(SearchConfig):
         options = check_keywords(
             option_set, translate_keywords(keywords, trials, "val_loss"), "search()", self._is_of_keras
         )
-        if refused := [name for name in _FILE_OPTIONS if options.get(name)]:
+        if refused := [name for name in FILE_OPTIONS if options.get(name)]:
             raise OptionsError(
                 f"{refused[0]} is for one training: give it to fit(), with the best_params of the search"
             )
