@@ -153,6 +153,7 @@ def format_modules() -> dict[str, str]:
     init = _select_types(training, set(filter(_is_loop_option, training)))
     predict = {name: training[name][name] for name in PREDICTION_OPTIONS}
     function = _select_types(search, FUNCTION_OPTIONS) | _DIRECTION_KEYWORDS
+    del function["exp_name"]  # this search refuses the flags of other programs
     trials = _select_types(search, set(search) - {*DRIVER_OPTIONS, *FILE_OPTIONS, *SINGLE_TRAINING_OPTIONS})
     trials |= _OBJECT_TYPES | _KERAS_KEYWORDS | _DIRECTION_KEYWORDS | _TRIAL_KEYWORDS
     parameters = "\n".join(f"        {name}: {kind} = None," for name, kind in trials.items())

@@ -55,7 +55,6 @@ class FunctionSearchKeywords(TypedDict, total=False):
     checkpoint: PathName
     output: PathName
     trial_name: Text
-    exp_name: Text
     overwrite: Switch
     log_file: PathName
     log_level: Name

@@ -47,7 +47,14 @@ SAMPLES = {
     **dict.fromkeys(("direction", "directions"), "minimize"),
     **dict.fromkeys(("timeout", "trial_timeout", "checkpoint_every"), "10m"),
     **{"callbacks": [], "costs": {"size": len}, "learning_rate": 0.1, "num_servers": 1, "batch_size": 2},
-    **{"pruner": "none", "thread_validation": True, "sync_every": 1, "device": "cpu"},
+    **{"pruner": "none", "thread_validation": True, "sync_every": 1, "device": "cpu", "track": ()},
+}
+#: The keywords that a search refuses without these others.
+PARTNERS = {
+    "ga_populations": {"hyper_opt": "genetic"},
+    "grid_points": {"hyper_opt": "grid"},
+    "optuna_sampler": {"hyper_opt": "optuna"},
+    "checkpoint_every": {"checkpoint": "folder"},
 }
 
 
@@ -60,6 +67,8 @@ def accept(*arguments):
 
 
 def is_valid(name, value):
+    if name in ("loss", "early_stopping", "target_metric") and not isinstance(value, str | None):
+        return False  # a number becomes a text here, but no loss or rule is spelt so
     with suppress(OptionsError):
         OPTIONS.checked({name: value})
         return True
@@ -70,7 +79,9 @@ def choose_value(name):
     if name in SAMPLES:
         return SAMPLES[name]
     choices = OPTIONS.field(name).metadata["choices"]
-    return next(iter(choices())) if choices else next((value for value in VALUES if is_valid(name, value)), 1)
+    if choices:
+        return next(iter(choices()))
+    return next((value for value in VALUES if value is not None and is_valid(name, value)), 1)
 
 
 def look_at_keras_model(config, source, seconds):
@@ -96,9 +107,8 @@ def calls(monkeypatch):
 
 
 def is_accepted(call, name):
-    searcher = {"ga_populations": "genetic", "grid_points": "grid", "optuna_sampler": "optuna"}.get(name)
     try:
-        call(**{name: choose_value(name)}, **({"hyper_opt": searcher} if searcher else {}))
+        call(**{name: choose_value(name)}, **PARTNERS.get(name, {}))
     except Accepted:
         return True
     except OptionsError:
