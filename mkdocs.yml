@@ -44,12 +44,12 @@ nav:
   - Coming from NNLO: coming-from-nnlo.md
   - Bring your code:
       - Train with fit: howto/pytorch.md
-      - Keep a custom loop: howto/loop.md
-      - Evaluate and log in your loop: howto/evaluate.md
+      - Keep a custom training loop: howto/loop.md
+      - Evaluate a custom training loop: howto/evaluate.md
       - Convert other loops: howto/loop-patterns.md
       - Convert a DDP script: howto/ddp.md
       - Any number of ranks: howto/split.md
-      - Accumulate gradients: howto/micro-batches.md
+      - Gradient accumulation: howto/micro-batches.md
       - Large models: howto/large.md
       - Write your own step: howto/steps.md
       - Train a Keras model: howto/keras.md
@@ -92,7 +92,7 @@ nav:
       - Python: reference/python.md
       - Exceptions by symptom: reference/exceptions.md
       - Rules of fit: reference/pytorch.md
-      - Rules of custom loops: reference/loop.md
+      - Rules of custom training loops: reference/loop.md
       - Rules of the check: reference/check.md
       - Rules of searches: reference/search.md
       - Rules of jobs: reference/jobs.md
