@@ -53,8 +53,10 @@ nav:
       - Large models: howto/large.md
       - Write your own step: howto/steps.md
       - Train a Keras model: howto/keras.md
+      - From Hugging Face's Trainer: reference/trainer.md
       - Write a model file: howto/model.md
       - Read data from files: howto/data.md
+      - Subclass ModelBuilder and Data: howto/subclass.md
       - Losses and metrics: howto/losses.md
       - Callbacks: howto/callbacks.md
   - Tune a training:
