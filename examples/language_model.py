@@ -6,12 +6,12 @@ It needs the package transformers, and downloads distilgpt2 (350 MB) once.
 import argparse
 
 import torch
-from mpi4py import MPI
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import nnlo
+from nnlo.comm import world_comm
 
 PROVERBS = [
     "A stitch in time saves nine.",
@@ -70,7 +70,7 @@ history = nnlo.fit(
     model, loader, loader, optimizer=torch.optim.AdamW, lr=arguments.lr, split_batches=True, epochs=EPOCHS
 )
 
-if MPI.COMM_WORLD.rank == 0:
+if world_comm().rank == 0:
     first, *_, last = (epoch["val_loss"] for epoch in history["epochs"])
     prompt = tokenizer("Many hands", return_tensors="pt").to(model.device)
     text = model.eval().generate(**prompt, max_new_tokens=4, do_sample=False, pad_token_id=tokenizer.pad_token_id)[0]

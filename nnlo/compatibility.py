@@ -393,11 +393,11 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         _unread("--save-trainable-only", "without --output", without=FOLDER),
         _unread("--trial-name", "without --output", without=f"{FOLDER} | --tensorboard | --track"),
     ),
-    "A loop of your own": (
+    "A custom training loop": (
         Rule(FIT_OPTION, "nnlo.init() has no option {option}: {fix}"),
         Rule(LOOP_ACCUMULATION, "sync_every: in a loop, give micro_batch for run.accumulate(), or use run.no_sync()"),
-        Rule(IDLE_RANK, "master_trains=False: in this mode, a loop of your own runs on every rank: drop it"),
-        Rule(VIRTUAL_LOOP, "comm: a loop of your own needs a process for each worker: use mpirun, or nnlo.fit"),
+        Rule(IDLE_RANK, "master_trains=False: in this mode, a custom loop runs on every rank: drop it"),
+        Rule(VIRTUAL_LOOP, "comm: a custom loop needs a process for each worker: use mpirun, or nnlo.fit"),
         Rule(UNKNOWN_OBJECT,
              "run.prepare() takes models, optimizers, DataLoaders, random generators and objects with state_dict() and "
              "load_state_dict(), not a {kind}: choose batches of your own by run.split() or run.worker"),

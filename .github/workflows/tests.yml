@@ -41,7 +41,9 @@ jobs:
     name: make test-slow
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 240
+    env:
+      PYTEST_ADDOPTS: --all-cases
     steps:
       - uses: actions/checkout@v5
         with:

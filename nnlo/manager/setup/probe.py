@@ -307,8 +307,7 @@ def _read_result(
     if has_rows and not (was_local or _has_sample_items(values, batch.samples)):
         facts = replace(facts, output_bytes=sum(tensor.numel() * tensor.itemsize for tensor in outputs) / batch.samples)
     if result.loss is not None and type(step) is BatchStep and not step.function(validates):
-        run_again = partial(run_step, module, *batch_on_device(batch, module), loss, validates)
-        weight, is_known = find_loss_weight(result, batch.samples, run_again)
+        weight, is_known = _find_loss_weight(module, loss, result, batch, validates)
         facts = replace(facts, weight=weight, is_weight_known=is_known)
     taken = {*NON_METRIC_KEYS, "training_set", *(metric.name for metric in adapt_job(job, facts).metrics)}
     tracked = step.tracker.validation_names if step.tracker else ()
@@ -316,6 +315,18 @@ def _read_result(
         if name in taken or name.startswith(("val_", "weight of ", "loss of ")):
             raise OptionsError(f"the step returns '{name}', which has another meaning in the history: rename it")
     return facts
+
+
+def _find_loss_weight(
+    module: nn.Module, loss: Loss, result: StepResult, batch: Batch, validates: bool
+) -> tuple[BatchWeight, bool]:
+    """Call `find_loss_weight` on one forward pass: merging the losses of micro-batches needs that very weight."""
+    x, y = batch_on_device(batch, module)
+    samples = batch.samples
+    if cutter := loss.step.micro_batching:
+        x, y, samples = cutter.cut(x, y, samples)[0]
+    run_again = partial(run_step, module, x, y, loss, validates)
+    return find_loss_weight(result if samples == batch.samples else run_again(), samples, run_again)
 
 
 def _has_sample_items(value: object, samples: int) -> bool:

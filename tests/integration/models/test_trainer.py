@@ -25,6 +25,10 @@ SETUP = EXAMPLE.side("-").partition("arguments = ")[0]
 #: Each side of a comparison is a script. Those for the defaults have full batches only, as `schedule` needs.
 SCRIPTS = {
     "example": (EXAMPLE.side("-"), EXAMPLE.side("+")),
+    "resumable": (
+        EXAMPLE.side("-"),
+        EXAMPLE.side("+").replace("micro_batch=", 'checkpoint="cp", restore="auto", micro_batch='),
+    ),
     "defaults": (
         f"{SETUP}transformers.Trainer(model, transformers.TrainingArguments(), collator, samples[:16]).train()",
         f"{SETUP}samples = samples[:16]\n{DEFAULTS.text}",
@@ -40,7 +44,7 @@ def run_in_order(script: str) -> torch.Tensor:
     return parameters_to_vector(names["model"].parameters()).detach()
 
 
-@pytest.mark.parametrize(("case", "workers"), [("example", 3), ("defaults", 1)])
+@pytest.mark.parametrize(("case", "workers"), [("example", 3), ("resumable", 1), ("defaults", 1)])
 def test_fit_reaches_the_weights_of_the_trainer(case, workers, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     if workers > 1:
