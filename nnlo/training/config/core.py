@@ -80,8 +80,7 @@ class DataArguments(Options):
     )
     batch: int | Literal["all"] = option(
         100,
-        help="samples per batch and worker, or with --split-batches per global batch (the effective batch size); all: "
-        "each step takes all training samples",
+        help="samples per batch and worker; with --split-batches, the effective batch size; all: all training samples",
         metavar="N",
         at_least=1,
     )
@@ -173,8 +172,7 @@ class OptimizerArguments(Options):
     optimizer: GivenOptimizer = option(
         "adam",
         help="optimizer that updates the weights, on the master or, without a master, on every worker; also muon, any "
-        "other of torch.optim, or get_optimizer, which is the default if the model file has that function or "
-        "compiles a Keras model with an optimizer",
+        "other of torch.optim, or get_optimizer (the default with that function, or a compiled Keras model)",
         choices=lambda: OPTIMIZERS,
         or_function=True,
     )

@@ -21,7 +21,7 @@ class RanksArguments(Options):
 
     split_batches: bool = option(
         False,
-        help="make --batch the global batch (the effective batch size), of which each worker takes a part, so that any "
+        help="make --batch the global batch, of which each worker takes a part: any "
         "number of ranks gives the weights of one process; implies --mode allreduce and --master-trains",
     )
     batch_shares: str | None = option(

@@ -59,9 +59,9 @@ def test_the_speeds_are_those_of_the_benchmarks():
     expected = [
         read_benchmark("2 equal ranks on one host | 64 | compute | equal"),
         read_benchmark("4 ranks of one host"),
-        read_benchmark("none | `fit`"),
+        read_benchmark("`fit`"),
+        read_benchmark("4 hosts at 500 Mbit/s, 96 MB in 24 layers that sleep"),
         read_benchmark("3 hosts at 100 Mbit/s"),
-        read_benchmark("6 hosts at 100 Mbit/s"),
         read_benchmark("3 hosts with 2 ranks each at 100 Mbit/s"),
         read_benchmark("8 hosts at 1 Gbit/s, sleep of 0.4 s"),
         read_benchmark("8 hosts at 100 Mbit/s, fp16"),
