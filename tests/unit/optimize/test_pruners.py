@@ -250,7 +250,14 @@ def test_a_bracket_that_the_search_does_not_fill() -> None:
 
 @pytest.mark.parametrize(
     ("text", "trials"),
-    [("none", 200), ("median", 200), ("asha", 1000), ("asha:reduction=2,grace=3", 300), ("hyperband", 1000)],
+    [
+        ("none", 200),
+        ("median", 200),
+        ("asha", 1000),
+        ("asha:reduction=2,grace=3", 300),
+        ("hyperband", 300),
+        pytest.param("hyperband", 1000, marks=pytest.mark.sweep),
+    ],
 )
 @pytest.mark.slow
 def test_many_blocks_and_trials_that_fail(text: str, trials: int) -> None:
