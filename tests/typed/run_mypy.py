@@ -21,7 +21,7 @@ from tests.support.pages import blocks_of
 
 ROOT = Path(__file__).parents[2]
 FUNCTIONS = ("fit", "init", "predict", "search")
-#: A fragment uses names that it does not define, or only later, and an argument may call a function without annotations.
+#: A fragment uses names that it defines later or never, and an argument may call a function without annotations.
 IGNORED_CODES = ("name-defined", "used-before-def", "has-type", "no-untyped-call")
 #: A call that has to fail. Otherwise mypy has not found nnlo, or has given up, and its silence means nothing.
 WRONG_CALL = "import nnlo\nnnlo.init(split_batch=True)\n"
