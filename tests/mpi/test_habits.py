@@ -2,7 +2,8 @@
 
 from tests.mpi.bodies import bodies_test
 
-ODD_SEEDS = r"body_a_composed_loop\[\d*[13579]\]"
+#: The odd seeds, and two that take half a minute each.
+SWEEPS = r"body_a_composed_loop\[(\d*[13579]|42|48)\]"
 
-test_habits = bodies_test("bodies_habits.py", ranks=(3,), seconds=90.0, others=(), sweeps=ODD_SEEDS)
-test_split = bodies_test("bodies_loop_split.py", ranks=(5,), seconds=90.0, others=(), sweeps=ODD_SEEDS)
+test_habits = bodies_test("bodies_habits.py", ranks=(3,), seconds=90.0, others=(), sweeps=SWEEPS)
+test_split = bodies_test("bodies_loop_split.py", ranks=(5,), seconds=90.0, others=(), sweeps=SWEEPS)

@@ -134,8 +134,8 @@ def test_a_table_has_every_option_once(driver: str) -> None:
 def test_what_a_table_says() -> None:
     table = format_tables(command_of("TrainingDriver"))
     assert (
-        "| `--batch N` | `100` | samples per batch and worker, or with --split-batches per global batch (the "
-        "effective batch size); all: each step takes all training samples |" in table
+        "| `--batch N` | `100` | samples per batch and worker; with --split-batches, the effective batch size; "
+        "all: all training samples |" in table
     )
     assert "| `--seed N` | `0` |" in table
     assert "| `--fused`, `--no-fused` | on |" in table
