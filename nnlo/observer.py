@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, ClassVar
 
+_Function = Callable[[Any], Any]
 
-class PartKeys(list[Any], ABC):
-    """The keys of a worker's part of a batch, which an observer wants to read in a way of its own."""
+
+class ReadingWatcher(ABC):
+    """Follows the reading of one part of a batch. It may be sent to a loader process."""
 
     @abstractmethod
-    def read(self, get_samples: Callable[[Any], Any], collate: Callable[[Any], Any]) -> Any:
-        """The collated part. This may run in a loader process."""
+    def watch(self, get_samples: _Function, collate: _Function) -> AbstractContextManager[tuple[_Function, _Function]]:
+        """A context for the reading, which gives the functions to call in the place of these."""
 
 
 class Observer(ABC):
@@ -35,12 +38,8 @@ class Observer(ABC):
         """A model has moved to its device."""
 
     @abstractmethod
-    def take_keys(self, keys: Any, rows: slice) -> PartKeys:
-        """Stands for `keys[rows]`, where `keys` are those of a global batch."""
-
-    @abstractmethod
-    def adapt_loader(self, loader: Any) -> None:
-        """Let nnlo's copy of a DataLoader read `PartKeys`."""
+    def watch_reading(self, keys: Any) -> ReadingWatcher:
+        """These `PartKeys` are going to be read."""
 
     @abstractmethod
     def see_batch(self, batch: Any, rows: slice, samples: int) -> None:

@@ -161,8 +161,15 @@ def _differs(meeting: _Meeting) -> bool:
 def _explain_batch(alone: Record, ranks: Sequence[Record], batches: Sequence[Sequence[list[Summary]]]) -> Finding:
     place = "in the batch, whose parts do not add up to the batch of one process"
     readings = list_reading_scopes(alone, ranks)
-    if readings:
-        has_other_data = any(not are_close(own.samples, other.samples) for own, *others in readings for other in others)
+    digests = [
+        (own.samples[row], digest)
+        for own, *others in readings
+        for other in others
+        for row, digest in other.samples.items()
+        if row in own.samples
+    ]
+    if digests:
+        has_other_data = not all(are_close(*pair) for pair in digests)
     else:  # streams and arrays, whose samples the check has not seen
         pairs = (pair for whole, first, *_ in batches for pair in zip(whole, first, strict=False))
         has_other_data = all(_begins_with(*pair) for pair in pairs)

@@ -79,13 +79,6 @@ def _get_state(generator: Any) -> Any:
     return generator.getstate() if isinstance(generator, random.Random) else generator.state
 
 
-def _set_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, random.Random):
-        generator.setstate(state)
-    else:
-        generator.state = state
-
-
 def _digest(state: Any) -> int:
     return zlib.crc32(json.dumps(state, default=np.ndarray.tolist).encode())
 
@@ -94,17 +87,3 @@ def digest_own() -> set[int]:
     """Return a checksum of the state of each of the script's generators that was used since `find_own` found it."""
     with RNG_LOCK:
         return {_digest(_get_state(generator)) for generator in _own} - set(_own.values())
-
-
-@contextmanager
-def isolate_all(seed: int) -> Iterator[None]:
-    """Seed the global random generators and the script's own ones within the context, and restore them after it."""
-    with isolated_rng(seed):
-        states = {generator: _get_state(generator) for generator in _own}
-        for generator in states:
-            _set_state(generator, _get_state(type(generator)(seed)))
-        try:
-            yield
-        finally:
-            for generator, state in states.items():
-                _set_state(generator, state)

@@ -1,26 +1,22 @@
-"""Loads a worker's part of a batch so that even randomly augmented samples equal the single-process run's."""
+"""Follows the reading of a worker's part of a batch, which gets the samples of the real job."""
 
 from __future__ import annotations
 
 import os
 import pickle
 import tempfile
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
-import numpy as np
-import torch
-from torch.utils.data import DataLoader
-
 from nnlo.check.arrays import digest_samples
-from nnlo.check.draws import Draws, make_seed
-from nnlo.check.generators import digest_own, isolate_all, watch_global
+from nnlo.check.draws import Draws
+from nnlo.check.generators import digest_own, watch_global
 from nnlo.check.mode import CheckMode
 from nnlo.check.record import Randomness
-from nnlo.loop.data.micro_batches import CollatingDataset, keep_batch
-from nnlo.observer import Observer, PartKeys
-from nnlo.runtime.rng import fingerprint_rng, isolated_rng
+from nnlo.data.datasets.collate import Collate
+from nnlo.data.datasets.reading import GetSamples, PartKeys
+from nnlo.observer import Observer, ReadingWatcher
 
 
 class ReadingLog:
@@ -45,47 +41,44 @@ class ReadingLog:
         return dict(pickle.loads(bytes.fromhex(line)) for line in reversed(lines))
 
 
-class SeededKeys(PartKeys):
-    """The dataset indices of a worker's part of a batch, whose `read` gives the same samples in every run.
-
-    `read` loads the whole global batch under one seed, so that augmentation does not depend on the split. It then
-    collates only the worker's rows, under a seed that depends on the first of these rows.
+class PartWatcher(ReadingWatcher):
+    """Logs the samples of a part, and hands the draws that depend on the part, as of `collate_fn`, to a `Draws`.
 
     Args:
-        keys: The dataset indices of the global batch.
-        rows: The worker's slice of `keys`.
-        make_draws: Given the batch's name, returns the `Draws` that handles the random calls of `collate_fn`.
+        keys: The part.
+        make_draws: Given the batch's name, returns that `Draws`.
         log: Receives the random draws that were made.
     """
 
-    def __init__(self, keys: Any, rows: slice, make_draws: Callable[[str], Draws], log: ReadingLog) -> None:
-        self._keys = keys.tolist() if isinstance(keys, np.ndarray) else list(keys)
-        self._rows = slice(*rows.indices(len(self._keys)))
-        numbers = [key for key in self._keys if isinstance(key, int | str)]  # others may show their addresses
-        self._scope = f"batch {make_seed(str(numbers))}"
+    def __init__(self, keys: PartKeys, make_draws: Callable[[str], Draws], log: ReadingLog) -> None:
+        self._scope = f"batch {keys.seed}"
+        self._rows = range(keys.first_row, keys.first_row + len(keys))
+        self._seeds_samples = keys.reading.seeds_samples
+        self._takes_batches = keys.reading.takes_batches
         self._draws = make_draws(self._scope)
-        self._draws.parts.append((self._rows, len(self._keys)))
+        self._draws.parts.append((slice(self._rows.start, self._rows.stop), keys.global_samples))
         self._log = log
-        super().__init__(self._keys[rows])
 
-    def read(self, get_samples: Callable[[Any], Any], collate: Callable[[Any], Any]) -> Any:
+    @contextmanager
+    def watch(self, get_samples: GetSamples, collate: Collate) -> Iterator[tuple[GetSamples, Collate]]:
+        digests: list[float] = []
+
+        def get_logged(keys: Any) -> Any:
+            with Draws.use(None if self._seeds_samples else self._draws):
+                samples = get_samples(keys)
+            has_own_noise = not self._seeds_samples and self._draws.made
+            if type(samples) is list and len(samples) == len(keys) and not (self._takes_batches or has_own_noise):
+                digests.extend(map(digest_samples, samples))
+            return samples
+
+        def collate_aligned(samples: Any) -> Any:
+            with Draws.use(self._draws):
+                return collate(samples)
+
         if not Observer.current:
             watch_global()
-        with nullcontext() if Observer.current else CheckMode(), isolate_all(make_seed(self._scope)):
-            with Draws.use(None):
-                before = (fingerprint_rng(), digest_own())
-                samples = get_samples(self._keys)
-                states = digest_own()
-                is_augmented = (fingerprint_rng(), states) != before
-                digest = digest_samples(samples)
-            with isolated_rng(make_seed(f"{self._scope} from {self._rows.start}")), Draws.use(self._draws):
-                is_collated = not isinstance(samples, list) or len(samples) != len(self._keys)
-                batch = collate(get_samples(list(self)) if is_collated else samples[self._rows])
-            self._log.write(self._scope, Randomness(self._draws.made, digest_own() - states, is_augmented, digest))
-        return batch
-
-
-def adapt_loader(loader: DataLoader[Any]) -> None:
-    """Change a DataLoader in place so that it can load `SeededKeys`, and seeds its processes alike on all ranks."""
-    dataset = CollatingDataset(loader.dataset, loader.collate_fn)
-    vars(loader).update(dataset=dataset, collate_fn=keep_batch, generator=torch.Generator().manual_seed(0))
+        states = digest_own()
+        with nullcontext() if Observer.current else CheckMode():
+            yield get_logged, collate_aligned
+        samples = dict(zip(self._rows, digests, strict=False))
+        self._log.write(self._scope, Randomness(self._draws.made, digest_own() - states, samples))

@@ -55,14 +55,12 @@ class Randomness:
     Attributes:
         draws: The draws from torch and from the global generators.
         states: Checksums of the states of the script's own NumPy and Python generators that were used.
-        is_augmented: Whether the dataset has drawn random numbers while loading the samples.
-        samples: A checksum of the samples of the global batch, as they are before `collate_fn`.
+        samples: By row in the global batch, a checksum of each sample that was read, as it is before `collate_fn`.
     """
 
     draws: DrawsByLine = field(default_factory=dict)
     states: set[int] = field(default_factory=set)
-    is_augmented: bool = False
-    samples: float = 0.0
+    samples: dict[int, float] = field(default_factory=dict)
 
 
 class Place(NamedTuple):

@@ -19,7 +19,7 @@ from torch.nn.modules import module as hooks
 from nnlo.check import generators
 from nnlo.check.arrays import Summary, are_close, list_summarised, read_values, sketch, summarise
 from nnlo.check.draws import Draws, describe_line, list_callers
-from nnlo.check.reading import ReadingLog, SeededKeys, adapt_loader
+from nnlo.check.reading import PartWatcher, ReadingLog
 from nnlo.check.record import (
     DrawsByLine,
     Event,
@@ -31,6 +31,7 @@ from nnlo.check.record import (
     Randomness,
     Record,
 )
+from nnlo.data.datasets.reading import PartKeys
 from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.observer import Observer
 from nnlo.reporting.callback_options import CallbackArguments
@@ -188,16 +189,15 @@ class Recorder(Observer):
 
     # Batches.
 
-    def take_keys(self, keys: Any, rows: slice) -> SeededKeys:
-        return SeededKeys(keys, rows, self._make_reading_draws, self._log)
+    def watch_reading(self, keys: PartKeys) -> PartWatcher:
+        return PartWatcher(keys, self._make_reading_draws, self._log)
 
     def _make_reading_draws(self, scope: str) -> Draws:
         self._reads += 1
         expected = self.expected.reading.get(scope, Randomness()).draws if self.expected else None
-        return Draws(expected, self._rank + self._reads)
-
-    def adapt_loader(self, loader: Any) -> None:
-        adapt_loader(loader)
+        draws = Draws(expected, self._rank + self._reads)
+        draws.leaves_all = self._draws.leaves_all
+        return draws
 
     def see_cut(self, number: tuple[int, int], rows: slice, samples: int) -> None:
         self._cuts[number] = (rows, samples)

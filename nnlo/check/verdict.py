@@ -112,8 +112,6 @@ def _describe_omissions(alone: Record, further: Sequence[str] = ()) -> str:
 def _list_taken_out(alone: Record, scopes: Sequence[Scope]) -> list[str]:
     """Return phrases for what the check has disabled or made equal, such as dropout, and real runs will have."""
     found = sorted(alone.taken_out)
-    if any(reading.is_augmented for reading in alone.reading.values()):
-        found.append("the random numbers of the dataset")
     if lines := find_lines(scopes, DrawKind.ROWS):
         found.append(f"each sample's noise in {' and in '.join(lines)}")
     if lines := find_lines(scopes, DrawKind.CONSTANT):

@@ -40,6 +40,7 @@ class Batch:
 
     If the samples could not be read, `x` and `y` are empty, `samples` still counts them, and `fault` says why.
     With split batches, `first_row` is the place of the first sample in the global batch.
+    `missing` counts the samples that a `collate_fn` has left out, which are not among the `samples`.
     """
 
     x: Any
@@ -47,6 +48,7 @@ class Batch:
     samples: int
     fault: str | None = None
     first_row: int = 0
+    missing: int = 0
 
 
 #: The part of a worker for which a short batch has no sample left.
@@ -310,11 +312,14 @@ class RowsLoader(BatchLoader):
     def _keep_rows(self, epoch: int, k: int, batch: Batch | None) -> Batch | None:
         if batch is None:
             return None
-        samples = self._whole.count_samples(epoch, k) or self._layout.count(join_sides(batch.x, batch.y), batch.samples)
+        samples = batch.samples
+        if not self._whole.count_samples(epoch, k):
+            samples = self._layout.count(join_sides(batch.x, batch.y), samples)
         rows = self._own_rows(epoch, k, samples)
         if rows.start == rows.stop:
             return EMPTY_PART
-        return take_samples(replace(batch, samples=samples), rows, self._layout)
+        part = take_samples(replace(batch, samples=samples), rows, self._layout)
+        return replace(part, missing=batch.missing) if batch.missing and not rows.start else part
 
     def cancel_read_ahead(self) -> None:
         self._whole.cancel_read_ahead()

@@ -16,7 +16,7 @@ from nnlo.data.loader import Batch, BatchLoader, as_batch, cast_numpy_floats
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.data.schema import Schema
 from nnlo.data.shuffle import WindowShuffle
-from nnlo.tensors.placement import deep_copy
+from nnlo.tensors.placement import copy_samples
 from nnlo.tensors.structure import list_arrays
 
 #: Builds a loader whose floating-point features have the given type.
@@ -40,7 +40,7 @@ class ProbeBatch:
     def to_batch(self, dtype: torch.dtype) -> Batch:
         """A copy of the samples as training would get them, for a model of this type."""
         if self.batch:
-            return cast_numpy_floats(deep_copy(self.batch), dtype)
+            return cast_numpy_floats(copy_samples(self.batch), dtype)
         return as_batch(self.x, self.y, dtype)
 
     @property

@@ -372,7 +372,7 @@ class Fetcher:
                 batch = self._upload(batch, iterator)
                 iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
                 if metadata.micro_batches:
-                    micro_batches = CollatedMicroBatches(metadata.micro_batches)
+                    micro_batches = CollatedMicroBatches(metadata.micro_batches, metadata.micro_rows)
                     iterator.source.last_batch.collate = partial(self._upload, micro_batches, iterator)
                 if not iterator.is_threaded:
                     self._iterators.track_padding()

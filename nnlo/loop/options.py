@@ -76,7 +76,8 @@ def choose_sharding(options: dict[str, Any], algorithm: Algorithm, worker: Worke
     splitter = (
         Splitter(options.get("batch"), schedule, ranks.collate_whole, fixed_size) if ranks.split_batches else None
     )
-    return ShardingOptions(split if has_parts else None, worker, graph_batches, splitter, ranks.micro_batch)
+    partition = split if has_parts else None
+    return ShardingOptions(partition, worker, graph_batches, splitter, ranks.micro_batch, ranks.collate_whole)
 
 
 def describe_optimizer(mode: str, optimizer: Optimizer, module: torch.nn.Module) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
 from nnlo.data.cut import Shares, cut_probe
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.layout import BatchLayout
-from nnlo.data.datasets.micro_reading import MicroBatchReading, can_cut_batches, has_getitems
+from nnlo.data.datasets.reading import Collations, PartKeys, Reading, has_getitems
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.hdf5.missing import MissingDatasetError, common_missing_error
@@ -34,7 +34,6 @@ from nnlo.io_errors import report_io_error
 from nnlo.logs import LOG
 from nnlo.manager.setup.file_consistency import check_same_files
 from nnlo.model import user_code
-from nnlo.observer import Observer
 from nnlo.tensors.structure import Inputs
 from nnlo.training.job import Job
 
@@ -157,18 +156,15 @@ def _join_first(texts: Sequence[str]) -> str:
     return "; ".join([*texts[:_NAMED_FILES], *more])
 
 
-def read_first_rows(
-    data: Data, index: SampleIndex, shares: Shares = (1,), reading: MicroBatchReading | None = None
-) -> ProbeBatch:
+def read_first_rows(data: Data, index: SampleIndex, shares: Shares = (1,), reading: Reading | None = None) -> ProbeBatch:
     """The first few samples; of a dataset a part of a batch by `shares`, since its code may count on that size.
 
     If the `reading` collates micro-batches apart, they are a micro-batch.
     """
     if isinstance(data, DatasetData):
-        rows = _list_first_rows(data, index)
-        rows = rows[: reading.size] if reading and reading.collates_apart else rows[cut_probe(len(rows), shares)]
         with user_code(f"reading a batch of {type(data.dataset).__name__}"):
-            return _make_probe(data, *split_batch(data.read_batch(rows, 0)), len(rows))
+            batch, samples = _read_first_part(data, _list_first_rows(data, index), shares, reading)
+            return _make_probe(data, *split_batch(batch), samples)
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
     if are_empty_labels(y):  # a step that expects (x, y) would take two rows for such a pair
         x, y = index.read(data, 0, min(SAMPLE_ROWS + 1, index.samples))
@@ -176,34 +172,35 @@ def read_first_rows(
     return ProbeBatch(x, y, data.schema, feature_names=names)
 
 
-def choose_reading(
-    data: DatasetData, index: SampleIndex, size: int | None, is_fixed: bool = False
-) -> MicroBatchReading | None:
-    """How to read a dataset for micro-batches of `size` samples; None if its batches are read at once, and then cut."""
-    if size is None or data.indexes_arrays:
-        return None
+def _read_first_part(data: DatasetData, keys: Any, shares: Shares, reading: Reading | None) -> tuple[Any, int]:
+    """A micro-batch or a part of the batch with these keys, and its size. One without any sample is passed over."""
+    part = cut_probe(len(keys), shares)
+    if reading is None or not reading.has_own_collation:
+        return data.read_batch(keys[part], 0), len(keys[part])
+    for rows in [*(reading.cut(len(keys)) if reading.size else [part]), slice(0, len(keys))]:
+        collations: Collations = data.read_batch(PartKeys(keys, rows, replace(reading, size=None), 0), 0)
+        if collations.batches:
+            break
+    return collations.batches[0], collations.rows[0].stop
+
+
+def choose_reading(job: Job, data: DatasetData) -> Reading | None:
+    """How to read a dataset; None if no sample needs a seed, and the batches are cut by their rows if at all."""
+    ranks = job.config.ranks
     has_own_collation = data.takes_batches or not data.stacks_samples
-    collates_apart = has_own_collation and (is_fixed or not _can_cut(data, index, size))
-    if not (is_fixed or collates_apart):
+    if data.indexes_arrays or not (job.splits_batches or (ranks.micro_batch and has_own_collation)):
         return None
-    is_seeded = is_fixed or Observer.current is not None
-    return MicroBatchReading(size, is_seeded, collates_apart, data.takes_batches, has_getitems(data.dataset))
+    reads_apart = (has_own_collation or ranks.fixed_micro_batches) and not ranks.collate_whole
+    size = ranks.micro_batch if reads_apart else None
+    return Reading(job.splits_batches, has_own_collation, data.takes_batches, has_getitems(data.dataset), size)
 
 
-def _can_cut(data: DatasetData, index: SampleIndex, size: int) -> bool:
-    """Whether the batches of a dataset have rows by which to cut them, or need no cut."""
-    rows = max(data.sampler.batches(0), key=len) if data.sampler else _list_first_rows(data, index)
-    if len(rows) < 2 or (len(rows) <= size and not data.sampler):
-        return True
-    with user_code(f"reading a batch of {type(data.dataset).__name__}"):
-        batch = data.read_batch(rows, 0)
-    return can_cut_batches(batch, len(rows), lambda count: data.read_batch(rows[:count], 0))
-
-
-def read_collated_part(data: DatasetData, index: SampleIndex, shares: Shares, layout: BatchLayout) -> ProbeBatch:
+def read_collated_part(
+    data: DatasetData, index: SampleIndex, shares: Shares, reading: Reading | None, layout: BatchLayout
+) -> ProbeBatch:
     """A part of the first batch, which is collated whole. Raises OptionsError if it cannot be cut."""
-    samples = len(_list_first_rows(data, index))
-    whole = read_first_rows(data, index)
+    whole = read_first_rows(data, index, reading=reading)
+    samples = whole.batch.samples if whole.batch else len(_list_first_rows(data, index))
     part = cut_sample(whole, samples, shares, layout)
     layout.require_rows(join_sides(whole.x, whole.y), samples)
     return part

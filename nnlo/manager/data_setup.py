@@ -17,7 +17,7 @@ from nnlo.data.base import Data
 from nnlo.data.cut import BatchCut, warn_of_uneven_parts
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch, make_evaluation_order
-from nnlo.data.datasets.micro_reading import MicroBatchReading
+from nnlo.data.datasets.reading import Reading
 from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
@@ -135,20 +135,15 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     """The plan for a map-style dataset: its batches are numbered like those of files."""
     await run_on_all(transport, partial(_refuse_file_options, job))
     index, held_out = await index_training_data(transport, job, data)
-    collates_whole = job.config.ranks.collate_whole
+    collates_whole = job.config.ranks.collate_whole and job.splits_batches
     seed = derive_seed(job.seed, SeedPurpose.LOADERS, 0 if collates_whole else data.worker)
     await run_on_all(transport, partial(data.processes.set_seed, seed))
     shares = job.config.ranks.first_shares(job.batch_parts if job.splits_batches else 1)
     way = f"drop --collate-whole if collate_fn neither pads nor mixes samples, or in a custom loop {UNPREPARED}"
     layout = BatchLayout(way, data.stacks_samples, warns=not transport.rank)
-    size = None if collates_whole else job.config.ranks.micro_batch
-    reading = await run_on_all(
-        transport, partial(choose_reading, data, index, size, job.config.ranks.fixed_micro_batches)
-    )
-    read_sample = (
-        partial(read_collated_part, layout=layout) if collates_whole else partial(read_first_rows, reading=reading)
-    )
-    sample = await run_on_all(transport, partial(read_sample, data, index, shares))
+    reading = choose_reading(job, data)
+    read_sample = partial(read_collated_part, layout=layout) if collates_whole else read_first_rows
+    sample = await run_on_all(transport, partial(read_sample, data, index, shares, reading))
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
     if data.sampler:
@@ -167,7 +162,7 @@ async def _plan_order(
     data: DatasetData,
     index: SampleIndex,
     sample: ProbeBatch,
-    reading: MicroBatchReading | None,
+    reading: Reading | None,
 ) -> TrainingDataPlan:
     """The plan for a dataset whose order nnlo decides."""
     parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
@@ -199,7 +194,7 @@ async def _plan_order(
 
 
 def _plan_sampler(
-    job: Job, data: DatasetData, index: SampleIndex, sample: ProbeBatch, reading: MicroBatchReading | None, rank: int
+    job: Job, data: DatasetData, index: SampleIndex, sample: ProbeBatch, reading: Reading | None, rank: int
 ) -> TrainingDataPlan:
     """The plan for the batches of a sampler. Nodes of a graph, which need pools of their own, take them in turn."""
     sampler = data.sampler
@@ -256,9 +251,11 @@ def _require_full_batch(data: Data, batches: int, flag: str) -> None:
 def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) -> ValidationDataPlan:
     order = make_evaluation_order(data, index, derive_seed(job.split_seed, SeedPurpose.SPLIT))
     _require_full_batch(data, order.batches, "--val-data")
-    reading = choose_reading(data, index, job.config.ranks.micro_batch)
+    reading = choose_reading(job, data)
     sample = read_first_rows(data, index, reading=reading)
     may_draw = has_random_draws(partial(data.read_batch, order.rows(0, 0)))
+    if reading and not (may_draw or data.processes.count):  # a thread reads it, beside the training
+        reading = replace(reading, is_seeded=False)
     make_loader = partial(DatasetLoader, data, order, may_draw=may_draw, reading=reading)
     return ValidationDataPlan(order.samples, make_loader, sample, order.batches)
 

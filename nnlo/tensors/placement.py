@@ -82,18 +82,31 @@ def copy_to(value: T, device: torch.device, memo: dict[int, Any] | None = None) 
 
 
 class _Cloning(TorchFunctionMode):
+    def __init__(self, keeps_storages: bool) -> None:
+        super().__init__()
+        self._keeps_storages = keeps_storages
+
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        if func is not Tensor.__deepcopy__ or (args[0].is_cpu and args[0].is_leaf):
+        if func is not Tensor.__deepcopy__ or (self._keeps_storages and args[0].is_cpu and args[0].is_leaf):
             return func(*args, **kwargs or {})
-        return args[0].detach().clone().requires_grad_(args[0].requires_grad)
+        clone = args[0].detach().clone().requires_grad_(args[0].requires_grad)
+        if not self._keeps_storages:
+            vars(clone).update(vars(args[0]))
+        return clone
 
 
 def deep_copy(value: T, memo: dict[int, Any] | None = None) -> T:
     """As `copy.deepcopy`, which refuses a tensor with a graph, and would copy all of a view's storage on a device."""
-    with _Cloning():
+    with _Cloning(keeps_storages=True):
         return copy.deepcopy(value, memo)
+
+
+def copy_samples(samples: T) -> T:
+    """A deep copy in which a view gets only its own elements, since its storage may hold the whole dataset."""
+    with _Cloning(keeps_storages=False):
+        return copy.deepcopy(samples)
 
 
 def placed_on(value: T, device: torch.device, shared: Sequence[object] = ()) -> T:

@@ -15,15 +15,14 @@ import torch
 
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
-from nnlo.data.datasets.micro_batches import CollatedMicroBatches, cut_micro_batches
-from nnlo.data.datasets.micro_reading import MicroBatchKeys, MicroBatchReading
+from nnlo.data.datasets.micro_batches import CollatedMicroBatches
+from nnlo.data.datasets.reading import Collations, PartKeys, Reading
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, join_sides, make_batch, mix_seed
 from nnlo.data.scheduler import BatchLocator, BatchSpan, interleave_shares
 from nnlo.data.shuffle import count_training_batches
-from nnlo.observer import Observer
 
 #: The batches that are requested ahead from each loader process.
 PREFETCH_FACTOR = 2
@@ -131,7 +130,7 @@ class DatasetLoader(BatchLoader):
             the order in such a way that the workers take consecutive batches in each step.
         may_draw: Whether the dataset may draw random numbers.
         locator: Places the batches in the training; None if they are for something else.
-        reading: How to read micro-batch by micro-batch; None if the batches are read at once.
+        reading: How to seed samples and collate micro-batches; None if neither is needed.
     """
 
     data: DatasetData
@@ -140,7 +139,7 @@ class DatasetLoader(BatchLoader):
     stride: int = 1
     may_draw: bool = True
     locator: BatchLocator | None = None
-    reading: MicroBatchReading | None = None
+    reading: Reading | None = None
 
     def __post_init__(self) -> None:
         self._requests: dict[tuple[int, int], Future[Any]] = {}
@@ -153,9 +152,7 @@ class DatasetLoader(BatchLoader):
         position = self._position(epoch, k)
         rows = self.order.rows(epoch, position)
         own = self._own_rows(epoch, k, len(rows))
-        if self.reading:
-            return MicroBatchKeys(rows[own], self.reading, self.order.seed(epoch, position), own.start)
-        return Observer.current.take_keys(rows, own) if Observer.current else rows[own]
+        return PartKeys(rows, own, self.reading, self.order.seed(epoch, position)) if self.reading else rows[own]
 
     def _first_row(self, epoch: int, k: int) -> int:
         if self.cut is None:
@@ -188,12 +185,21 @@ class DatasetLoader(BatchLoader):
         return len(self._rows(epoch, k))
 
     def _make_batch(self, collated: Any, samples: int, first_row: int = 0) -> Batch:
-        if self.reading and isinstance(collated, CollatedMicroBatches):
-            sizes = (rows.stop - rows.start for rows in cut_micro_batches(samples, self.reading.size))
-            batches = [join_sides(batch.x, batch.y) for batch in map(self._make_batch, collated.batches, sizes)]
-            return Batch(CollatedMicroBatches(batches), None, samples, first_row=first_row)
+        if isinstance(collated, Collations):
+            return self._join_collations(collated, samples, first_row)
         batch = make_batch(self.data, *split_batch(collated), self.dtype, samples)
         return replace(batch, first_row=first_row) if first_row else batch
+
+    def _join_collations(self, collations: Collations, given: int, first_row: int) -> Batch:
+        """The batch of what the user's `collate_fn` has made of `given` samples, some of which it may have left out."""
+        assert self.reading is not None
+        sizes = [rows.stop - rows.start for rows in collations.rows]
+        batches = list(map(self._make_batch, collations.batches, sizes))
+        batch = batches[0] if batches else EMPTY_PART
+        if batches and len(self.reading.cut(given)) > 1:
+            micro_batches = CollatedMicroBatches([join_sides(one.x, one.y) for one in batches], collations.rows)
+            batch = Batch(micro_batches, None, sum(sizes))
+        return replace(batch, first_row=first_row, missing=given - batch.samples)
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch:
         if not (self.data.processes.count and self.count_samples(epoch, k)):

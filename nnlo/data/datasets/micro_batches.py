@@ -12,13 +12,15 @@ from nnlo.errors import OptionsError
 
 @dataclass
 class CollatedMicroBatches:
-    """Stands for a batch whose micro-batches were collated one by one, as those of graphs have to be.
+    """Stands for a batch whose micro-batches were collated one by one, by the user's `collate_fn`.
 
     Attributes:
-        batches: Each in the form that the whole batch would have, for the rows of `cut_micro_batches`.
+        batches: Each in the form that the whole batch would have.
+        rows: The rows of each, which are fewer if it lacks samples; None for the rows of `cut_micro_batches`.
     """
 
     batches: list[Any]
+    rows: list[slice] | None = None
 
 
 def cut_micro_batches(samples: int, most: int) -> list[slice]:
@@ -36,7 +38,7 @@ def take_micro_batches(batch: Any, samples: int, most: int, layout: BatchLayout)
     """The micro-batches of a batch, each with its rows. Raises OptionsError if the batch cannot be cut."""
     cut = cut_micro_batches(samples, most)
     if isinstance(batch, CollatedMicroBatches):
-        return list(zip(batch.batches, cut, strict=True))
+        return list(zip(batch.batches, batch.rows or cut, strict=True))
     if len(cut) == 1:
         return [(batch, cut[0])]
     parts = [(layout.take(batch, rows, samples), rows) for rows in cut]
@@ -46,3 +48,12 @@ def take_micro_batches(batch: Any, samples: int, most: int, layout: BatchLayout)
             "tuple, a dict or a dataclass"
         )
     return parts
+
+
+def has_rows(batch: Any, samples: int, layout: BatchLayout) -> bool:
+    """Whether the layout can cut a batch of so many samples."""
+    try:
+        layout.take(batch, slice(1), samples)
+    except OptionsError:
+        return False
+    return samples < 2 or bool(layout.lengths)

@@ -23,18 +23,16 @@ from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, split_batch
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.micro_batches import CollatedMicroBatches
-from nnlo.data.datasets.micro_reading import MicroBatchKeys
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
+from nnlo.data.datasets.reading import Collations, PartKeys
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.loader import iterate_isolated
 from nnlo.errors import DataError, FileSystemError
 from nnlo.io_errors import report_io_error
-from nnlo.observer import PartKeys
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo, get_worker_info
-from nnlo.tensors.placement import deep_copy
+from nnlo.tensors.placement import copy_samples
 from nnlo.tensors.structure import map_leaves
 from nnlo.torch_compat import set_worker_info
 
@@ -156,7 +154,7 @@ class _MapReader(_Reader):
         """A batch for each of the `parts` of these samples. The samples are read once."""
         with self._reading(), WorkerContext(WorkerInfo), isolated_rng(0):
             samples = self._get_samples(rows)
-            return [self.collate_fn(deep_copy(samples[part])) for part in parts]
+            return [self.collate_fn(copy_samples(samples[part])) for part in parts]
 
     def _get_samples(self, rows: Any) -> Any:
         keys = rows.tolist() if isinstance(rows, np.ndarray) else rows
@@ -240,9 +238,9 @@ class DatasetData(Data):
 
     def finish_batch(self, batch: Any, rows: Any) -> Any:
         """The chosen parts of a batch that has been read, without masks and with any weights of its samples."""
-        if isinstance(batch, CollatedMicroBatches) and isinstance(rows, MicroBatchKeys):
-            keys = (rows[part] for part in rows.cut)
-            return CollatedMicroBatches(list(map(self.finish_batch, batch.batches, keys)))
+        if isinstance(batch, Collations):
+            keys = (rows[part] for part in batch.rows)
+            return batch._replace(batches=list(map(self.finish_batch, batch.batches, keys)))
         if not isinstance(self.dataset, ArrayDataset):
             batch = self.sample_keys.select(batch) if self.sample_keys else batch
         elif not self.keeps_types:

@@ -21,11 +21,11 @@ from torch.utils.data import DataLoader, get_worker_info
 from nnlo.compatibility import OWN_ITERATOR, refuse
 from nnlo.data.cut import ALL_ROWS
 from nnlo.data.datasets.collate import choose_collate, is_marking
-from nnlo.data.datasets.micro_reading import Collations, MicroBatchKeys, MicroBatchReading
+from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
 from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
-from nnlo.observer import Observer
+from nnlo.loop.data.proxy import hide_proxy
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.default_device import allow_host_seed
@@ -47,6 +47,7 @@ class BatchMetadata(NamedTuple):
         order: The order of the pass, which holds the batch's keys; None in a stream.
         global_samples: With `rows`, the samples of the whole batch.
         micro_batches: Once the batch is read, its micro-batches if they were collated apart.
+        micro_rows: Their rows, as in `CollatedMicroBatches`.
     """
 
     number: int
@@ -56,13 +57,12 @@ class BatchMetadata(NamedTuple):
     order: PassOrder | None = None
     global_samples: int = 0
     micro_batches: list[Any] | None = None
+    micro_rows: list[slice] | None = None
 
     @property
     def keys(self) -> Any:
         assert self.order is not None
         keys = self.order.batches[self.number]
-        if Observer.current and isinstance(keys, list | np.ndarray):
-            return Observer.current.take_keys(keys, self.rows or slice(None))
         return keys if self.rows is None else keys[self.rows]
 
     @property
@@ -109,6 +109,7 @@ def _start_process(users_function: Callable[[int], None] | None, number: int) ->
     A launcher signals all processes of a job, but the worker needs batches until it has saved its checkpoint.
     """
     gc.freeze()  # a collection would run the finalizers of the worker's garbage, such as other loaders
+    hide_proxy()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     if hasattr(signal, "sigwaitinfo"):
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
@@ -187,7 +188,7 @@ class BatchReader:
         info: What `get_worker_info` tells the dataset for the first batch.
         isolates: Whether each batch gets its own RNG seed also when it is read in this process.
         collates_whole: Whether to read the whole global batch even if the plan has only some of its rows.
-        reading: How the loader, which then has a `CollatingDataset`, reads fixed micro-batches; None without them.
+        reading: How the loader, which then has a `DatasetProxy`, seeds samples and collates micro-batches, if it does.
     """
 
     loader: DataLoader[Any]
@@ -196,7 +197,7 @@ class BatchReader:
     info: WorkerInfo
     isolates: bool
     collates_whole: bool = False
-    reading: MicroBatchReading | None = None
+    reading: Reading | None = None
 
     def __post_init__(self) -> None:
         self._batches: Iterator[Any] = iter(())
@@ -209,26 +210,31 @@ class BatchReader:
         """The number of batches that the DataLoader's processes prefetch."""
         return 0 if self._arrays else self.loader.num_workers * (self.loader.prefetch_factor or 0)
 
-    def read(self, plan: list[BatchMetadata], position: int) -> tuple[Any, list[Any] | None]:
-        """Read and return the batch `plan[position]`, with its micro-batches if they are collated separately.
-
-        The following batches of the plan are prefetched.
-        """
+    def read(self, plan: list[BatchMetadata], position: int) -> Any:
+        """Read and return the batch `plan[position]`, or its `Collations`, and prefetch the following batches."""
         metadata = self._widen(plan[position])
         if self._arrays is not None:
-            return self._arrays.read_batch(metadata.keys), None
+            return self._arrays.read_batch(metadata.keys)
         coming = self._requested[0] if self._requested else metadata
         with ExitStack() as contexts:
             if coming is None or not coming.has_same_samples(metadata) or self._start != self.feed.starts:
                 contexts.enter_context(allow_host_seed())  # a subclass may start only with its first batch
                 self._restart(plan, position)
             contexts.enter_context(WorkerContext(_locate_batch, *self.info, position))
-            if self.isolates and not self.loader.num_workers:
+            if self._needs_seed(metadata):
                 contexts.enter_context(isolated_rng(metadata.seed))
             batch = next(self._batches, _END)
         if batch is _END or not self._requested or self._requested.popleft() is None:
             refuse(OWN_ITERATOR, loader=type(self.loader).__name__)
-        return batch if isinstance(batch, Collations) else (batch, None)
+        return batch
+
+    def _needs_seed(self, metadata: BatchMetadata) -> bool:
+        """Return whether the loader reads a batch in this process, and has to be given the batch's seed for it."""
+        if self.loader.num_workers:
+            return False
+        if self.reading and self.reading.is_seeded and is_plain(self.loader):
+            return not isinstance(metadata.keys, list | np.ndarray)  # the `PartKeys` of other batches seed themselves
+        return self.isolates
 
     def finish(self) -> None:
         """Exhaust the loader's iterator after the last batch. Raise OptionsError if it yields an unrequested batch."""
@@ -249,9 +255,8 @@ class BatchReader:
         """Return the keys that the loader's sampler has to yield for a planned batch."""
         order = metadata.order
         if self.reading and order and isinstance(order.batches[metadata.number], list | np.ndarray):
-            rows = metadata.rows or ALL_ROWS
             seed = order.batch_seed(metadata.number)
-            return MicroBatchKeys(order.batches[metadata.number][rows], self.reading, seed, rows.start)
+            return PartKeys(order.batches[metadata.number], metadata.rows or ALL_ROWS, self.reading, seed)
         keys = metadata.keys
         return keys.tolist() if isinstance(keys, np.ndarray) else keys
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from nnlo.data.cut import cut_batches
+from nnlo.data.datasets.reading import Collations
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.loader import mix_seed
 from nnlo.data.scheduler import find_share
@@ -153,10 +154,11 @@ class MapShard(Shard):
         return self._read_next()
 
     def _read_next(self) -> tuple[Any, BatchMetadata]:
-        batch, micro_batches = self._reader.read(self._plan, self.position)
+        batch = self._reader.read(self._plan, self.position)
         metadata = self._plan[self.position]
-        if micro_batches:
-            metadata = metadata._replace(micro_batches=micro_batches)
+        if isinstance(batch, Collations):
+            metadata = metadata._replace(micro_batches=batch.batches, micro_rows=batch.rows)
+            batch = batch.whole
         self.position += 1
         if metadata.samples == 1 and metadata.rows is None and self._reader.original.batch_sampler is None:
             metadata = metadata._replace(samples=count_samples(batch))

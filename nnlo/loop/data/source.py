@@ -17,7 +17,7 @@ from nnlo.compatibility import OWN_SHARDS, UNKNOWN_SIZE, refuse
 from nnlo.data.cut import LEAST_PART
 from nnlo.data.datasets.generators import GatherStates, GeneratorPass, SharedGenerator, find_generator
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
-from nnlo.data.datasets.micro_reading import MicroBatchReading, has_getitems
+from nnlo.data.datasets.reading import Reading, has_getitems
 from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards, set_sampler_epoch
 from nnlo.data.datasets.self_sharding import FirstBatches
 from nnlo.data.datasets.wrappers import set_dataset_epoch
@@ -25,7 +25,6 @@ from nnlo.data.loader import mix_seed
 from nnlo.data.partition import DataSplit
 from nnlo.logs import warn_once
 from nnlo.loop.data.groups import Groups
-from nnlo.loop.data.micro_batches import CollatingDataset, MicroBatchCollator, keep_batch
 from nnlo.loop.data.orders import (
     LoaderOrders,
     PassOrder,
@@ -34,6 +33,7 @@ from nnlo.loop.data.orders import (
     find_batch_sampler,
     find_rows,
 )
+from nnlo.loop.data.proxy import install_proxy
 from nnlo.loop.data.queue import FetchedBatch
 from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, find_arrays, is_plain
 from nnlo.loop.data.shards import EndlessShard, GraphShard, PartitionShard, RoundRobinShard, Shard, WorkerRank
@@ -48,7 +48,7 @@ from nnlo.torch_compat import forget_iterator
 FIRST = "0"
 
 
-@dataclass(frozen=True)
+@dataclass
 class ShardingOptions:
     """The options that decide how batches are divided among the workers.
 
@@ -58,6 +58,8 @@ class ShardingOptions:
         graph_batches: In a gossip mode, the number of batches between two exchanges; else 0.
         splitter: Cuts each global batch into the workers' slices, with `split_batches`; else None.
         micro_batch: The option `micro_batch`.
+        collates_whole: The option `collate_whole`.
+        has_collation: Whether that applies to any prepared loader, as user code makes its batches.
     """
 
     split: DataSplit | None
@@ -65,6 +67,8 @@ class ShardingOptions:
     graph_batches: int
     splitter: Splitter | None
     micro_batch: int | None = None
+    collates_whole: bool = False
+    has_collation: bool = False
 
 
 @dataclass
@@ -145,9 +149,8 @@ class LoaderSource:
         self._is_like_torchrun = is_like_torchrun and not options.splitter
         self._evaluated: dict[int, tuple[int, int]] = {}  # by the number of the pass
         self._copy: tuple[DataLoader[Any], Feed] | None = None
-        self._collates_whole = False
-        if options.splitter and options.splitter.collates_whole and find_arrays(loader) is None:
-            self._collates_whole = options.splitter.has_collation = True
+        self._collates_whole = options.collates_whole and find_arrays(loader) is None
+        options.has_collation |= self._collates_whole
 
     @property
     def is_stream(self) -> bool:
@@ -331,8 +334,8 @@ class LoaderSource:
             refuse(OWN_SHARDS, fault="the training data shard themselves")
         if splitter and splitter.schedule.is_automatic and not may_seed:  # a thread fetches in no certain round
             splitter = splitter.with_shares((1,) * worker.world_size)
-        if splitter and splitter.collates_whole and self.trains and not worker.rank:
-            self._warn_of_collation(splitter, worker, may_seed)
+        if self.options.collates_whole and self.trains and not worker.rank:
+            self._warn_of_collation(worker, may_seed)
         evaluations, noise = seeds.evaluated or (0, 0)
         seed = seeds.seed if self.key == FIRST else mix_seed(seeds.seed, *self.key.encode())
         seed = mix_seed(seed, evaluations) if evaluations else seed
@@ -363,40 +366,45 @@ class LoaderSource:
         splitter.warn_of_uneven_parts(full, worker)
         return RowsShard(partial(open_shard, alone), worker, splitter, full, self._layout, is_first=not self.passes)
 
-    def _warn_of_collation(self, splitter: Splitter, worker: WorkerRank, may_seed: bool) -> None:
+    def _warn_of_collation(self, worker: WorkerRank, may_seed: bool) -> None:
         """Warn if `collate_whole` has no effect or cannot seed. It is no error, as a later loader may need it."""
-        if not splitter.has_collation:
+        is_shared = self.options.splitter and worker.world_size > 1
+        if not self.options.has_collation:
             warn_once("collate_whole=True has no effect on loaders of a TensorDataset without a collate_fn: drop it")
-        elif self._collates_whole and worker.world_size > 1 and not (may_seed or self.loader.num_workers):
+        elif self._collates_whole and is_shared and not (may_seed or self.loader.num_workers):
             warn_once(
                 "collate_whole=True cannot give the workers the same random numbers in a loader that a thread reads: "
                 "if it draws any, give it num_workers=1 or more"
             )
 
-    def _choose_reading(self, may_seed: bool) -> MicroBatchReading | None:
-        """Return how to read fixed micro-batches; None without them, with `collate_whole`, or for plain arrays."""
+    def _choose_reading(self, may_seed: bool) -> Reading | None:
+        """Return how to seed the samples and collate the micro-batches of a pass; None if the loader needs neither."""
         loader = self.loader
-        size = self.options.splitter and self.options.splitter.fixed_size
-        if not size or self._collates_whole or find_arrays(loader) is not None:
-            return None
-        is_seeded = may_seed or loader.num_workers > 0
+        options = self.options
         takes_batches = loader.batch_sampler is None
         has_own_collation = takes_batches or loader.collate_fn is not default_collate
-        if self.trains and not self.options.worker.rank:
-            if not is_seeded:
-                warn_once(
-                    "fixed_micro_batches=True cannot seed the samples of a loader that a thread reads: if it draws "
-                    "random numbers, give it num_workers=1 or more"
-                )
-            if has_own_collation and not is_plain(loader):
-                warn_once(
-                    f"fixed_micro_batches=True cannot collate the micro-batches of a {type(loader).__name__}, which "
-                    "has an __iter__ of its own: if its collate_fn pads or draws, give collate_whole=True"
-                )
-        collates_apart = has_own_collation and is_plain(loader)
-        return MicroBatchReading(
-            size, is_seeded, collates_apart, takes_batches, has_getitems(loader.dataset), keeps_whole=True
-        )
+        is_own = has_own_collation and is_plain(loader)  # a subclass calls its `collate_fn` itself
+        if not (options.splitter or (options.micro_batch and is_own)) or find_arrays(loader) is not None:
+            return None
+        is_seeded = bool(options.splitter and (may_seed or loader.num_workers))
+        is_fixed = bool(options.splitter and options.splitter.fixed_size and not self._collates_whole)
+        if is_fixed and self.trains and not options.worker.rank:
+            self._warn_of_fixed_reading(is_seeded, has_own_collation)
+        collates_apart = is_own and not self._collates_whole and self.trains is not False
+        size = options.micro_batch if collates_apart or is_fixed else None
+        return Reading(is_seeded, collates_apart, takes_batches, has_getitems(loader.dataset), size, keeps_whole=True)
+
+    def _warn_of_fixed_reading(self, is_seeded: bool, has_own_collation: bool) -> None:
+        if not is_seeded:
+            warn_once(
+                "fixed_micro_batches=True cannot seed the samples of a loader that a thread reads: if it draws "
+                "random numbers, give it num_workers=1 or more"
+            )
+        if has_own_collation and not is_plain(self.loader):
+            warn_once(
+                f"fixed_micro_batches=True cannot collate the micro-batches of a {type(self.loader).__name__}, which "
+                "has an __iter__ of its own: if its collate_fn pads or draws, give collate_whole=True"
+            )
 
     def _draw_order(self, seeds: PassSeeds, seed: int, noise: int) -> PassOrder:
         generator = None
@@ -412,26 +420,16 @@ class LoaderSource:
         dtype: torch.dtype | None,
         isolates: bool,
         collates_whole: bool,
-        reading: MicroBatchReading | None,
+        reading: Reading | None,
         info: WorkerInfo,
     ) -> BatchReader:
         if self._copy is None or not self.loader.persistent_workers:
             feed = Feed(self.loader)
             name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
             self._copy = copy_loader(self.loader, dtype, generator=feed.generator, **{name: feed}), feed
-            self._adapt_copy(self._copy[0], reading)
+            if reading:  # `nnlo check` also follows the `collate_fn` of a subclass
+                install_proxy(self._copy[0], collates=is_plain(self.loader) or Observer.current is not None)
         return BatchReader(*self._copy, self.loader, info, isolates, collates_whole, reading)
-
-    def _adapt_copy(self, loader: DataLoader[Any], reading: MicroBatchReading | None) -> None:
-        """Wrap the dataset or `collate_fn` of the loader's copy, if micro-batches or `nnlo check` need that."""
-        if reading:
-            vars(loader).update(dataset=CollatingDataset(loader.dataset, loader.collate_fn), collate_fn=keep_batch)
-            return
-        has_own_collation = loader.batch_sampler is not None and self.loader.collate_fn is not default_collate
-        if self.options.micro_batch and has_own_collation and is_plain(loader) and not self._collates_whole:
-            loader.collate_fn = MicroBatchCollator(loader.collate_fn, self.options.micro_batch)
-        if Observer.current:
-            Observer.current.adapt_loader(loader)
 
     def _open_map_shard(
         self, order: PassOrder, read: Callable[[WorkerInfo], BatchReader], seed: int, info: WorkerInfo

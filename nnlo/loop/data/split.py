@@ -33,14 +33,12 @@ class Splitter:
         schedule: The workers' relative shares of a batch.
         collates_whole: The option `collate_whole`.
         fixed_size: The size of fixed micro-batches; None without them.
-        has_collation: Whether `collates_whole` applies to any prepared loader, as user code makes its batches.
     """
 
     ready_size: int | None
     schedule: ShareSchedule
     collates_whole: bool = False
     fixed_size: int | None = None
-    has_collation: bool = False
 
     def with_shares(self, shares: Shares) -> Splitter:
         """Return a copy of this splitter that always divides batches in the proportions `shares`."""

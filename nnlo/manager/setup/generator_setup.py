@@ -20,7 +20,7 @@ from nnlo.data.base import Data, count_batch, count_epoch_samples
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import FIRST_BATCHES, UNPREPARED, BatchLayout, fits
-from nnlo.data.datasets.micro_reading import has_rows
+from nnlo.data.datasets.micro_batches import has_rows
 from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData

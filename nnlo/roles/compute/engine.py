@@ -60,7 +60,8 @@ class ComputeResult:
         samples: The number of samples in them.
         busy: The seconds that they took; on a device, without those of `GradientEngine.wait_for_device`.
         exhausted: The user's generator has ended.
-        unread: The number of samples in a batch that could not be read, which is then the only one.
+        unread: The number of samples in a batch that could not be read, which is then the only one; or the number
+            of samples that a `collate_fn` has left out. They count towards the epoch.
     """
 
     epoch: int
@@ -240,6 +241,7 @@ class GradientEngine:
             self._waited_seconds = 0.0
             transport.trace.add("compute", began, batch.samples)
             result.samples += batch.samples
+            result.unread += batch.missing
             result.count += 1
         self._watchdog.end()
         return result

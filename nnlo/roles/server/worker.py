@@ -235,10 +235,12 @@ class Worker:
             self._gradient.copy_(self._gradient_sum)
             divide_by_samples(self._gradient, self._summed_weight)
             self._summed_weight = 0.0
+        if result.samples and result.unread:  # the master takes means over both
+            self._sums.mul_(1 + result.unread / result.samples)
         flags = Flag.NONE
         if result.exhausted:
             flags = Flag.EXHAUSTED
-        elif result.unread:
+        elif result.unread and not result.samples:
             flags = Flag.UNREAD
         header = Header(
             Kind.UPDATE,

@@ -41,8 +41,8 @@ class RanksArguments(Options):
     )
     collate_whole: bool = option(
         False,
-        help="with --split-batches, let each worker read and collate the global batch, and then keep its part; for a "
-        "collate_fn that mixes or pads the samples",
+        help="collate the whole batch, and then cut it by rows into the parts of --split-batches and into "
+        "micro-batches; for a collate_fn that mixes or pads the samples",
     )
     micro_batch: int | None = option(
         None,

@@ -1,0 +1,162 @@
+"""Reads a worker's part of a batch from a map-style dataset: sample by sample, and micro-batch by micro-batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch.utils.data import Subset
+
+from nnlo.data.base import split_batch
+from nnlo.data.datasets.collate import Collate
+from nnlo.data.datasets.micro_batches import cut_micro_batches
+from nnlo.data.loader import mix_seed
+from nnlo.observer import Observer
+from nnlo.runtime.rng import seed_generators
+from nnlo.tensors.placement import copy_samples
+from nnlo.tensors.structure import is_array, list_arrays
+
+GetSamples = Callable[[Any], Any]
+
+
+class Collations(NamedTuple):
+    """The result of `PartKeys.read` if it is more than one batch. A DataLoader pins the tensors in a named tuple.
+
+    Attributes:
+        whole: The whole part, if `Reading.keeps_whole`.
+        batches: The micro-batches that have a sample.
+        rows: For each, its first row in the part, and as many rows as it has samples.
+    """
+
+    whole: Any
+    batches: list[Any]
+    rows: list[slice]
+
+
+@dataclass(frozen=True)
+class Reading:
+    """How the batches of a dataset are read.
+
+    Attributes:
+        is_seeded: Whether each call of the dataset or of `collate_fn` has a seed of its own.
+        has_own_collation: Whether the user's code makes the batches, in the place of torch's `default_collate`.
+        takes_batches: Whether the dataset is indexed with all keys of a batch at once, as for `batch_size=None`.
+        has_getitems: Whether the dataset has a method that reads several samples in one call.
+        size: The most samples that such a dataset, or the user's `collate_fn`, gets at once; None for the whole part.
+        keeps_whole: Whether the whole part is collated in any case, as a custom loop needs it.
+    """
+
+    is_seeded: bool
+    has_own_collation: bool
+    takes_batches: bool
+    has_getitems: bool
+    size: int | None = None
+    keeps_whole: bool = False
+
+    @property
+    def seeds_samples(self) -> bool:
+        """Whether each sample is read with a seed of its own."""
+        return self.is_seeded and not (self.takes_batches or self.has_getitems)
+
+    def cut(self, samples: int) -> list[slice]:
+        """The rows of each micro-batch of a part."""
+        return cut_micro_batches(samples, self.size) if self.size else [slice(0, samples)]
+
+
+def has_getitems(dataset: Any) -> bool:
+    """Whether a dataset has a `__getitems__`, other than that of a `Subset`, which only passes the keys on."""
+    while getattr(type(dataset), "__getitems__", None) is Subset.__getitems__:
+        dataset = dataset.dataset
+    return bool(getattr(dataset, "__getitems__", None))
+
+
+class PartKeys(list[Any]):
+    """The keys of a worker's part of a batch, which can read that part in any process.
+
+    Args:
+        keys: The keys of the global batch.
+        rows: The worker's slice of them.
+        reading: How to read.
+        seed: The seed of the global batch. A sample's seed is the sum of this and its row.
+    """
+
+    def __init__(self, keys: Any, rows: slice, reading: Reading, seed: int) -> None:
+        super().__init__(keys[rows].tolist() if isinstance(keys, np.ndarray) else keys[rows])
+        self.reading = reading
+        self.seed = seed
+        self.first_row = rows.start
+        self.global_samples = len(keys)
+        self._watcher = Observer.current and Observer.current.watch_reading(self)
+
+    def read(self, get_samples: GetSamples, collate: Collate) -> Any:
+        """Return the collated part, or `Collations`. This seeds the global generators, which the caller restores."""
+        if self._watcher is None:
+            return self._read(get_samples, collate)
+        with self._watcher.watch(get_samples, collate) as functions:
+            return self._read(*functions)
+
+    def _read(self, get_samples: GetSamples, collate: Collate) -> Any:
+        reading = self.reading
+        cut = reading.cut(len(self))
+        groups = [self._read_samples(get_samples, rows) for rows in cut]
+        if not reading.has_own_collation:
+            return collate(self._join(groups, get_samples))
+        whole = None
+        if reading.keeps_whole:
+            if len(cut) == 1:
+                return self._collate(collate, groups[0], cut[0])
+            samples = copy_samples(self._join(groups, get_samples))  # a collate_fn may change its samples
+            whole = self._collate(collate, samples, cut[0])
+        collations = Collations(whole, [], [])
+        for samples, rows in zip(groups, cut, strict=True):
+            given = rows.stop - rows.start
+            present = given if reading.takes_batches else _count_present(samples, given)
+            if present or given == self.global_samples:
+                batch = self._collate(collate, samples, rows)
+                collations.batches.append(batch)
+                collations.rows.append(slice(rows.start, rows.start + _count_collated(batch, given, present or given)))
+        return collations
+
+    def _read_samples(self, get_samples: GetSamples, rows: slice) -> Any:
+        first_seed = self.seed + self.first_row + rows.start
+        if not self.reading.seeds_samples:
+            if self.reading.is_seeded:
+                seed_generators(first_seed)
+            return get_samples(self[rows])
+        samples = []
+        for seed, key in enumerate(self[rows], first_seed):
+            seed_generators(seed)
+            samples += get_samples([key])
+        return samples
+
+    def _collate(self, collate: Collate, samples: Any, rows: slice) -> Any:
+        if self.reading.is_seeded:
+            seed_generators(mix_seed(self.seed, self.first_row + rows.start))
+        return collate(samples)
+
+    def _join(self, groups: list[Any], get_samples: GetSamples) -> Any:
+        """The samples of all micro-batches. They are read again if the dataset has collated them itself."""
+        if len(groups) == 1:
+            return groups[0]
+        sizes = [len(samples) if type(samples) is list else None for samples in groups]
+        if self.reading.takes_batches or sizes != [rows.stop - rows.start for rows in self.reading.cut(len(self))]:
+            return get_samples(list(self))
+        return [sample for samples in groups for sample in samples]
+
+
+def _count_present(samples: Any, given: int) -> int:
+    """The number of samples that the dataset has returned for `given` keys. It returns None for a missing sample."""
+    if type(samples) is not list or len(samples) != given:
+        return given
+    return sum(sample is not None for sample in samples)
+
+
+def _count_collated(batch: Any, given: int, present: int) -> int:
+    """The number of samples in a batch that was collated from `given` samples, of which `present` are not None."""
+    _, y = split_batch(batch)
+    if is_array(y) and 0 < len(y) <= given and y.shape[1:2] != (given,):  # the last holds unless time comes first
+        return len(y)
+    is_refilled = present < given and {len(array) for array in list_arrays(batch) if array.ndim} == {given}
+    return given if is_refilled else present
