@@ -35,7 +35,7 @@ from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords
 from nnlo.resolve.training import Values, training_options
 from nnlo.runtime.launcher import launched_rank
-from nnlo.runtime.rng import RNG_LOCK
+from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.runtime.scoped import keep_torch_threads
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.signatures.training import FitKeywords, PredictKeywords
@@ -45,7 +45,7 @@ from nnlo.training.config.core import DataArguments, OutputArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.history import History
-from nnlo.training.seeds import EARLIER_FITS, JobSeeds, keep_random_state
+from nnlo.training.seeds import EARLIER_FITS, JobSeeds
 
 if TYPE_CHECKING:
     from nnlo.optimize.python.result import SearchResult
@@ -167,7 +167,7 @@ def fit(
         configure_logging(output.level, output.log_file, launched_rank())
     seeds = JobSeeds.of_script()
     earlier_fits, split_seed = EARLIER_FITS.get(given, (0, seeds.split))
-    with keep_random_state(), ExitStack() as at_end:
+    with RngState(), ExitStack() as at_end:
         at_end.callback(adapter_of(model).unwrap)  # a Keras model may be left with the weights of a copy
         manager = build_fit_manager(option_set, values, model, (train_data, val_data), comm, verbose=verbose)
         if "seed" not in values:

@@ -13,10 +13,10 @@ from nnlo.optimize.python.config import search_options
 from nnlo.optimize.python.run import SearchResult, run_python_search
 from nnlo.resolve.keywords import name_keywords
 from nnlo.runtime.alarm import alarm_scope
+from nnlo.runtime.rng import RngState
 from nnlo.runtime.scoped import keep_torch_threads
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.signatures.search import SearchSignature
-from nnlo.training.seeds import keep_random_state
 
 
 def _declare_keywords(function: Callable[..., SearchResult]) -> SearchSignature:
@@ -94,7 +94,7 @@ def search(
     """
     if TrialScope.current is not None:
         refuse(TRIAL_SEARCH)
-    with keep_random_state(), keep_torch_threads(), alarm_scope():
+    with RngState(), keep_torch_threads(), alarm_scope():
         if train_data is None and val_data is None:
             return run_function_search(build, space, trials, verbose, choose_comm(comm), options, separate_runs)
         return run_python_search(build, space, (train_data, val_data), trials, verbose, choose_comm(comm), options)

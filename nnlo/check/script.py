@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import random
 import runpy
 import shutil
 import signal
@@ -17,9 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-import numpy as np
 import psutil
-import torch
 
 from nnlo.check.draws import make_seed
 from nnlo.check.mode import enter_everywhere
@@ -28,6 +25,7 @@ from nnlo.check.recorder import Recorder
 from nnlo.comm.mpi_access import find_loaded_mpi
 from nnlo.errors import NnloError, is_user_file
 from nnlo.runtime.forks import exit_code_of, reset_in_children
+from nnlo.runtime.rng import RngState
 
 POLL_SECONDS = 0.02
 _EXIT_SECONDS = 30
@@ -41,10 +39,8 @@ def run_script(script: Sequence[str], recorder: Recorder, rank: int) -> NoReturn
     with open(os.devnull, "w") as nothing:
         os.dup2(nothing.fileno(), 1)
     sys.dont_write_bytecode = True
-    seed = make_seed(f"rank {rank}")  # ranks differ, as if unseeded; the single process has rank 0's seed
-    torch.manual_seed(seed)  # which starts no device, as the script may still choose them
-    np.random.seed(seed % 2**32)
-    random.seed(seed)
+    # Ranks differ, as if unseeded; the single process has rank 0's seed.
+    RngState.seed(make_seed(f"rank {rank}"), later_devices=True)
     enter_everywhere()
     recorder.install()
     is_module = script[0] == "-m"

@@ -29,7 +29,7 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import seed_construction
 
 
 def write_predictions(command_line: Command, user_options: Values, comm: Any) -> list[Path] | None:
@@ -69,7 +69,7 @@ def _prepare(
     reading = build_options(DataLoadingArguments, user_options)
     inputs = open_inputs(weights.predict, features, reading)
     paths = prediction_paths([file.file for file in inputs], output.output, output.overwrite)
-    seed_everything(derive_seed(build_options(TrainingArguments, *layers).seed, SeedPurpose.MODEL))
+    seed_construction(build_options(TrainingArguments, *layers).seed)
     name = ArraySpec.of(features, FEATURES_FLAG, ()).name
     found = read_model_params(source, [inputs[0].file], name, data.labels_name, reading)
     params = found | build_options(ModelArguments, *layers).model_params

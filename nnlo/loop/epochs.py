@@ -20,7 +20,7 @@ from nnlo.loop.progress import EpochPolicy, Progress
 from nnlo.loop.rendezvous import END_EPOCH, END_PHASE, FINISH, FOLLOW
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.roles.step_rendezvous import RECORD, Call
-from nnlo.training.seeds import keep_random_state
+from nnlo.runtime.rng import RngState
 
 
 class PlainLoop(EpochPolicy):
@@ -69,7 +69,7 @@ class PlainLoop(EpochPolicy):
         for parameter in gradients:
             parameter.grad = None
         self._progress.seeding.begin_stream()
-        with keep_random_state():
+        with RngState():
             self._progress.start(Length(self._epochs or OPEN_END), iterator)
             if self._progress.restoring:
                 refuse(RANGE_RESUME)

@@ -6,10 +6,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from nnlo.model.global_batch.same_random import LOOP_NUMBERS, SameNumbers
-from nnlo.runtime.accelerator import global_generators
-from nnlo.runtime.rng import RNG_LOCK
+from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.training.seeds import get_random_state, seed_everything, set_random_state
 
 #: The holder (see `Generators.hold`) for a batch from `Run.split` or a prefetcher, until its step ends.
 LOOSE_PART = "part"
@@ -32,8 +30,8 @@ class Generators:
         self.follows_parts = follows_parts
         self.same_numbers: SameNumbers | None = None
         self._holders: set[object] = set()
-        self._script: Tree = None  # during the training, the script's state when it was last in use
-        self._worker: Tree = None  # the worker's state, while the script's is in use
+        self._script: RngState | None = None  # during the training, the script's state when it was last in use
+        self._worker: RngState | None = None  # the worker's state, while the script's is in use
 
     @property
     def are_workers(self) -> bool:
@@ -42,16 +40,16 @@ class Generators:
 
     def begin(self, seed: int) -> None:
         """Save the script's RNG state, and start the worker's own random stream from `seed`."""
-        self._script = _save()
-        seed_everything(seed)
+        self._script = RngState()
+        RngState.seed(seed, later_devices=True)
         self._swap_if_due()
         if self.same_numbers:
             LOOP_NUMBERS.append(self.same_numbers)
 
     def end(self) -> None:
         """Restore the script's RNG state for good, and discard the worker's."""
-        if self.are_workers:
-            _load(self._script)
+        if self._script and self.are_workers:
+            self._script.restore()
         self._script = self._worker = None
         if self.same_numbers in LOOP_NUMBERS:
             LOOP_NUMBERS.remove(self.same_numbers)
@@ -90,7 +88,7 @@ class Generators:
         if self.follows_parts and not self._holders:
             self.follows_parts = False
             if self._worker is not None:
-                _load(self._worker)
+                self._worker.restore()
                 self._worker = None
 
     def _swap_if_due(self) -> None:
@@ -98,13 +96,13 @@ class Generators:
         if self._script is None or wants_workers == self.are_workers:
             return
         with RNG_LOCK:
-            if wants_workers:
-                self._script = _save()
-                _load(self._worker)
+            if self._worker:
+                self._script = RngState()
+                self._worker.restore()
                 self._worker = None
             else:
-                self._worker = _save()
-                _load(self._script)
+                self._worker = RngState()
+                self._script.restore()
 
     # Checkpoints. Their keys are part of the file format.
 
@@ -112,30 +110,22 @@ class Generators:
         """Return the script's RNG state for a checkpoint; None if the training uses only the worker's state."""
         if not self.follows_parts:
             return None
-        return self._script if self.are_workers else _save()
+        script = self._script if self.are_workers else None
+        return (script or RngState()).state_dict(with_devices=True)
 
     def load_script(self, state: Tree) -> None:
         """Load a result of `save_script`. None, as saved before version 0.5.0, turns `follows_parts` off."""
         with self.use_workers():
             self.follows_parts = state is not None
-            self._script = state or self._script
+            if state:
+                self._script = RngState.from_state_dict(state)
 
     def state_dict(self) -> Tree:
         """Return the worker's RNG state, with the script's state under the key "script"."""
-        return (self._worker or _save()) | {"script": self.save_script()}
+        return (self._worker or RngState()).state_dict(with_devices=True) | {"script": self.save_script()}
 
     def load_state_dict(self, state: Tree) -> None:
         with self.use_workers():
-            _load(state)
-            self._script = state.get("script") or self._script
-
-
-def _save() -> Tree:
-    return get_random_state() | {"devices": [generator.get_state() for generator in global_generators()[1:]]}
-
-
-def _load(state: Tree) -> None:
-    set_random_state(state)
-    for generator, saved in zip(global_generators()[1:], state["devices"], strict=False):
-        if saved.shape == generator.get_state().shape:  # else it is from another kind of device
-            generator.set_state(saved)
+            RngState.from_state_dict(state).restore()
+            if state.get("script"):
+                self._script = RngState.from_state_dict(state["script"])

@@ -15,9 +15,9 @@ from nnlo.loop.logs import Means
 from nnlo.loop.rendezvous import END_EPOCH, END_PASS, END_PHASE, FINISH, PAUSE, START, TRAIN, Rendezvous
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.seeding import Seeding
+from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import is_in_backward_pass
-from nnlo.training.seeds import keep_random_state
 
 #: A checkpoint waits for the optimizer step that ends a gradient accumulation, but at most this many batches.
 _MOST_DEFERRED_BATCHES = 256
@@ -157,7 +157,7 @@ class Progress:
             self.state.logs.clear()
         elif saved is not None:
             self.restoring = ExitStack()
-            self.restoring.enter_context(keep_random_state())
+            self.restoring.enter_context(RngState())
             self.restoring.callback(objects.load_late_objects)
             self.restoring.callback(objects.load_trainable, saved["objects"])
             self.restoring.callback(self.state.load_state_dict, saved)

@@ -56,6 +56,7 @@ from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
 from nnlo.runtime.launcher import launched_rank
+from nnlo.runtime.rng import RngState
 from nnlo.signatures.training import InitKeywords
 from nnlo.signatures.values import Callbacks
 from nnlo.torch_compat import outside_compiler
@@ -67,11 +68,8 @@ from nnlo.training.history import History
 from nnlo.training.seeds import (
     GeneratorState,
     JobSeeds,
-    SeedPurpose,
-    derive_seed,
-    keep_random_state,
     read_script_seed,
-    seed_everything,
+    seed_construction,
 )
 
 T = TypeVar("T")
@@ -142,10 +140,10 @@ def init(
                     "repeat from run to run: call run.finish() after a break, or write `with nnlo.init() as run`"
                 )
             earlier.finish()  # which gives the script its random state back
-        with keep_random_state():  # the script may have seeded torch for this run
+        with RngState():  # the script may have seeded torch for this run
             earlier._disconnect()
     if "seed" in values:
-        seed_everything(derive_seed(values["seed"], SeedPurpose.MODEL))
+        seed_construction(values["seed"])
     return Run(choose_comm(comm), values, {"callbacks": callbacks, "verbose": verbose}, process_group)
 
 
@@ -635,7 +633,7 @@ class Run:
         if self._driver.is_open:
             self._progress.rendezvous.meet(EXIT)
             self._progress.warnings.check_joined()
-            with keep_random_state():  # the world would go back to the state of `init`
+            with RngState():  # the world would go back to the state of `init`
                 self._driver.resume()
 
     def _disconnect(self) -> None:

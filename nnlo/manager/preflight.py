@@ -59,13 +59,14 @@ from nnlo.roles.shards.partition import plan_slices, without_model
 from nnlo.roles.shared_store import DeviceStoreMemory, SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.runtime.memory import release_freed_memory
+from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import serialize
 from nnlo.tensors.flat import Arena, align_up
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.topology import Role
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import SeedPurpose, derive_seed
 
 
 async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitStack) -> tuple[Job, RankContext]:
@@ -231,7 +232,9 @@ async def build_rank(
     plan = replace(plan, idles_at_sync_points=job.loop is not None)
     leader = transport.peers[node.team[0]] if node.team else transport.id
     numbers = map(job.topology.rank_with_one_server, (transport.id, leader))
-    seed_everything(*(derive_seed(job.seed, SeedPurpose.RANK, number) for number in numbers))
+    own_seed, team_seed = (derive_seed(job.seed, SeedPurpose.RANK, number) for number in numbers)
+    RngState.seed(team_seed)  # the ranks of a team draw the same batches with NumPy or Python
+    RngState.seed_torch(own_seed, later_devices=True)  # but each its own dropout masks
     group = await form_exchange_group(transport, job, node)
     team = await form_team(transport, job, node, device)
     if plan.is_in_place:

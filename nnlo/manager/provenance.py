@@ -113,7 +113,7 @@ def fingerprint_data(data: Data) -> DataFingerprint:
         return take_stable_fingerprint(partial(_read_places, data, index, _PLACES, _PLACES))
 
     def read() -> list[list[float]]:
-        with isolated_rng(0), WorkerContext(WorkerInfo):
+        with isolated_rng(0, as_stored=True), WorkerContext(WorkerInfo):
             batch = read_first_batch(copy.copy(data))
         return [fingerprint(batch and (batch.x, batch.y))]
 
@@ -127,7 +127,7 @@ def _read_places(data: Data, index: SampleIndex, rows: int, places: int) -> list
     for place in range(places):
         start = place * index.samples // places
         stop = min(start + max(1, rows), (place + 1) * index.samples // places)
-        with isolated_rng(0):
+        with isolated_rng(0, as_stored=True):
             if isinstance(data, DatasetData):
                 numbers.append(fingerprint(data.read_batch(rows_of([(start, stop)]))))
             else:

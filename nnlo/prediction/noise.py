@@ -12,7 +12,7 @@ import torch
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.runtime.rng import RngState, fingerprint_rng
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import SeedPurpose, derive_seed
 
 
 def seed_rank(transport: Transport) -> RngState:
@@ -25,7 +25,8 @@ def seed_rank(transport: Transport) -> RngState:
     draws = (int(torch.randint(2**62, (), device="cpu")), int(np.random.randint(2**62)), random.getrandbits(62))
     advanced = RngState()
     torch_seed, numpy_seed, python_seed = (derive_seed(draw, SeedPurpose.RANK, transport.rank) for draw in draws)
-    seed_everything(torch_seed, numpy_seed)
+    RngState.seed(numpy_seed)
+    RngState.seed_torch(torch_seed, later_devices=True)
     random.seed(python_seed)
     return advanced
 

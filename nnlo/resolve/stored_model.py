@@ -37,7 +37,7 @@ from nnlo.text.redaction import is_redacted, to_snake_case
 from nnlo.training.checkpoint_contents import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.weights import FROM_CHECKPOINT, WeightsArguments
-from nnlo.training.seeds import SeedPurpose, derive_seed, keep_random_state, seed_everything
+from nnlo.training.seeds import seed_construction
 
 #: The names of parameters that let code run or turn a check off, such as trust_remote_code.
 _PERMISSION = re.compile(
@@ -61,8 +61,8 @@ class StoredModel(ModelPytorch):
 
     def build_ahead(self, seed: int) -> nn.Module:
         """Build the model of a training with this seed before its set-up. The next `build_model` returns that model."""
-        with keep_random_state():
-            seed_everything(derive_seed(seed, SeedPurpose.MODEL))
+        with RngState():
+            seed_construction(seed)
             model = self.build_model()
             self._built_ahead = model, RngState()
         return model
@@ -85,7 +85,7 @@ class StoredModel(ModelPytorch):
             return super().build_model()
         if saved.manifest["format"] == SHARDED_FORMAT:
             refuse(WHOLE_WEIGHTS, user=f"reading {saved.folder}")
-        seed_everything(derive_seed(saved.manifest["job"]["seed"], SeedPurpose.MODEL))  # for frozen weights
+        seed_construction(saved.manifest["job"]["seed"])  # for frozen weights
         model = super().build_model()
         with catch_malformed_checkpoint(saved.folder):
             restored = RestoredCheckpoint(saved, saved.read_tree(MASTER_FILE), saved.read_tree(RECORD_FILE))

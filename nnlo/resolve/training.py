@@ -63,7 +63,7 @@ from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.replay import ReplayArguments
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import SeedPurpose, seed_construction
 
 Values = Mapping[str, Any]
 
@@ -223,7 +223,7 @@ def _find_datasets(data: DataArguments, source: ModelSpec, seed: int) -> tuple[A
     """
     if data.data is not None or data.train_data is not None or source.get_datasets is None:
         return None
-    seed_everything(derive_seed(seed, SeedPurpose.SPLIT))
+    seed_construction(seed, SeedPurpose.SPLIT)
     train, val = source.datasets
     return train, data.val_data or val
 

@@ -1,4 +1,4 @@
-"""Random streams for a user's code that must not draw from the stream of training: validation and data augmentation.
+"""Saves, seeds and restores the global generators, as for user code that must not draw from the stream of training.
 
 The global generators of torch, numpy and Python belong to all threads, and user code may seed them or hold their
 methods. So they are swapped as a whole, and code that draws must not run while another thread trains.
@@ -6,12 +6,16 @@ methods. So they are swapped as a whole, and code that draws must not run while 
 
 from __future__ import annotations
 
+import json
 import random
 import threading
-from collections.abc import Callable, Iterator
+from array import array
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
+import torch
 
 from nnlo.runtime.accelerator import global_generators
 from nnlo.runtime.forks import reset_in_children
@@ -21,42 +25,104 @@ RNG_LOCK = threading.RLock()
 reset_in_children(RNG_LOCK._at_fork_reinit)  # type: ignore[attr-defined]
 #: Unlikely to be a seed that the probed code sets itself.
 _PROBE_SEED = 0x5EED_0F_9A0BE
+#: The multiplier of Fibonacci hashing, which spreads consecutive numbers and uses all their 64 bits.
+_GOLDEN_RATIO = 0x9E3779B97F4A7C15
 
 
 class RngState:
-    """The states that the global generators have now."""
+    """A snapshot of the global generators of torch, its started devices, NumPy and Python.
+
+    As a context, it restores them at the end. No method starts a device, so all work in forked processes.
+    """
 
     def __init__(self) -> None:
         self._torch = [(generator, generator.get_state()) for generator in global_generators()]
-        self._numpy = np.random.get_state(legacy=False)
+        self._numpy: Any = np.random.get_state(legacy=False)
         self._python = random.getstate()
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.restore()
 
     def restore(self) -> None:
         """Give the generators these states again."""
         for generator, state in self._torch:
             generator.set_state(state)
-        np.random.set_state(self._numpy)
+        numpy = self._numpy
+        if numpy["bit_generator"] == "MT19937":  # NumPy reads the key word by word, which is slow with its own arrays
+            key = array("I", numpy["state"]["key"].tobytes())
+            numpy = numpy | {"state": numpy["state"] | {"key": key}}
+        np.random.set_state(numpy)
         random.setstate(self._python)
 
+    @staticmethod
+    def seed(seed: int, *, later_devices: bool = False, as_stored: bool = False) -> None:
+        """Seed all generators, each with a stream of its own. torch gets `seed` itself; its CPU uses the low 32 bits.
 
-def seed_generators(seed: int) -> None:
-    """Seed the generators that `RngState` saves."""
-    for generator in global_generators():
-        generator.manual_seed(seed)
-    np.random.seed(seed % 2**32)
-    random.seed(seed)
+        Args:
+            seed: A number from 0 to 2**64 - 1.
+            later_devices: Also seed the devices that start later. This is slow, and `restore` does not undo it.
+            as_stored: Give NumPy `seed` itself, and so torch's stream. Stored runs need this to get the same frozen
+                weights, datasets, orders and fingerprints again.
+        """
+        RngState.seed_torch(seed, later_devices=later_devices)
+        # NumPy makes the same state of a number as torch does, whereas Python scrambles the number first.
+        scrambled = (seed + 1) * _GOLDEN_RATIO >> 32
+        np.random.seed((seed if as_stored else scrambled) % 2**32)
+        random.seed(seed)
+
+    @staticmethod
+    def seed_torch(seed: int, *, later_devices: bool = False) -> None:
+        """Seed only torch's generators, as `seed` does."""
+        if later_devices and torch.accelerator.is_available():
+            torch.manual_seed(seed)
+        for generator in global_generators():
+            generator.manual_seed(seed)
+
+    def state_dict(self, *, with_devices: bool = False) -> dict[str, Any]:
+        """These states as plain numbers and tensors. The keys and the lists are part of the checkpoints' format."""
+        cpu, *devices = (state for _, state in self._torch)
+        version, words, gauss = self._python
+        python = [version, torch.tensor(words, dtype=torch.int64, device="cpu"), gauss]
+        state = {"torch": cpu, "numpy": _encode_numpy_state(self._numpy), "python": python}
+        return state | {"devices": devices} if with_devices else state
+
+    @classmethod
+    def from_state_dict(cls, state: Mapping[str, Any]) -> RngState:
+        """The snapshot that `state_dict` has stored, without the states from another kind of device."""
+        snapshot = cls()
+        devices = zip(snapshot._torch[1:], state.get("devices", ()), strict=False)
+        snapshot._torch = [(torch.default_generator, state["torch"])]
+        snapshot._torch += [(generator, saved) for (generator, now), saved in devices if saved.shape == now.shape]
+        snapshot._numpy = _decode_numpy_state(state["numpy"])
+        version, words, gauss = state["python"]
+        snapshot._python = (version, tuple(words.tolist()), gauss)
+        return snapshot
+
+
+def _encode_numpy_state(state: dict[str, Any]) -> Any:
+    if state["bit_generator"] != "MT19937":  # after `np.random.set_bit_generator`
+        return json.dumps(state, default=np.ndarray.tolist)
+    key = torch.from_numpy(state["state"]["key"].astype(np.int64))
+    return ["MT19937", key, state["state"]["pos"], state["has_gauss"], state["gauss"]]
+
+
+def _decode_numpy_state(stored: Any) -> Any:
+    if isinstance(stored, str):
+        return json.loads(stored)
+    kind, key, position, has_gauss, gauss = stored
+    twister = {"key": key.numpy().astype(np.uint32), "pos": position}
+    return {"bit_generator": kind, "state": twister, "has_gauss": has_gauss, "gauss": gauss}
 
 
 @contextmanager
-def isolated_rng(seed: int) -> Iterator[None]:
+def isolated_rng(seed: int, *, as_stored: bool = False) -> Iterator[None]:
     """A context in which the global generators start from `seed`; afterwards they go on as if it had not been."""
-    with RNG_LOCK:
-        before = RngState()
-        try:
-            seed_generators(seed)
-            yield
-        finally:
-            before.restore()
+    with RNG_LOCK, RngState():
+        RngState.seed(seed, as_stored=as_stored)
+        yield
 
 
 def has_random_draws(work: Callable[[], object]) -> bool:

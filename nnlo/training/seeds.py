@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
@@ -13,7 +12,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import torch
 
-from nnlo.runtime.accelerator import global_generators
+from nnlo.runtime.rng import RngState
 from nnlo.tensors.structure import is_array, map_leaves
 
 #: torch does not tell whether it was seeded. The seed that it draws itself has 64 bits, and those of nnlo have 63.
@@ -100,51 +99,9 @@ def seeds_by_purpose(seed: int, peers: Sequence[int], number: Callable[[int], in
     }
 
 
-def seed_everything(seed: int, data_seed: int | None = None) -> None:
-    """Seed the global random generators of torch, numpy and Python, the latter two with `data_seed` if it is given.
-
-    This lets the ranks of one worker draw the same batches, with numpy or Python, but each its own dropout masks.
-    """
-    data_seed = seed if data_seed is None else data_seed
-    if torch.accelerator.is_available():
-        torch.manual_seed(seed)
-    else:  # the same, but that would first note a stack trace for each kind of device, which takes a millisecond
-        torch.default_generator.manual_seed(seed)
-    np.random.seed(data_seed % 2**32)
-    random.seed(data_seed)
-
-
-def get_random_state() -> dict[str, Any]:
-    """The states of torch's, numpy's and Python's global random generators, as plain numbers and tensors."""
-    kind, keys, position, has_gauss, gauss = np.random.get_state()
-    version, numbers, pending = random.getstate()
-    return {
-        "torch": torch.get_rng_state(),
-        "numpy": [str(kind), torch.from_numpy(np.asarray(keys, np.int64)), int(position), int(has_gauss), float(gauss)],
-        "python": [version, torch.tensor(numbers, dtype=torch.int64, device="cpu"), pending],
-    }
-
-
-def set_random_state(state: dict[str, Any]) -> None:
-    """Restore the states that `get_random_state` returned."""
-    torch.set_rng_state(state["torch"])
-    kind, keys, *rest = state["numpy"]
-    np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))
-    version, numbers, pending = state["python"]
-    random.setstate((version, tuple(numbers.tolist()), pending))
-
-
-@contextmanager
-def keep_random_state() -> Iterator[None]:
-    """Afterwards, the caller's random numbers go on as if nothing had been seeded or drawn."""
-    state = get_random_state()
-    generators = [(generator, generator.get_state()) for generator in global_generators()]
-    try:
-        yield
-    finally:
-        set_random_state(state)
-        for generator, generator_state in generators:
-            generator.set_state(generator_state)
+def seed_construction(job_seed: int, purpose: SeedPurpose = SeedPurpose.MODEL) -> None:
+    """Seed the global generators for the user's code that builds a model or datasets, which a resume builds again."""
+    RngState.seed(derive_seed(job_seed, purpose), later_devices=True, as_stored=True)
 
 
 @dataclass

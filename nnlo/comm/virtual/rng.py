@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
@@ -13,7 +12,7 @@ import numpy as np
 import torch
 from numpy.random import MT19937, mtrand
 
-from nnlo.runtime.accelerator import global_generators
+from nnlo.runtime.rng import RngState
 from nnlo.runtime.scoped import keep_torch_threads
 
 #: The state of numpy's Mersenne twister in C: so many 32-bit words, and then the position in them.
@@ -39,40 +38,29 @@ class FastMT19937(MT19937):
         self._words[KEY_WORDS] = value["state"]["pos"]
 
 
-def _get_states() -> tuple[Any, ...]:
-    return [generator.get_state() for generator in global_generators()], np.random.get_state(), random.getstate()
-
-
-def _set_states(states: tuple[Any, ...]) -> None:
-    for generator, state in zip(global_generators(), states[0], strict=False):  # a device may have come into use since
-        generator.set_state(state)
-    np.random.set_state(states[1])
-    random.setstate(states[2])
-
-
 class RandomStates:
     """Swaps the global random states whenever another rank runs, and restores the caller's at the end."""
 
     def __enter__(self) -> RandomStates:
-        self._outside = _get_states()
+        self._outside = RngState()
         self._generator = mtrand.get_bit_generator()
         if type(self._generator) is MT19937:
             mtrand.set_bit_generator(FastMT19937())
-            _set_states(self._outside)
-        self._saved: dict[int, tuple[Any, ...]] = {}
+            self._outside.restore()
+        self._saved: dict[int, RngState] = {}
         self._current: int | None = None
         return self
 
     def __exit__(self, *_: object) -> None:
         mtrand.set_bit_generator(self._generator)
-        _set_states(self._outside)
+        self._outside.restore()
 
     def switch_to(self, rank: int) -> None:
         """Make the global random states those of this rank."""
         if rank != self._current:
             if self._current is not None:
-                self._saved[self._current] = _get_states()
-            _set_states(self._saved.get(rank, self._outside))
+                self._saved[self._current] = RngState()
+            self._saved.get(rank, self._outside).restore()
             self._current = rank
 
 

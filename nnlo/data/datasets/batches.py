@@ -59,7 +59,7 @@ class PyDatasetData(Data):
         self._epoch = epoch
         for number in range(self._hooks.epochs, epoch + 1):
             self._hooks.epochs += 1
-            with isolated_rng(self._seed_of_hooks(number)):
+            with isolated_rng(self._seed_of_hooks(number), as_stored=True):
                 if number:
                     self._dataset.on_epoch_end()
                 self._dataset.on_epoch_begin()
@@ -69,7 +69,7 @@ class PyDatasetData(Data):
         if self._hooks.has_reshuffled:
             return
         self._hooks.has_reshuffled = True
-        with isolated_rng(self._seed_of_hooks(0)):
+        with isolated_rng(self._seed_of_hooks(0), as_stored=True):
             self._dataset.on_epoch_end()
             self._dataset.on_epoch_begin()
 
@@ -78,7 +78,7 @@ class PyDatasetData(Data):
 
     def take_fingerprints(self) -> list[list[float]]:
         """The `fingerprint` of the first and of the last batch under a fixed seed, to compare ranks by."""
-        with isolated_rng(0):
+        with isolated_rng(0, as_stored=True):
             return [fingerprint(self._dataset[number]) for number in (0, self._dataset.num_batches - 1)]
 
     def generate_data(self) -> Iterator[Any]:

@@ -17,7 +17,7 @@ from nnlo.data.loader import mix_seed
 from nnlo.errors import OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.observer import PartKeys
-from nnlo.runtime.rng import isolated_rng, seed_generators
+from nnlo.runtime.rng import RngState, isolated_rng
 from nnlo.tensors.placement import deep_copy
 from nnlo.tensors.structure import list_non_tensors
 
@@ -90,17 +90,17 @@ class MicroBatchKeys(PartKeys):
         if not reading.is_seeded:
             return get_samples(self[rows])
         if reading.takes_batches or reading.has_getitems:
-            seed_generators(self._seed + self._first_row + rows.start)
+            RngState.seed(self._seed + self._first_row + rows.start)
             return get_samples(self[rows])
         samples = []
         for row, key in enumerate(self[rows], self._first_row + rows.start):
-            seed_generators(self._seed + row)
+            RngState.seed(self._seed + row)
             samples += get_samples([key])
         return samples
 
     def _collate(self, collate: Collate, samples: Any, rows: slice) -> Any:
         if self._reading.is_seeded:
-            seed_generators(mix_seed(self._seed, self._first_row + rows.start))
+            RngState.seed(mix_seed(self._seed, self._first_row + rows.start))
         return collate(samples)
 
     def _join(self, groups: list[Any], get_samples: Callable[[Any], Any]) -> Any:

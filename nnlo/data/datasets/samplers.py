@@ -94,7 +94,7 @@ class SampledEpochs:
         return epoch
 
     def _draw(self, epoch: int) -> list[Any]:
-        with isolated_rng(mix_seed(self._run[0], epoch)):
+        with isolated_rng(mix_seed(self._run[0], epoch), as_stored=True):
             set_sampler_epoch(self.source, epoch)
             batches = [self._pack(batch) for batch in self.source]
         batches = [batch for batch in batches if len(batch)]

@@ -145,7 +145,7 @@ class _MapReader(_Reader):
 
     def take_fingerprints(self, batches: list[Any]) -> list[list[float]]:
         """The `fingerprint` of the samples of each batch, which are read under one seed and not collated."""
-        with self._reading(), isolated_rng(0), WorkerContext(WorkerInfo):
+        with self._reading(), isolated_rng(0, as_stored=True), WorkerContext(WorkerInfo):
             if self.indexes_arrays:
                 return [fingerprint(self._read(rows, None, None)) for rows in batches]
             if self.subset_rows is None or self.takes_batches:

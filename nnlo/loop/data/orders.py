@@ -122,7 +122,7 @@ class LoaderOrders:
             sampler = copy.deepcopy(find_batch_sampler(self._loader), {id(dataset): dataset})
         except (TypeError, RuntimeError):
             return []
-        with isolated_rng(0):
+        with isolated_rng(0, as_stored=True):
             batches = [list(keys) if np.iterable(keys) else [keys] for keys in islice(sampler, _COMPARED_BATCHES)]
         return list(digest_batches(batches).to_bytes(4))
 
@@ -162,7 +162,7 @@ class LoaderOrders:
                 list(sampler)
                 states.append(sampler.generator.get_state())
             sampler.generator.set_state(states[number])
-        with isolated_rng(mix_seed(whole.seed, number)):
+        with isolated_rng(mix_seed(whole.seed, number), as_stored=True):
             return PassOrder(list(batching), whole.seed, repetition)
 
     def draw_parts(self, whole: PassOrder, seed: int, split: DataSplit, workers: int) -> list[PassOrder]:

@@ -26,12 +26,11 @@ from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
 from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
 from nnlo.observer import Observer
-from nnlo.runtime.rng import isolated_rng
+from nnlo.runtime.rng import RngState, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.default_device import allow_host_seed
 from nnlo.tensors.structure import list_arrays
 from nnlo.torch_compat import forget_iterator
-from nnlo.training.seeds import seed_everything
 
 _END = object()
 
@@ -95,7 +94,7 @@ _process_contexts = ExitStack()
 
 
 def _receive_request(keys: Any, seed: int, info: WorkerInfo, new_epoch: int | None) -> Any:
-    seed_everything(seed)
+    RngState.seed(seed, later_devices=True)
     _process_contexts.close()
     _process_contexts.enter_context(WorkerContext(WorkerInfo, *info))
     if new_epoch is not None and (process := get_worker_info()):

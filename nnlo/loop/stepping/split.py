@@ -16,7 +16,7 @@ from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.averaged import AveragedStepping
 from nnlo.loop.stepping.base import Differentiate
 from nnlo.model.global_batch.same_random import SameNumbers
-from nnlo.runtime.accelerator import global_generators
+from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.seeds import SeedPurpose
 
@@ -90,8 +90,7 @@ class SplitStepping(AveragedStepping):
         job_seed = self._progress.seeding.seeds.training
         seed = mix_seed(job_seed, *purpose, self._driver.stream, self.state.backward_passes)
         with self.state.generators.use_workers():
-            for generator in global_generators():
-                generator.manual_seed(seed)
+            RngState.seed_torch(seed)
 
     def _end_step(self, optimizer: Optimizer | None) -> None:
         if not self._is_aborted:

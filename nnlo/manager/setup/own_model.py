@@ -34,14 +34,14 @@ from nnlo.tensors.placement import HOST, copy_to, device_of
 from nnlo.tensors.sharded import has_shards
 from nnlo.torch_compat import has_storage, may_share_storage
 from nnlo.training.job import Job
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import seed_construction
 
 _BUILDER_ADVICE = "give MPIManager a ModelBuilder that builds a new model each time, or use mpirun"
 
 
 def build_model(job: Job) -> nn.Module:
     """Seed the random generators, and return the job's model as a torch module. Raises OptionsError if it is unfit."""
-    seed_everything(derive_seed(job.seed, SeedPurpose.MODEL))
+    seed_construction(job.seed)
     module = as_torch_module(job.builder.build_model())
     if not isinstance(module, nn.Module):
         raise OptionsError(f"build_model() must return a torch module, not {type(module).__name__}")

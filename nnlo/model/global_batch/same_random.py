@@ -11,7 +11,7 @@ from typing import Self
 
 import torch
 
-from nnlo.runtime.rng import RNG_LOCK, RngState, seed_generators
+from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.torch_compat import is_in_backward_pass, outside_compiler
 
 
@@ -161,7 +161,7 @@ def _open_block() -> tuple[SameNumbers, RngState] | None:
     with RNG_LOCK:
         seed = numbers.choose_seed()
         before = RngState()
-        seed_generators(seed)
+        RngState.seed(seed)
     numbers.open_blocks += 1
     return numbers, before
 

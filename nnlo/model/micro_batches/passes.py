@@ -21,7 +21,7 @@ from nnlo.errors import OptionsError
 from nnlo.model.global_batch.same_random import RepeatedNumbers
 from nnlo.model.global_batch.step_group import GatherContext, find_gather, list_rows_to_gather
 from nnlo.model.micro_batches.buffers import BufferMean, TensorPlace
-from nnlo.runtime.rng import RNG_LOCK, RngState, seed_generators
+from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.tensors.rows import digest_rows, replace_rows
 from nnlo.tensors.structure import map_tensors
 
@@ -276,7 +276,7 @@ class MicroBatchPass(Generic[T]):
 
     def _reseed(self, call: int, row: int) -> None:
         with RNG_LOCK:
-            seed_generators(self._numbers.seed + call * _SEEDS_OF_CALL + row)
+            RngState.seed(self._numbers.seed + call * _SEEDS_OF_CALL + row)
 
     def _give(self, call: _Call, number: int, own: list[Tensor], is_last: bool) -> Sequence[Tensor]:
         """The result of a known call. After the last call, all micro-batches draw the same numbers for their loss."""

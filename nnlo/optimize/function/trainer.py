@@ -30,9 +30,9 @@ from nnlo.optimize.training.block import DispatcherLink, TrialTrainer
 from nnlo.optimize.training.shared_objects import find_modules, warn_if_trained
 from nnlo.optimize.trial import Status
 from nnlo.runtime.clock import running_time
+from nnlo.runtime.rng import RngState
 from nnlo.runtime.status import report_status
 from nnlo.runtime.trial_scope import TrialScope
-from nnlo.training.seeds import seed_everything
 from nnlo.training.signals import SignalCatcher
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ class FunctionTrainer(TrialTrainer):
         if call is not None:
             call.on_wait.append(interrupter.raise_if_due)
         shared = self._outside_modules if link else []
-        seed_everything(self.seed)
+        RngState.seed(self.seed, later_devices=True)
         try:
             with warn_if_trained(shared), scope, outside_job(), chdir(Path.cwd()), self.end_runs():
                 reports.began = running_time()

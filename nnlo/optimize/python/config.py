@@ -50,12 +50,15 @@ from nnlo.resolve.fit import (
 )
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, training_sections
+from nnlo.runtime.rng import RngState
 from nnlo.runtime.scoped import collect_afterwards, collect_now
 from nnlo.runtime.watchdog import Hung
 from nnlo.storage.provenance import list_layers, spell_value
 from nnlo.tensors.pt_files import read_pt
 from nnlo.training.config.core import TrainingArguments, model_option_names
-from nnlo.training.seeds import SeedPurpose, derive_seed, get_random_state, seed_everything, set_random_state
+from nnlo.training.seeds import (
+    seed_construction,
+)
 from nnlo.training.stopping import EarlyStopping
 
 #: Options of `fit` for files that are named after one training.
@@ -174,7 +177,7 @@ class PythonSearchConfig(SearchConfig):
 
     def _call_build(self, params: Mapping[str, Any], searched: Mapping[str, Any]) -> Any:
         """`build(**params)`. If `build` misses another of the `searched` values in its **kwargs, it gets that too."""
-        state = get_random_state()
+        state = RngState()
         try:
             return self._build(**params)
         except KeyError as error:
@@ -182,7 +185,7 @@ class PythonSearchConfig(SearchConfig):
             missed = {name: value for name, value in searched.items() if error.args == (name,) and name not in params}
             if not (missed and inspect.Parameter.VAR_KEYWORD in kinds):
                 raise
-        set_random_state(state)
+        state.restore()
         return self._call_build({**params, **missed}, searched)
 
     def _try_model(self, params: Mapping[str, Any], searched: Mapping[str, Any]) -> None:
@@ -257,7 +260,7 @@ class PythonSearchConfig(SearchConfig):
 
     def _build_model(self, parameters: Parameters, options: Mapping[str, Any]) -> nn.Module:
         """A new model for the options of a trial, and from its seed."""
-        seed_everything(derive_seed(options.get("seed", TrainingArguments.seed), SeedPurpose.MODEL))
+        seed_construction(options.get("seed", TrainingArguments.seed))
         searched = self.spell_as_given(self.space.decode(parameters))
         return check_model(self._call_build(options["model_params"], searched))
 

@@ -21,8 +21,8 @@ from nnlo.optimize.reporting.weights import FrontWeights
 from nnlo.optimize.results import find_front, list_metrics, name_columns, objective_cells
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters, Status, Trial
+from nnlo.runtime.rng import RngState
 from nnlo.storage.io.atomic import merge_write_errors
-from nnlo.training.seeds import keep_random_state
 
 #: Returns the model of a trial, with the weights in the content of a .pt file.
 ModelFactory = Callable[[Trial, bytes], Any]
@@ -185,7 +185,7 @@ def _make_loader(build: ModelFactory, findings: _Findings, folder: Path | None) 
         if not weights:
             problem = f"not in {stored.folder}" if stored else "lost"
             raise DataError(f"the weights of trial {number} are {problem}: train it again")
-        with keep_random_state():
+        with RngState():
             return build(trial, weights)
 
     return load

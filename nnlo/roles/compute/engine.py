@@ -31,6 +31,7 @@ from nnlo.roles.compute.step_calls import Obstacle, RowGather
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator
+from nnlo.runtime.rng import RngState
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.flat import Arena, FlatModel
 from nnlo.tensors.named import find_owner, named_tensors
@@ -39,7 +40,6 @@ from nnlo.tensors.rows import Parts
 from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job
 from nnlo.training.own_loop import Groups
-from nnlo.training.seeds import get_random_state, set_random_state
 
 if TYPE_CHECKING:
     from nnlo.model.micro_batches.step import Accumulation
@@ -400,13 +400,13 @@ class GradientEngine:
         """The state of the random generators, here and on a GPU, the loss scale of fp16, and unsent buffers."""
         generator = device_generator(self._device)
         device_state = generator.get_state() if generator else None
-        state = {"random": get_random_state(), "step": self._step.state_dict(), "device": device_state}
+        state = {"random": RngState().state_dict(), "step": self._step.state_dict(), "device": device_state}
         if local := self._local_state.state_dict():
             state["local"] = local
         return state
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:
-        set_random_state(state["random"])
+        RngState.from_state_dict(state["random"]).restore()
         self._step.load_state_dict(state["step"])
         self._local_state.load_state_dict(state.get("local", {}))
         generator = device_generator(self._device)

@@ -17,6 +17,7 @@ from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.coordinator.step_log import StepLog
 from nnlo.roles.validation.scheduler import StopRequest, ValidationScheduler
+from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
@@ -24,7 +25,6 @@ from nnlo.training.checkpoint_contents import RestoredCheckpoint, catch_malforme
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
-from nnlo.training.seeds import get_random_state, set_random_state
 
 
 class Observers(NamedTuple):
@@ -207,7 +207,7 @@ class Coordinator(ABC):
             "recorder": self.recorder.state_dict(),
             "judge": self._update_filter.state_dict(),
             "seconds": self.seconds(),
-            "random": get_random_state(),
+            "random": RngState().state_dict(),
             "control": self.controller.state_dict(),
             "epoch_begun": self.validation.announced_epoch,
             "ema": self.validation.model.average,
@@ -238,4 +238,4 @@ class Coordinator(ABC):
                 steps.pop()
             self._update_filter.load_state_dict(state["judge"])
             self.validation.model.copy_from(self.arena)
-            set_random_state(state["random"])
+            RngState.from_state_dict(state["random"]).restore()

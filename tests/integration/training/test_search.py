@@ -18,7 +18,7 @@ from nnlo.errors import OptionsError, Preempted
 from nnlo.logs import LOG
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.runtime import watchdog
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import seed_construction
 from tests.support.search_calls import OVERFITTING, TRAIN, VAL, Faulty, build, check_best_model, column
 
 search = functools.partial(nnlo.search, hyper_opt="grid", verbose=False)
@@ -31,7 +31,7 @@ def empty_folder(tmp_path, monkeypatch):
 
 
 def fit_curve(width=32, **options):
-    seed_everything(derive_seed(0, SeedPurpose.MODEL))
+    seed_construction(0)
     history = nnlo.fit(build(width), TRAIN, VAL, verbose=False, **options)
     return [epoch["val_loss"] for epoch in history["epochs"]]
 

@@ -12,7 +12,7 @@ import nnlo
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.python.config import search_options
 from nnlo.optimize.trial import Status, Trial
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import seed_construction
 from tests.support.loops import warnings_of_nnlo
 from tests.support.search_calls import TRAIN, VAL, build, column
 
@@ -28,7 +28,7 @@ search = functools.partial(nnlo.search, hyper_opt="grid", **COMMON)
 
 
 def fit(width, **options):
-    seed_everything(derive_seed(options.get("seed", 0), SeedPurpose.MODEL))
+    seed_construction(options.get("seed", 0))
     return nnlo.fit(build(width), **COMMON, **options)["epochs"][-1]["val_loss"]
 
 

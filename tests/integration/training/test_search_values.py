@@ -18,7 +18,7 @@ from nnlo.logs import LOG
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.python.config import search_options
 from nnlo.runtime import watchdog
-from nnlo.training.seeds import SeedPurpose, derive_seed, seed_everything
+from nnlo.training.seeds import seed_construction
 from tests.support.manual_clock import replace_clock
 from tests.support.search_calls import TRAIN, VAL, build, check_best_model, column
 
@@ -75,7 +75,7 @@ class ScaledLoss(nn.Module):
 def test_a_name_goes_to_the_function_that_takes_it(option, given, name, fixed, warnings):
     result = search(build, {name: [0.3, 0.6]}, **{option: given})
     assert ["compute it differently" in text for text in warnings] == [True] * (option in ("loss", "step"))
-    seed_everything(derive_seed(0, SeedPurpose.MODEL))
+    seed_construction(0)
     expected = nnlo.fit(build(), **COMMON, **{option: fixed})["epochs"][-1]["val_loss"]
     values = {trial[name]: trial["value"] for trial in result.trials}
     assert values[0.3] == expected != values[0.6]

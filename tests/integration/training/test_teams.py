@@ -20,7 +20,7 @@ from nnlo.algos import MODES
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError
-from nnlo.training.seeds import seed_everything
+from nnlo.runtime.rng import RngState
 from tests.support.dyadic import LR, integers, linear
 from tests.support.jobs import Batch, Batches, Built, Rows, Run, cut, labelled, same_bits, train_here
 
@@ -238,7 +238,8 @@ def test_the_timeline_and_the_history_show_all_ranks(tmp_path: Path) -> None:
 
 def test_only_dropout_differs_between_the_ranks_of_a_team() -> None:
     def draws(seed: int, choices: int) -> Sequence[Any]:
-        seed_everything(seed, choices)
+        RngState.seed(choices)
+        RngState.seed_torch(seed)
         return np.random.rand(), torch.rand(()).item()
 
     (first, mask), (second, other) = draws(1, 7), draws(2, 7)
