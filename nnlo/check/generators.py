@@ -7,8 +7,7 @@ import json
 import random
 import tempfile
 import zlib
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any
 
@@ -16,7 +15,7 @@ import numpy as np
 
 from nnlo.check.calls import FunctionCall
 from nnlo.check.draws import Draws
-from nnlo.runtime.rng import RNG_LOCK, isolated_rng
+from nnlo.runtime.rng import RNG_LOCK
 
 _NO_DRAWS = ("seed", "get_state", "set_state", "getstate", "setstate")
 

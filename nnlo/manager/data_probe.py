@@ -156,7 +156,9 @@ def _join_first(texts: Sequence[str]) -> str:
     return "; ".join([*texts[:_NAMED_FILES], *more])
 
 
-def read_first_rows(data: Data, index: SampleIndex, shares: Shares = (1,), reading: Reading | None = None) -> ProbeBatch:
+def read_first_rows(
+    data: Data, index: SampleIndex, shares: Shares = (1,), reading: Reading | None = None
+) -> ProbeBatch:
     """The first few samples; of a dataset a part of a batch by `shares`, since its code may count on that size.
 
     If the `reading` collates micro-batches apart, they are a micro-batch.

@@ -14,7 +14,7 @@ from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.micro_batches import cut_micro_batches
 from nnlo.data.loader import mix_seed
 from nnlo.observer import Observer
-from nnlo.runtime.rng import seed_generators
+from nnlo.runtime.rng import RngState
 from nnlo.tensors.placement import copy_samples
 from nnlo.tensors.structure import is_array, list_arrays
 
@@ -123,17 +123,17 @@ class PartKeys(list[Any]):
         first_seed = self.seed + self.first_row + rows.start
         if not self.reading.seeds_samples:
             if self.reading.is_seeded:
-                seed_generators(first_seed)
+                RngState.seed(first_seed)
             return get_samples(self[rows])
         samples = []
         for seed, key in enumerate(self[rows], first_seed):
-            seed_generators(seed)
+            RngState.seed(seed)
             samples += get_samples([key])
         return samples
 
     def _collate(self, collate: Collate, samples: Any, rows: slice) -> Any:
         if self.reading.is_seeded:
-            seed_generators(mix_seed(self.seed, self.first_row + rows.start))
+            RngState.seed(mix_seed(self.seed, self.first_row + rows.start))
         return collate(samples)
 
     def _join(self, groups: list[Any], get_samples: GetSamples) -> Any:

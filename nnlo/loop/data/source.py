@@ -390,7 +390,8 @@ class LoaderSource:
         is_fixed = bool(options.splitter and options.splitter.fixed_size and not self._collates_whole)
         if is_fixed and self.trains and not options.worker.rank:
             self._warn_of_fixed_reading(is_seeded, has_own_collation)
-        collates_apart = is_own and not self._collates_whole and self.trains is not False
+        may_train = torch.is_grad_enabled() if self.trains is None else self.trains
+        collates_apart = is_own and may_train and not self._collates_whole
         size = options.micro_batch if collates_apart or is_fixed else None
         return Reading(is_seeded, collates_apart, takes_batches, has_getitems(loader.dataset), size, keeps_whole=True)
 

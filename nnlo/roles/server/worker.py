@@ -235,7 +235,7 @@ class Worker:
             self._gradient.copy_(self._gradient_sum)
             divide_by_samples(self._gradient, self._summed_weight)
             self._summed_weight = 0.0
-        if result.samples and result.unread:  # the master takes means over both
+        if result.samples and result.unread and self._plan.weight_index is None:  # the master divides by both
             self._sums.mul_(1 + result.unread / result.samples)
         flags = Flag.NONE
         if result.exhausted:

@@ -2,22 +2,27 @@
 
 import pytest
 import torch
-from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
 
 from nnlo.data.cut import BatchCut, cut_parts, warn_of_uneven_parts
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder
 from nnlo.data.datasets.micro_batches import cut_micro_batches, take_micro_batches
-from nnlo.data.datasets.micro_reading import can_cut_batches
+from nnlo.data.datasets.reading import Reading, has_getitems
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import join_sides
-from nnlo.manager.data_probe import choose_reading, read_first_rows
+from nnlo.manager.data_probe import read_first_rows
+from nnlo.tensors.placement import copy_samples
 from tests.support.loops import assert_same, warnings_of_nnlo
-from tests.support.micro_data import BATCH, MICRO_BATCH, RANDOM_LOADERS, SAMPLES, Graphs, X, join_graphs, mix
+from tests.support.micro_data import BATCH, MICRO_BATCH, RANDOM_LOADERS, SAMPLES, Graphs, X, join_graphs
 
 INDEX = SampleIndex.of(["dataset"], [SAMPLES])
+
+
+def make_reading(data, size, is_seeded=True):
+    has_own_collation = data.takes_batches or not data.stacks_samples
+    return Reading(is_seeded, has_own_collation, data.takes_batches, has_getitems(data.dataset), size)
 
 
 def read_epoch(loader, shares, size=MICRO_BATCH, is_fixed=True, epoch=0):
@@ -26,7 +31,7 @@ def read_epoch(loader, shares, size=MICRO_BATCH, is_fixed=True, epoch=0):
     order = DatasetOrder(data, INDEX, seed=1)
     found = {}
     for worker in range(len(shares)):
-        reader = DatasetLoader(data, order, torch.float64, reading=choose_reading(data, INDEX, size, is_fixed))
+        reader = DatasetLoader(data, order, torch.float64, reading=make_reading(data, size, is_fixed))
         reader.cut = BatchCut(BATCH, worker, shares, size if is_fixed else None)
         for k, batch in enumerate(reader.iter_batches(epoch)):
             whole = join_sides(batch.x, batch.y)
@@ -88,29 +93,13 @@ def test_graphs_are_collated_for_each_micro_batch():
 
 def test_the_sample_of_graphs_is_a_micro_batch():
     data = DatasetData(Graphs(), BATCH, DataLoader(Graphs(), collate_fn=join_graphs))
-    sample = read_first_rows(data, INDEX, reading=choose_reading(data, INDEX, MICRO_BATCH))
+    sample = read_first_rows(data, INDEX, reading=make_reading(data, MICRO_BATCH))
     assert len(sample.x[2]) == sample.batch.samples == MICRO_BATCH
 
 
-def test_a_batch_with_rows_is_collated_whole():
-    loader = RANDOM_LOADERS["collate_fn"]()
-    assert choose_reading(DatasetData(loader.dataset, BATCH, loader), INDEX, MICRO_BATCH) is None
-
-
-class Closed:
-    def __init__(self, rows):
-        self.rows = rows
-
-
-@pytest.mark.parametrize(
-    ("collate", "can_cut"),
-    [
-        (lambda rows: (Closed(rows), rows), False),
-        (lambda rows: pad_sequence(list(rows)), False),
-        (lambda rows: (rows, [Closed(row) for row in rows], 0.5, "name"), True),
-        (lambda rows: mix([(row, 0) for row in rows.view(6, 6)]), True),
-    ],
-    ids=["closed object", "time first, as long as the batch", "an object for each sample", "one size only"],
-)
-def test_rows_are_told_from_other_forms(collate, can_cut):
-    assert can_cut_batches(collate(X[:6]), 6, lambda count: collate(X[:count])) is can_cut
+def test_a_copied_sample_leaves_the_storage_of_its_dataset_behind():
+    view = X[3:5]
+    view.name = "third"
+    copied = copy_samples([{"nodes": view}])[0]["nodes"]
+    assert torch.equal(copied, view) and copied.name == "third"
+    assert copied.untyped_storage().nbytes() == view.nbytes and copied.data_ptr() != view.data_ptr()
