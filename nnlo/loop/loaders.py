@@ -22,6 +22,7 @@ from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches, Padding, Use
+from nnlo.loop.data.marks import mark_batch
 from nnlo.loop.data.orders import find_rows
 from nnlo.loop.data.reading import BatchMetadata, is_plain
 from nnlo.loop.data.shards import RoundRobinShard
@@ -360,7 +361,7 @@ class Fetcher:
             if not iterator.is_threaded:
                 self._state.generators.hold(iterator)
                 self._leave_batch(iterator)
-                iterator.queue.drop_micro_batches(bool(iterator.source.trains))
+                iterator.queue.release_batches(bool(iterator.source.trains))
             iterator.source.count_fetch(iterator.seeds, iterator.queue.fetched, step_batches, iterator.is_trained)
             is_halted = iterator.is_trained and self._progress.is_halted and not self._progress.is_finished
             taken = None if is_halted else iterator.shard.take() or self._take_padding(iterator)
@@ -370,10 +371,12 @@ class Fetcher:
                 if self.splitter and iterator.shard.is_split:
                     self._warnings.check_part(metadata.share, self.splitter.schedule.current)
                 batch = self._upload(batch, iterator)
-                iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
+                entry = iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
+                entry.yielded = batch if iterator.source.trains is not False and torch.is_grad_enabled() else None
                 if metadata.micro_batches:
                     micro_batches = CollatedMicroBatches(metadata.micro_batches, metadata.micro_rows)
-                    iterator.source.last_batch.collate = partial(self._upload, micro_batches, iterator)
+                    entry.collate = partial(self._upload, micro_batches, iterator)
+                    entry.marks = mark_batch(batch)
                 if not iterator.is_threaded:
                     self._iterators.track_padding()
                 iterator.source.groups.fetches += not iterator.evaluates

@@ -389,7 +389,7 @@ class Run:
 
     @outside_compiler
     @name_keywords_in_errors(training_options)
-    def accumulate(self, function: Callable[[Any], Any], batch: Any) -> Tensor:
+    def accumulate(self, function: Callable[[Any], Any], batch: Any, *, return_dict: bool = False) -> Any:
         """Run `run.backward(function(batch))` with gradient accumulation, `micro_batch` samples at a time.
 
         The gradient is that of the whole batch, and the workers communicate as for one call of `backward`.
@@ -397,13 +397,16 @@ class Run:
         Args:
             function: Gets a micro-batch, and returns what a step of `fit` returns: its mean loss, or a dict with
                 "loss". There, "samples" states what the loss is the mean over, such as tokens, and further numbers
-                are logged. It may call `nnlo.gather` and `log`, but no other method of the run. If it gathers, it
-                runs twice on each micro-batch.
-            batch: This worker's batch, with the samples along the first axis of each tensor. A batch of graphs has to
-                be the object that a prepared loader has yielded.
+                are logged. With `micro_batch`, it may call `nnlo.gather` and `log`, but no other method of the run,
+                and may run several times on each micro-batch.
+            batch: This worker's batch, with the samples along the first axis of each tensor, or a tuple of the batches
+                of several loaders. A batch of graphs has to be as a prepared loader has yielded it.
+            return_dict: Whether to return the function's dict for the global batch, which takes one more collective.
+                Tensors with rows are joined in the order of the batch, whole numbers are added up, and other
+                numbers are averaged as the loss is. In other modes than `allreduce`, it is this worker's batch.
 
         Returns:
-            What the loss of `function(batch)` would have been, without a gradient.
+            What the loss of `function(batch)` would have been, or with `return_dict` that dict; without gradients.
 
         Raises:
             OptionsError: If the batch cannot be cut, or the gradient would not be that of the whole batch.
@@ -412,10 +415,10 @@ class Run:
             >>> run = nnlo.init(split_batches=True, micro_batch=8)
             >>> loss = run.accumulate(lambda batch: F.cross_entropy(model(batch[0]), batch[1]), batch)
         """
-        return self._accumulator(function, batch)
+        return self._accumulator(function, batch, return_dict)
 
     @cached_property
-    def _accumulator(self) -> Callable[[Callable[[Any], Any], Any], Tensor]:
+    def _accumulator(self) -> Callable[[Callable[[Any], Any], Any, bool], Any]:
         from nnlo.loop.stepping.accumulation import Accumulator
 
         return Accumulator(self._collectives, self._stepping)

@@ -338,9 +338,14 @@ class Session:
             sizes += f", {context.val_data.samples:,} to validate on"
         steps = job.loop.describe_length() if job.loop else describe_epoch_steps(job, context.train_data)
         batch = describe_global_batch(job, context.train_data)
+        fixed = ""
+        if job.config.ranks.fixed_micro_batches:
+            fixed = (
+                f"fixed micro-batches, so BatchNorm and padding see {job.config.ranks.micro_batch} samples at a time"
+            )
         name = adapter_of(context.module).display_name(job.builder.name)
-        summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, batch, job.loss_rule.summary, steps]))
-        is_notable = job.scheduler or job.loop or job.counts_batches or batch or job.loss_rule.summary
+        summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, batch, fixed, job.loss_rule.summary, steps]))
+        is_notable = job.scheduler or job.loop or job.counts_batches or batch or fixed or job.loss_rule.summary
         announce(summary, job.config.verbose and bool(is_notable))
         if job.explains_mode and not isinstance(self.world, LocalWorld):
             announce(describe_default_mode(job), job.config.verbose)

@@ -19,7 +19,7 @@ from nnlo.tensors.flat import FlatModel, Layout, count_elements
 from nnlo.tensors.placement import sum_dtype
 
 if TYPE_CHECKING:
-    from nnlo.model.micro_batches.step import Accumulation
+    from nnlo.model.micro_batches.step import AccumulationPlan
 
 
 class BatchGradient:
@@ -47,7 +47,7 @@ class BatchGradient:
         loss: Loss,
         metrics: Sequence[Metric] = (),
         amp: torch.dtype | None = None,
-        accumulation: Accumulation | None = None,
+        accumulation: AccumulationPlan | None = None,
     ) -> None:
         self.gradients = FlatGradients(module, layout, gradient)
         if accumulation is None:

@@ -120,6 +120,17 @@ class BatchLayout:
             warn_once(f"--split-batches: {doubt}; nnlo cuts rows: if that is right, put them in a dict; else {way}")
 
 
+def list_entries(batch: Any) -> list[Any]:
+    """The items or attributes of a batch that is a container."""
+    return [entry for _, entry in _list_children(_TOP, batch)]
+
+
+def replace_entries(batch: Any, entries: list[Any]) -> Any:
+    """A container like `batch`, with these in the places of `list_entries(batch)`."""
+    remaining = iter(entries)
+    return _map_children(_TOP, batch, lambda *_: next(remaining))
+
+
 def describe_batch(batch: Any) -> Hashable:
     """What batches of one kind have in common, whatever their size."""
     return frozenset(_describe_item(part) for _, part in _walk(_TOP, batch))

@@ -39,13 +39,19 @@ def take_micro_batches(batch: Any, samples: int, most: int, layout: BatchLayout)
     cut = cut_micro_batches(samples, most)
     if isinstance(batch, CollatedMicroBatches):
         return list(zip(batch.batches, batch.rows or cut, strict=True))
+    return list(zip(take_rows(batch, cut, layout), cut, strict=True))
+
+
+def take_rows(batch: Any, cut: list[slice], layout: BatchLayout) -> list[Any]:
+    """The parts of a batch whose rows `cut` divides. Raises OptionsError if the batch cannot be cut."""
     if len(cut) == 1:
-        return [(batch, cut[0])]
-    parts = [(layout.take(batch, rows, samples), rows) for rows in cut]
+        return [batch]
+    samples = cut[-1].stop
+    parts = [layout.take(batch, rows, samples) for rows in cut]
     if not layout.lengths:
         raise OptionsError(
             f"--micro-batch finds no array or list of {samples} samples in a {type(batch).__name__}: give them in a "
-            "tuple, a dict or a dataclass"
+            f"tuple, a dict or a dataclass, or {layout.way}"
         )
     return parts
 

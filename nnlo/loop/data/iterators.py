@@ -291,7 +291,7 @@ class Iterators:
         if Observer.current and metadata.rows:
             Observer.current.see_batch(batch, metadata.rows, metadata.global_samples)
         arrays = list_arrays(batch)
-        entry = queue.append(batch, arrays, metadata.samples, metadata.share)
+        entry = queue.append(arrays, metadata.samples, metadata.share)
         entry.rows = metadata.rows or slice(0, metadata.samples or metadata.count_padding())
         for array in arrays:
             self._batches[array] = entry
@@ -418,9 +418,20 @@ class Iterators:
             return min((entry for entry in found if entry.queue is found[0].queue), key=lambda entry: entry.index)
         for iterator in reversed([*self.trained, *self._advanced]):
             for entry in reversed([iterator.queue.taken, *iterator.queue.waiting]):
-                if entry.identity == id(batch) and not any(array is batch for array in arrays):
+                if entry.yielded is batch and batch is not None:
                     return entry
         return None
+
+    def list_arrays(self) -> list[Any]:
+        """Return the tensors of fetched batches that are still alive."""
+        return list(self._batches.keys())
+
+    def list_held(self, reading: LoaderIterator | None) -> list[FetchedBatch]:
+        """Return the batches that the script may be working on, beginning with that of `reading`."""
+        iterators = [*filter(None, [reading]), *self.list_advanced(), *self.of_last_loss]
+        iterators += [iterator for iterator in self._advanced if iterator.state is IteratorState.CLOSED]
+        held = [iterator.current for iterator in iterators] + [self.drawn.find_current(0), *self.drawn.waiting]
+        return [batch for batch in dict.fromkeys(held) if batch.size]
 
     def _put_first(
         self, named: FetchedBatch, new: dict[LoaderIterator, FetchedBatch]

@@ -13,10 +13,12 @@
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any
 
 import torch
@@ -38,21 +40,32 @@ class FetchedBatch:
         index: The number of the batch among this worker's batches of the pass, from 0.
         samples: The size of the batch; 0 for a padding (dummy) batch.
         share: The size relative to the mean of all workers in the same step.
-        identity: The `id` of the object that the loader has yielded.
+        yielded: The object that the loader has yielded, by which the script may name a training batch. It is dropped
+            once the script has dropped it, or has gone on to another batch.
         storages: Weak references to its tensors' storages, for `guess_prefetch_depth`.
         rows: With `split_batches`, its rows in the global batch; a padding batch has rows too.
-        collate: Makes its micro-batches, for a batch whose rows cannot be cut or must not be; else None. It
-            holds memory, so it is dropped once the script has gone on to another batch.
+        collate: Returns its micro-batches, if the user's `collate_fn` has made them; else None. It holds memory, so
+            it is dropped once the script has gone on to another batch.
+        marks: With `collate`, the `mark_batch` of the batch as it was yielded.
     """
 
     queue: BatchQueue
     index: int
     samples: int = 0
     share: float = 1.0
-    identity: int = 0
+    yielded: Any = None
     storages: list[weakref.ref[Any]] = field(default_factory=list)
     rows: slice = field(default_factory=lambda: slice(0, 0))
     collate: Callable[[], CollatedMicroBatches] | None = None
+    marks: list[Any] | None = None
+
+    @property
+    def size(self) -> int:
+        """The number of its samples, also for a padding batch; 0 if that is not known."""
+        return int(self.rows.stop - self.rows.start)
+
+    def release(self) -> None:
+        self.yielded = self.collate = self.marks = None
 
 
 class BatchQueue:
@@ -76,12 +89,13 @@ class BatchQueue:
         self.largest = 0
         self.shares: set[float] = set()
         self.is_advanced = True
+        self._has_taken = False
         self._removed: deque[FetchedBatch] = deque(maxlen=WATCHED_BATCHES)
 
-    def append(self, batch: Any, arrays: list[Any], samples: int, share: float) -> FetchedBatch:
+    def append(self, arrays: list[Any], samples: int, share: float) -> FetchedBatch:
         """Add a batch that the script is about to get; `arrays` are the tensors in it."""
-        entry = FetchedBatch(self, self.fetched, samples, share, id(batch))
-        if not self.taken.identity and len(self.waiting) < WATCHED_BATCHES:
+        entry = FetchedBatch(self, self.fetched, samples, share)
+        if not self._has_taken and len(self.waiting) < WATCHED_BATCHES:
             tensors = [array for array in arrays if getattr(array, "layout", None) is torch.strided]
             entry.storages = [weakref.ref(tensor.untyped_storage()) for tensor in tensors]
         self.waiting.append(entry)
@@ -100,19 +114,27 @@ class BatchQueue:
     def take(self, batch: FetchedBatch) -> None:
         """Remove a batch that the script has trained on or skipped, and all older batches."""
         if self.taken is not batch:
-            self.taken.collate = None
+            self.taken.release()
         while self.waiting and self.waiting[0].index <= batch.index:
             self._removed.append(self.waiting.popleft())
             if self._removed[-1] is not batch:
-                self._removed[-1].collate = None
+                self._removed[-1].release()
         self.taken = batch
+        self._has_taken = True
         self.is_advanced = False
 
-    def drop_micro_batches(self, trains: bool) -> None:
-        """Before a fetch, free the last used batch's micro-batches. An evaluation frees those of an older batch."""
-        self.taken.collate = None
+    def release_batches(self, trains: bool) -> None:
+        """Before a fetch, free the last used batch's memory. An evaluation frees that of an older batch."""
+        self.taken.release()
+        self._release_unused()
         if not trains and len(self.waiting) >= WATCHED_BATCHES:
-            self.waiting[-WATCHED_BATCHES].collate = None
+            self.waiting[-WATCHED_BATCHES].release()
+
+    def _release_unused(self) -> None:
+        """Drop the yielded objects that the script has dropped. Dicts and lists have no weak references."""
+        for batch in islice(reversed(self.waiting), WATCHED_BATCHES):
+            if sys.getrefcount(batch.yielded) <= 2:  # the attribute, and the argument
+                batch.yielded = None
 
     def put_back(self, count: int) -> None:
         """Return the last `count` batches that `take` has removed to the front of the queue."""
@@ -137,6 +159,7 @@ class BatchQueue:
         """
         if not 1 < len(self.waiting) <= WATCHED_BATCHES:
             return 0
+        self._release_unused()
         parts = None if trains else 1  # an evaluation may collect its labels
         held = [any(storage() is not None for storage in batch.storages[:parts]) for batch in list(self.waiting)]
         if any(held):

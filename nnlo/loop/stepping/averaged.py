@@ -32,6 +32,7 @@ class AveragedStepping(Stepping):
     roles = AllreduceRoles
     is_lockstep = True
     _is_summed = False  # the last loss
+    _accumulated_samples: int | None = None
     _stepped_in_backward: tuple[Optimizer, ...] = ()
 
     def adopt(self, optimizer: Optimizer) -> None:
@@ -56,6 +57,20 @@ class AveragedStepping(Stepping):
                 yield
         finally:
             self.syncs = True
+
+    @contextmanager
+    def accumulating(self, samples: int | None) -> Iterator[None]:
+        """Start from the workers' mean buffers, and have the new ones count by this batch, whatever its loader."""
+        self._average_buffers()
+        self._accumulated_samples = samples
+        try:
+            yield
+        finally:
+            self._accumulated_samples = None
+
+    def _average_buffers(self) -> None:
+        if (worker := self._driver.allreduce) and worker.rendezvous.deferred:
+            self._driver.ask(partial(worker.rendezvous.attempt, worker.rendezvous.run_deferred))
 
     def _may_be_last_batch(self) -> bool:
         iterator = self._collectives.fetcher.find_training()
@@ -117,8 +132,9 @@ class AveragedStepping(Stepping):
         elif batches.weight:
             self.call_backward(differentiate, **keywords)
         if worker.has_buffers and not worker.rendezvous.is_aborted:
-            samples = micro_step.samples * (loss.isfinite().all() if batches.weight else 1)
-            worker.rendezvous.deferred = partial(worker.average_buffers, samples)
+            samples = micro_step.samples if self._accumulated_samples is None else self._accumulated_samples
+            is_counted = loss.isfinite().all() if batches.weight else 1
+            worker.rendezvous.deferred = partial(worker.average_buffers, samples * is_counted)
         is_reduced = self.syncs or not (worker.mean.is_needed or distributed.roots)
         self.state.gradients = Gradients.REDUCED if is_reduced else Gradients.LOCAL
         return micro_step
@@ -233,6 +249,5 @@ class AveragedStepping(Stepping):
     def _end_step(self, optimizer: Optimizer | None) -> None:
         self.handover.has_stepped |= self.state.has_pending_gradients
         self.state.objects.distributed.holds_gradients = False
-        if (worker := self._driver.allreduce) and worker.rendezvous.deferred:
-            self._driver.ask(partial(worker.rendezvous.attempt, worker.rendezvous.run_deferred))
+        self._average_buffers()
         super()._end_step(optimizer)

@@ -109,6 +109,10 @@ class Stepping(ABC):
         """Return the context for `Run.no_sync`. It does nothing in modes whose backward pass sends no gradients."""
         return nullcontext()
 
+    def accumulating(self, samples: int | None) -> AbstractContextManager[object]:
+        """Return the context for the micro-batches of a batch, which has so many `samples` if that is known."""
+        return nullcontext()
+
     def use_centre(self) -> AbstractContextManager[object]:
         """Return the context for `Run.centre`, in which the model has the weights to evaluate; by default a no-op."""
         return nullcontext()

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import copy
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -35,7 +35,7 @@ class _SavedTensor:
     def __init__(self, tensor: Tensor) -> None:
         self.tensor = tensor
         self.memory = tensor.detach()
-        self.version = _version(tensor)
+        self.version = read_version(tensor)
         self.is_written = False
         self.values = self.memory
         is_frozen = isinstance(tensor, nn.Parameter) and not tensor.requires_grad
@@ -49,7 +49,7 @@ class _SavedTensor:
 
     def is_changed(self, current: Tensor | None) -> bool:
         """Whether `current`, which has the tensor's name now, is another one, was written to, or has other values."""
-        if self.is_written or current is not self.tensor or _version(current) != self.version:
+        if self.is_written or current is not self.tensor or read_version(current) != self.version:
             return True
         return _address(current) != _address(self.memory) or not self._has_saved_values(current)
 
@@ -69,7 +69,8 @@ class _SavedTensor:
         return tensor.shape == self.values.shape and torch.equal(as_bytes(tensor), as_bytes(self.values))
 
 
-def _version(tensor: Tensor) -> int:
+def read_version(tensor: Tensor) -> int:
+    """The count of in-place operations on a tensor, without those through `.data`."""
     return 0 if tensor.is_inference() else tensor_version(tensor)
 
 
@@ -93,7 +94,7 @@ def preserve_state(module: nn.Module, records_writes: bool = False) -> Iterator[
     gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
     watched = [tensor for tensor in saved.values() if records_writes or tensor.values is tensor.memory]
     try:
-        recording = _WriteRecorder(watched) if watched else nullcontext()
+        recording = WriteRecorder(watched) if watched else nullcontext()
         with _eager_mode(), recording:
             yield saved
     finally:
@@ -122,12 +123,23 @@ def initialize_lazy_modules(module: nn.Module, probe: Callable[[], object]) -> N
         owner.training = training
 
 
-class _WriteRecorder(TorchFunctionMode):
+class Guarded(Protocol):
+    """A tensor that is to be copied before it is written."""
+
+    memory: Tensor
+
+    def before_write(self) -> None: ...
+
+
+class WriteRecorder(TorchFunctionMode):
     """Tells saved tensors of the in-place operations that are about to write to them, even through `.data`."""
 
-    def __init__(self, saved: Sequence[_SavedTensor]) -> None:
+    def __init__(self, saved: Sequence[Guarded]) -> None:
         super().__init__()
-        self._starts = [(_address(tensor.memory), tensor) for tensor in saved if _address(tensor.memory)]
+        self._by_storage: dict[int, list[Guarded]] = {}
+        for tensor in saved:
+            if _address(tensor.memory):
+                self._by_storage.setdefault(tensor.memory.untyped_storage().data_ptr(), []).append(tensor)
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -146,9 +158,8 @@ class _WriteRecorder(TorchFunctionMode):
         for tensor in tensors:
             if isinstance(tensor, Tensor) and type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided:
                 with suppress(RuntimeError):  # the tensors within torch.func's transforms have no memory
-                    address = tensor.data_ptr()
-                    for start, saved in self._starts:
-                        if start <= address < start + saved.memory.nbytes:
+                    for saved in self._by_storage.get(tensor.untyped_storage().data_ptr(), ()):
+                        if 0 <= tensor.data_ptr() - saved.memory.data_ptr() < saved.memory.nbytes:
                             saved.before_write()
 
 

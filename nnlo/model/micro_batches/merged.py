@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -11,8 +12,9 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.batch_step import StepResult
-from nnlo.model.micro_batches.buffers import list_buffers
+from nnlo.model.micro_batches.accumulation import average
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass
+from nnlo.model.micro_batches.state import ModelState, list_buffer_names
 from nnlo.tensors.rows import digest_rows, list_rows, replace_rows
 from nnlo.tensors.structure import map_tensors
 
@@ -22,14 +24,13 @@ def run_merged(
 ) -> StepResult:
     """Run the step on micro-batches, each (x, y, samples), and merge the results. Only the last keeps its graph."""
     micro_batches = number_micro_batches([((x, y), samples) for x, y, samples in parts], 0)
-    buffers = list_buffers([module]) if module.training else []
-    current = MicroBatchPass(lambda sides: step(*sides), micro_batches, buffers, trains=False)
-    current.start()
+    state = ModelState(lambda: [module] if module.training else [], list_buffer_names)
     results: list[StepResult] = []
-    for micro_batch, result in current.results():
-        results.append(result if micro_batch is micro_batches[-1] else map_tensors(result, Tensor.detach))
-        del result
-    current.finish()
+    with closing(MicroBatchPass(lambda sides: step(*sides), micro_batches, state, trains=False)) as current:
+        current.start()
+        for micro_batch, result in current.results():
+            results.append(result if micro_batch is current.last else map_tensors(result, Tensor.detach))
+            del result
     return _merge(results, [samples for _, _, samples in parts], current.has_gathered)
 
 
@@ -48,8 +49,8 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> S
         size if has_gathered or result.weight is None else result.weight
         for result, size in zip(results, sizes, strict=True)
     ]
-    average = partial(_average, weights=weights)
-    join = partial(_join, sizes=sizes, has_gathered=has_gathered)
+    mean = partial(average, weights=weights)
+    join = partial(join_rows, sizes=sizes, has_gathered=has_gathered)
     criterion = last.criterion and last.criterion._replace(
         arguments=join([result.criterion and result.criterion.arguments for result in results])
     )
@@ -57,24 +58,17 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> S
     return StepResult(
         output=join([result.output for result in results]),
         labels=join([result.labels for result in results]),
-        loss=average([result.loss for result in results]),
+        loss=mean([result.loss for result in results]),
         weight=last.weight if has_gathered or last.weight is None else sum(weights),
-        numbers={name: average([result.numbers[name] for result in results]) for name in last.numbers},
-        penalty=_average([result.penalty for result in results], sizes),
+        numbers={name: mean([result.numbers[name] for result in results]) for name in last.numbers},
+        penalty=average([result.penalty for result in results], sizes),
         state=torch.stack(states).sum(0) if states else None,
         criterion=criterion,
     )
 
 
-def _average(values: Sequence[Any], weights: Sequence[float]) -> Any:
-    """The weighted mean. A value without weight may be NaN; if all lack one, so is the mean."""
-    if values[-1] is None or not any(weights):
-        return values[-1]
-    return sum(value * (weight / sum(weights)) for value, weight in zip(values, weights, strict=True) if weight)
-
-
-def _join(values: Sequence[Any], sizes: Sequence[int], has_gathered: bool) -> Any:
-    """Join structures by rows, and average their scalars. A tensor that has all rows already was gathered."""
+def join_rows(values: Sequence[Any], sizes: Sequence[int], has_gathered: bool) -> Any:
+    """Join structures by rows, and average their scalars. What was computed from gathered rows is kept once."""
     rows = [list_rows(value) for value in values]
     if type(values[-1]) is list and list(map(len, values)) == list(sizes) and len(set(map(len, rows))) > 1:
         return [item for value in values for item in value]
@@ -84,12 +78,20 @@ def _join(values: Sequence[Any], sizes: Sequence[int], has_gathered: bool) -> An
             "cannot be joined: put the samples first, or let a step return only its loss"
         )
     joined = [
-        parts[-1] if has_gathered and len(parts[-1]) == sum(sizes) else torch.cat(parts)
+        parts[-1] if has_gathered and _is_gathered(parts, sizes) else torch.cat(parts)
         for parts in zip(*rows, strict=True)
     ]
-    means = (_average(parts, sizes) for parts in zip(*map(_list_scalars, values), strict=True))
+    means = (average(parts, sizes) for parts in zip(*map(_list_scalars, values), strict=True))
     merged = replace_rows(values[-1], joined)
     return map_tensors(merged, lambda tensor: next(means) if _is_scalar(tensor) else tensor)
+
+
+def _is_gathered(parts: Sequence[Tensor], sizes: Sequence[int]) -> bool:
+    """Whether all micro-batches have given the same tensor, and not each the rows of its own samples."""
+    last = parts[-1]
+    if list(map(len, parts)) == list(sizes) or any(part.shape != last.shape for part in parts):
+        return False
+    return all(torch.allclose(part, last, equal_nan=True) for part in parts[:-1])
 
 
 def _is_scalar(tensor: Tensor) -> bool:

@@ -12,20 +12,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
+from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.same_random import RepeatedNumbers
 from nnlo.model.global_batch.step_group import GatherContext, find_gather, list_rows_to_gather
-from nnlo.model.micro_batches.buffers import BufferMean, TensorPlace
+from nnlo.model.micro_batches.state import ModelState
 from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.tensors.rows import digest_rows, replace_rows
 from nnlo.tensors.structure import map_tensors
 
-T = TypeVar("T")
 #: What the step gets at a call of `gather` that is not known yet, given its own tensors.
 _AtCall = Callable[[list[Tensor]], Sequence[Tensor]]
 #: Seeds of one batch differ by this for each call of `gather`, and by one for each row.
@@ -77,33 +77,36 @@ class _Pause(BaseException):
     """Leaves the user's step at a call of `gather`."""
 
 
-class MicroBatchPass(Generic[T]):
-    """One batch. Call `start`, then `send_gradients` if it `needs_row_gradients`, and then `results` and `finish`.
+class MicroBatchPass:
+    """The runs of the step on one batch. Call `start`, take the `results`, and `close` it after the last backward pass.
+
+    If it `needs_row_gradients`, call `differentiate_rows` and `send_row_gradients` before `results`.
 
     Args:
         step: Computes a result from a micro-batch.
         micro_batches: Those of this worker's batch.
-        buffers: What the step may change in the models.
+        state: Keeps what the step changes in the models.
         is_fixed: Whether the seeds are the same on all workers, as `first_row` is then a place in the global batch.
         checks: Whether to verify what the second pass relies on. That makes the host wait for a GPU.
         trains: False for a trial, whose backward pass only has to show which parameters it reaches.
 
     Attributes:
         samples: The size of the batch.
+        last: The last micro-batch.
     """
 
     def __init__(
         self,
-        step: Callable[[Any], T],
+        step: Callable[[Any], StepResult],
         micro_batches: Sequence[MicroBatch],
-        buffers: Sequence[TensorPlace],
+        state: ModelState,
         is_fixed: bool = False,
         checks: bool = False,
         trains: bool = True,
     ) -> None:
         self._step = step
         self._micro_batches = micro_batches
-        self._buffers = BufferMean(buffers)
+        self._state = state
         self._checks = checks
         self._trains = trains
         self._gather = find_gather()
@@ -112,10 +115,11 @@ class MicroBatchPass(Generic[T]):
         self._calls: list[_Call] = []
         self._is_local = False  # whether the next call joins only this worker's micro-batches
         self._is_complete = False  # whether all calls are known
-        self._first: list[T] = []  # the result of `start`, as long as `results` can use it
-        self._factor: Tensor | float = 1.0
+        self._first: list[StepResult] = []  # the result of `start`, until it is used
         self.samples = sum(micro_batch.samples for micro_batch in micro_batches)
+        self.last = micro_batches[-1]
         self._is_in_step = False
+        state.begin(checks)
 
     @property
     def has_gathered(self) -> bool:
@@ -128,7 +132,7 @@ class MicroBatchPass(Generic[T]):
 
     @property
     def has_further_passes(self) -> bool:
-        """Whether `finish` will differentiate too."""
+        """Whether there are `earlier_terms`."""
         return len(self._list_differentiable()) > 1
 
     def _list_differentiable(self) -> list[_Call]:
@@ -136,7 +140,7 @@ class MicroBatchPass(Generic[T]):
 
     # The first pass.
 
-    def start(self) -> T:
+    def start(self) -> StepResult:
         """Find the results of all calls of `gather`. Returns the step's result for one micro-batch."""
         while not self._is_complete:
             call = _Call()
@@ -147,8 +151,13 @@ class MicroBatchPass(Generic[T]):
                         _refuse_unequal_calls()
                     self._is_complete = True
                     break
-        self._first = [] if self._calls else [result]
+        self._first = [result] if self.needs_row_gradients or not self._calls else []
         return result
+
+    def forget_first(self) -> None:
+        """Have `results` run the first micro-batch again."""
+        if not self._calls:
+            self._first = []
 
     def _collect(self, call: _Call, own: list[Tensor]) -> Sequence[Tensor]:
         """Keep a micro-batch's rows. The last one gathers, and goes on to the end of the step or to its next call."""
@@ -181,52 +190,72 @@ class MicroBatchPass(Generic[T]):
             self._is_local = False
         return joined
 
-    def send_gradients(self, loss: Tensor) -> Callable[[Tensor | float], None]:
-        """Differentiate the loss of the result of `start` by the gathered rows, which frees its graph.
+    def differentiate_rows(
+        self, read_loss: Callable[[StepResult], Tensor], scale: float
+    ) -> tuple[Tensor, float | None]:
+        """Differentiate `scale` times the gathered loss by the gathered rows. Returns the loss, and its weight.
 
-        Returns:
-            The backward pass of the real gather, which takes the factor of the loss. Call it before `results`.
+        Each micro-batch has to give that gradient. To verify it, the same is computed for another one, which rounds
+        alike in any precision.
         """
         call = self._list_differentiable()[-1]
         needed = [tensor for tensor in call.given if tensor.requires_grad]
-        found = iter(torch.autograd.grad(loss, needed, allow_unused=True) if loss.requires_grad else ())
-        gradients = [next(found, None) if tensor.requires_grad else None for tensor in call.given]
 
-        def send(factor: Tensor | float) -> None:
-            call.flow_back(gradients, factor)
-            call.gradients = gradients
-            self._factor = factor
+        def differentiate(result: StepResult) -> tuple[Tensor, list[Tensor | None]]:
+            with self.differentiating():
+                loss = read_loss(result)
+                found = iter(torch.autograd.grad(loss * scale, needed, allow_unused=True) if loss.requires_grad else ())
+            return loss.detach(), [next(found, None) if tensor.requires_grad else None for tensor in call.given]
 
-        return send
+        weight = self._first[0].weight
+        loss, gradients = differentiate(self._first.pop())
+        if self._checks and len(self._micro_batches) > 1:
+            _, others = differentiate(self._run(len(self._micro_batches) - 2, _refuse_unequal_calls))
+            _check_gradients(gradients, others)
+        call.gradients = gradients
+        return loss, weight
+
+    def send_row_gradients(self, factor: Tensor | float) -> None:
+        """Run the backward pass of the real gather, for `factor` times the loss."""
+        call = self._list_differentiable()[-1]
+        assert call.gradients is not None
+        call.flow_back(call.gradients, factor)
 
     # The second pass.
 
-    def results(self, before: Callable[[MicroBatch], None] = lambda _: None) -> Iterator[tuple[MicroBatch, T]]:
+    def results(self, before_last: Callable[[], None] = lambda: None) -> Iterator[tuple[MicroBatch, StepResult]]:
         """Yield each micro-batch with its result. Differentiate that, and drop it, before taking the next.
 
-        After `send_gradients`, a loss has to be differentiated with that factor times its share of the samples.
+        After `send_row_gradients`, a loss has to be differentiated with that factor times its share of the samples.
         """
+        if self._calls:
+            self._first = []
         for number, micro_batch in enumerate(self._micro_batches):
-            before(micro_batch)
+            if micro_batch is self.last:
+                before_last()
             results = [self._first.pop() if self._first else self._run(number, _refuse_unequal_calls)]
-            self._buffers.note(micro_batch.samples / self.samples)
+            self._state.note(micro_batch.samples)
             yield micro_batch, results.pop()
 
     @contextmanager
     def differentiating(self) -> Iterator[None]:
-        """A context for what follows the step: a loss, whose random numbers are the same each time, and autograd."""
-        self._reseed(len(self._calls) + 1, 0)
+        """A context for what follows the step: its loss, and autograd. A gathered loss draws the same each time."""
+        if self._calls:
+            self._reseed(len(self._calls) + 1, 0)
         with GatherContext(_refuse_late_call), self._numbers:
             yield
 
-    def finish(self, differentiate: Callable[[Tensor], None] = torch.autograd.backward) -> None:
-        """Lead the gradients of earlier calls into the model, by a pass for each, and average the buffers."""
-        for call in reversed(self._list_differentiable()[:-1] if self._trains else []):
+    def earlier_terms(self) -> Iterator[Tensor]:
+        """After `results`, yield the scalars whose gradients lead those of earlier calls into the model."""
+        for call in reversed(self._list_differentiable()[:-1]):
             call.flow_back([tensor.grad for tensor in call.given])
             for number, leaves in enumerate(call.own):
                 if any(leaf.grad is not None and len(leaf) for leaf in leaves):
-                    differentiate(self._run_to(call, number))
-        self._buffers.apply()
+                    yield self._run_to(call, number)
+
+    def close(self) -> None:
+        """Give the model the mean of the micro-batches' changes, and the caller its random numbers back."""
+        self._state.apply()
         self._numbers.close()
         self._random.restore()
 
@@ -246,7 +275,7 @@ class MicroBatchPass(Generic[T]):
 
     # One run of the step.
 
-    def _run(self, number: int, at_new_call: _AtCall, known: int | None = None) -> T:
+    def _run(self, number: int, at_new_call: _AtCall, known: int | None = None) -> StepResult:
         """Run the step on a micro-batch. Its first `known` calls, by default all that are, get their results."""
         micro_batch = self._micro_batches[number]
         calls = self._calls[:known]
@@ -261,13 +290,13 @@ class MicroBatchPass(Generic[T]):
             is_last = self._is_complete and made == len(self._calls)
             return replace_rows(value, self._give(calls[made - 1], number, own, is_last))
 
-        self._buffers.restore()
         self._numbers.restart()
         self._reseed(0, micro_batch.first_row + 1)
         self._is_in_step = True
         try:
-            with GatherContext(gather), self._numbers:
-                result = self._step(map_tensors(micro_batch.batch, _copy))
+            batch = map_tensors(micro_batch.batch, _copy)
+            with GatherContext(gather), self._numbers, self._state.running():
+                result = self._step(batch)
         finally:
             self._is_in_step = False
         if made < len(calls):
@@ -309,18 +338,7 @@ class MicroBatchPass(Generic[T]):
             return [*nothing, *(torch.zeros(shape, dtype=dtype, device=device) for shape, dtype, device in forms)]
         if call.gradients is None:
             return [*gradients, *nothing]
-        if self._checks:
-            self._check_gradients(call.gradients, gradients, self._factor * samples / self.samples)
         return [*nothing, *(leaf.grad for leaf in call.own[number])]
-
-    @staticmethod
-    def _check_gradients(first: Sequence[Tensor | None], now: Sequence[Tensor | None], factor: Tensor | float) -> None:
-        for expected, found in zip(first, now, strict=True):
-            if expected is not None and found is not None and _differ(found, expected * factor):
-                raise OptionsError(
-                    "--micro-batch: the loss combines gathered rows with rows that are not gathered, which two passes "
-                    "cannot differentiate: gather all that the loss needs, also the losses of single samples"
-                )
 
 
 class _GivenRows(torch.autograd.Function):
@@ -342,6 +360,15 @@ class _GivenRows(torch.autograd.Function):
 def _copy(tensor: Tensor) -> Tensor:
     """A step may write to its batch, and may run on it again."""
     return tensor.clone()
+
+
+def _check_gradients(first: Sequence[Tensor | None], second: Sequence[Tensor | None]) -> None:
+    for expected, found in zip(first, second, strict=True):
+        if expected is not None and found is not None and _differ(found, expected):
+            raise OptionsError(
+                "--micro-batch: the loss combines gathered rows with rows that are not gathered, which two passes "
+                "cannot differentiate: gather all that the loss needs, also the losses of single samples"
+            )
 
 
 def _differ(found: Tensor, expected: Tensor) -> bool:

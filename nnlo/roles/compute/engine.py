@@ -15,6 +15,7 @@ from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import TrainingError
+from nnlo.logs import LOG
 from nnlo.model import BatchGradient
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
@@ -34,7 +35,6 @@ from nnlo.runtime.accelerator import device_generator
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.flat import Arena, FlatModel
-from nnlo.tensors.named import find_owner, named_tensors
 from nnlo.tensors.placement import HOST, read_on_host
 from nnlo.tensors.rows import Parts
 from nnlo.tensors.staging import StagedBatch, Staging
@@ -42,7 +42,7 @@ from nnlo.training.job import Job
 from nnlo.training.own_loop import Groups
 
 if TYPE_CHECKING:
-    from nnlo.model.micro_batches.step import Accumulation
+    from nnlo.model.micro_batches.step import AccumulationPlan
 
 T = TypeVar("T")
 
@@ -73,16 +73,17 @@ class ComputeResult:
     unread: int = 0
 
 
-def _plan_accumulation(job: Job, context: RankContext) -> Accumulation | None:
+def _plan_accumulation(job: Job, context: RankContext) -> AccumulationPlan | None:
     if job.loss.step.micro_batching is None:
         return None
-    from nnlo.model.micro_batches.step import Accumulation
+    from nnlo.model.micro_batches.state import ModelState
+    from nnlo.model.micro_batches.step import AccumulationPlan
 
+    module = context.module
     layout = context.layout
-    tensors = named_tensors(context.module)
-    changing = (slot.name for slot in (*layout.buffers, *layout.counters, *layout.mutated) if slot.name in tensors)
-    return Accumulation(
-        [find_owner(context.module, name) for name in dict.fromkeys(changing)],
+    changing = {slot.name for slot in (*layout.buffers, *layout.counters, *layout.mutated)}
+    return AccumulationPlan(
+        ModelState(lambda: [module], lambda _: changing, LOG.warning if context.local_state.warns else None),
         joins_outputs=job.loss_rule.gathers,
         calls_gather=job.loss_rule.calls_gather,
         is_weighted=job.weight_index is not None,

@@ -111,8 +111,9 @@ def test_the_second_pass_has_the_dropout_of_the_first():
         return dice(output + torch.randn_like(output), labels)
 
     fit(1, Network(), step=step, micro_batch=4, epochs=1)
-    first, second = masks[-9:-5], masks[-5:-1]
+    first, second = masks[-10:-6], masks[-5:-1]
     assert first == second
+    assert masks[-6] == first[2]  # the run that verifies the gradient of the gathered rows
     assert len(set(map(tuple, first))) == 4
 
 

@@ -1,0 +1,180 @@
+"""Cuts what a script gives `Run.accumulate` into micro-batches: a loader's batch, changed or not, or several."""
+
+from __future__ import annotations
+
+import math
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from nnlo.data.datasets.layout import BatchLayout, describe_batch, fits, list_entries, replace_entries
+from nnlo.data.datasets.micro_batches import CollatedMicroBatches, cut_micro_batches, has_rows, take_rows
+from nnlo.errors import OptionsError
+from nnlo.loop.data.iterators import Iterators, LoaderIterator
+from nnlo.loop.data.marks import mark_batch
+from nnlo.loop.data.queue import FetchedBatch
+from nnlo.model.micro_batches.passes import MicroBatch
+from nnlo.tensors.structure import count_samples, list_arrays
+
+_WAY = (
+    "give run.accumulate() the batch as a prepared loader has yielded it, and change it within the function, or give "
+    "it the indices of the samples"
+)
+
+
+class _Piece(NamedTuple):
+    """The samples of one loader within the script's batch.
+
+    Attributes:
+        value: What holds them.
+        fetched: The batch that they are from; None if that is not known.
+        samples: Their number.
+        rows: The length of the first axis of `value`, which is a multiple of `samples`.
+        collated: The micro-batches that the loader's `collate_fn` has made of them, if `value` is unchanged.
+    """
+
+    value: Any
+    fetched: FetchedBatch | None
+    samples: int
+    rows: int
+    collated: CollatedMicroBatches | None = None
+
+
+class CutBatch(NamedTuple):
+    """The script's batch in micro-batches.
+
+    Attributes:
+        micro_batches: With several loaders, their sizes and rows are those of the first.
+        samples: The size of the batch, 0 for a padding batch; None if it is not known to be from a loader.
+        is_proportional: Whether each loader has the same share of its samples in each micro-batch.
+    """
+
+    micro_batches: list[MicroBatch]
+    samples: int | None
+    is_proportional: bool
+
+
+class BatchCutter:
+    """Cuts each batch by what it is now, into micro-batches of at most `most` samples of each loader."""
+
+    def __init__(self, iterators: Iterators, most: int, warns: bool) -> None:
+        self._iterators = iterators
+        self._most = most
+        self._warns = warns
+        self._layouts: dict[object, BatchLayout] = {}
+        self._held: list[FetchedBatch] = []
+        self._stacks = False
+
+    def cut(self, batch: Any, reading: LoaderIterator | None) -> CutBatch:
+        """Cut `batch`; `reading` has yielded the script's latest batch. Raises OptionsError if it cannot be cut."""
+        self._stacks = reading is not None and reading.source.stacks
+        self._held = self._iterators.list_held(reading)
+        entries = list_entries(batch) if len(self._held) > 1 else []
+        origins = [self._find_origin(entry) for entry in entries]
+        if len(set(origins) - {None}) > 1:
+            return self._cut_together(batch, entries, origins)
+        piece = self._read(batch, self._find_origin(batch) or next(iter(self._held), None))
+        return self._number(piece, self._take(piece, cut_micro_batches(piece.samples, self._most)), True)
+
+    def _find_origin(self, value: Any) -> FetchedBatch | None:
+        """The fetched batch that `value` is from: by its tensors, or if these are converted, by its size."""
+        return self._iterators.find_batch(value) or next(
+            (held for held in self._held if list_arrays(value) and _has_rows(value, held.size)), None
+        )
+
+    def _read(self, value: Any, fetched: FetchedBatch | None) -> _Piece:
+        size = fetched.size if fetched else 0
+        if fetched and fetched.collate and mark_batch(value) == fetched.marks:
+            return _Piece(value, fetched, size, size, fetched.collate())
+        if size and _has_rows(value, size):
+            return _Piece(value, fetched, size, size)
+        rows = self._choose_layout(value).count(value, count_samples(value))
+        if not fits(value, rows):  # it may need no cut
+            return _Piece(value, fetched, size or rows, size or rows)
+        if rows <= size:  # some samples were left out
+            return _Piece(value, fetched, rows, rows)
+        waiting = {other for held in self._held for other in held.queue.waiting}
+        if fetched is None or not size or rows == sum(other.size for other in waiting):
+            return _Piece(value, None, rows, rows)
+        if size <= self._most or self._is_flattened(value, rows, size):
+            return _Piece(value, fetched, size, rows)
+        if fetched not in waiting:
+            return _Piece(value, None, rows, rows)
+        raise OptionsError(
+            f"run.accumulate() gets {rows} rows for a batch of {size} samples, and cannot tell which belong together: "
+            "give it the samples, and join or reshape them within the function"
+        )
+
+    def _is_flattened(self, value: Any, rows: int, samples: int) -> bool:
+        """Whether the arrays are those of a fetched batch with their first axes merged, as by `flatten(0, 1)`."""
+        fetched = {_locate(array) for array in self._iterators.list_arrays()} - {None}
+        return not rows % samples and all(_locate(array) in fetched for array in list_arrays(value) if array.ndim)
+
+    def _choose_layout(self, value: Any) -> BatchLayout:
+        return self._layouts.setdefault(describe_batch(value), BatchLayout(_WAY, self._stacks, self._warns))
+
+    def _take(self, piece: _Piece, cut: list[slice]) -> list[tuple[Any, slice]]:
+        """The micro-batches of a piece, each with its samples' rows."""
+        if piece.collated and cut == cut_micro_batches(piece.samples, self._most):
+            parts = [tuple(part) if type(piece.value) is tuple else part for part in piece.collated.batches]
+            return list(zip(parts, piece.collated.rows or cut, strict=True))
+        by_rows = [_scale(rows, piece.rows, piece.samples) for rows in cut]
+        return list(zip(take_rows(piece.value, by_rows, self._choose_layout(piece.value)), cut, strict=True))
+
+    def _cut_together(self, batch: Any, entries: list[Any], origins: list[FetchedBatch | None]) -> CutBatch:
+        """Cut the batches of several loaders into equally many micro-batches each, in proportion if they allow it."""
+        pieces = {
+            number: self._read(entry, origin)
+            for number, (entry, origin) in enumerate(zip(entries, origins, strict=True))
+            if origin or any(array.ndim for array in list_arrays(entry))
+        }
+        sizes = [piece.samples for piece in pieces.values()]
+        largest = max(sizes)
+        cut = _cut_largest(sizes, self._most)
+        taken = {
+            number: self._take(piece, [_scale(rows, piece.samples, largest) for rows in cut])
+            for number, piece in pieces.items()
+        }
+        if len(set(map(len, taken.values()))) > 1:
+            raise OptionsError("a micro-batch has lost all samples of one loader: give each its own run.accumulate()")
+        first = min(pieces)
+        parts = []
+        for index, (_, rows) in enumerate(taken[first]):
+            own = [taken[number][index][0] if number in taken else entry for number, entry in enumerate(entries)]
+            parts.append((replace_entries(batch, own), rows))
+        shares = {round(origin.share, 9) for origin in origins if origin}
+        is_proportional = len(shares) == 1 and not any(rows.start * size % largest for rows in cut for size in sizes)
+        return self._number(pieces[first], parts, is_proportional)
+
+    @staticmethod
+    def _number(piece: _Piece, parts: list[tuple[Any, slice]], is_proportional: bool) -> CutBatch:
+        fetched = piece.fetched
+        first_row = fetched.rows.start if fetched else 0
+        micro_batches = [MicroBatch(part, rows.stop - rows.start, first_row + rows.start) for part, rows in parts]
+        samples = sum(micro_batch.samples for micro_batch in micro_batches)
+        return CutBatch(micro_batches, fetched and (samples if fetched.samples else 0), is_proportional)
+
+
+def _has_rows(value: Any, samples: int) -> bool:
+    return fits(value, samples) and has_rows(value, samples, BatchLayout(stacks=True, warns=False))
+
+
+def _locate(array: Any) -> tuple[int, int] | None:
+    """The memory of a contiguous tensor."""
+    is_plain = type(array) is Tensor and not (array.is_sparse or array.is_nested) and array.is_contiguous()
+    return (array.data_ptr(), array.nbytes) if is_plain else None
+
+
+def _cut_largest(sizes: list[int], most: int) -> list[slice]:
+    """The micro-batches of the largest of several batches. Each needs a sample of the smallest batch too."""
+    largest = max(sizes)
+    unit = largest // math.gcd(*sizes)
+    if unit == 1:
+        return cut_micro_batches(largest, most)
+    size = most // unit * unit or max(most, math.ceil(largest / min(sizes)))
+    return [slice(start, stop) for start, stop in pairwise([*range(0, largest, size), largest])]
+
+
+def _scale(rows: slice, numerator: int, denominator: int) -> slice:
+    return slice(rows.start * numerator // denominator, rows.stop * numerator // denominator)

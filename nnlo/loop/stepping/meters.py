@@ -1,0 +1,82 @@
+"""Merges what the function of `Run.accumulate` returns into its dict for the global batch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from enum import IntEnum
+from numbers import Integral, Real
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from nnlo.errors import OptionsError
+from nnlo.model.micro_batches.accumulation import average
+from nnlo.model.micro_batches.merged import join_rows
+
+
+class Gathered(IntEnum):
+    """The most that the function has given `nnlo.gather`."""
+
+    NOTHING = 0
+    CONSTANTS = 1  # tensors without a gradient, such as labels
+    OUTPUTS = 2  # then the loss is that of the global batch
+
+
+class Entries(NamedTuple):
+    """The function's dict for some samples: those of a micro-batch, of a worker or of the global batch.
+
+    Attributes:
+        values: The entries, without gradients.
+        samples: The number of samples; 0 for a padding batch.
+        weight: What the means are over.
+    """
+
+    values: dict[str, Any]
+    samples: int
+    weight: float
+
+
+def read_entries(returned: Any) -> dict[str, Any]:
+    """The entries of the function's result, without gradients. Raises OptionsError unless all can be merged."""
+    values = {}
+    for name, value in (returned if isinstance(returned, Mapping) else {"loss": returned}).items():
+        if not isinstance(value, Tensor | Real):
+            raise OptionsError(
+                f"the function of run.accumulate() returns a {type(value).__name__} as '{name}': with return_dict, "
+                "return only tensors and numbers"
+            )
+        if isinstance(value, Tensor):
+            values[name] = value.detach().reshape(()) if name in ("loss", "samples") else value.detach()
+        else:
+            values[name] = int(value) if isinstance(value, Integral) else float(value)
+    return values
+
+
+def has_rows(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.dim() > 0
+
+
+def merge_entries(parts: Sequence[Entries], gathered: Gathered) -> Entries:
+    """The entries of consecutive parts as one: rows are joined, whole numbers added, and other numbers averaged."""
+    counted = [part for part in parts if part.samples] or parts[-1:]
+    names = dict.fromkeys(name for part in counted for name in part.values)
+    values = {name: _merge(name, [part for part in counted if name in part.values], gathered) for name in names}
+    return Entries(values, sum(part.samples for part in parts), sum(part.weight for part in parts))
+
+
+def _merge(name: str, parts: Sequence[Entries], gathered: Gathered) -> Any:
+    values = [part.values[name] for part in parts]
+    last = values[-1]
+    if has_rows(last):
+        return join_rows(values, [part.samples for part in parts], bool(gathered))
+    if name == "samples":
+        return last if gathered is Gathered.OUTPUTS else sum(values)
+    if isinstance(last, float) or torch.is_floating_point(torch.as_tensor(last)):
+        return average(values, [part.weight for part in parts])
+    if gathered:
+        raise OptionsError(
+            f"the function of run.accumulate() gathers, so nnlo cannot tell whether to add up the count '{name}': "
+            "return a mean, or a tensor with a row for each sample"
+        )
+    return sum(values)
