@@ -18,6 +18,8 @@ test_basics = bodies_test("bodies_loop_basics.py", ranks=(2,), seconds=60.0, oth
 test_gather = bodies_test("bodies_loop_gather.py", ranks=(3,), seconds=60.0, others=())
 test_held_batches = bodies_test("bodies_loop_held.py", ranks=(3,), seconds=60.0, others=())
 test_accumulate = bodies_test("bodies_loop_accumulate.py", ranks=(3,), seconds=90.0, others=())
+test_cutting = bodies_test("bodies_loop_cutting.py", ranks=(3,), seconds=90.0, others=())
+test_micro_batch_state = bodies_test("bodies_micro_batch_state.py", ranks=(3,), seconds=90.0, others=())
 test_random = bodies_test("bodies_loop_random.py", ranks=(3,), seconds=60.0, others=())
 # In one job, since each of its ranks imports the libraries of the models.
 test_models = pytest.mark.sampled(mpi="mpich")(bodies_test("bodies_loop_models.py", ranks=(3,), seconds=120.0))
