@@ -384,9 +384,9 @@ def cast_numpy_floats(batch: Batch, dtype: torch.dtype) -> Batch:
     return replace(batch, x=cast(batch.x, dtype), y=cast(batch.y, labels_dtype(dtype)))
 
 
-def iterate_isolated(batches: Iterable[Any], seed: int) -> Iterator[Any]:
+def iterate_isolated(batches: Iterable[Any], seed: int, *, as_stored: bool = False) -> Iterator[Any]:
     """Iterate with a random stream that starts from `seed`, and neither disturbs the caller's nor depends on it."""
-    with isolated_rng(seed):
+    with isolated_rng(seed, as_stored=as_stored):
         iterator = iter(batches)
         state = RngState()
     while True:

@@ -218,7 +218,7 @@ class LoaderOrders:
         return self._list_order(sampler, seed, number)
 
     def _list_order(self, sampler: Any, seed: int, number: int) -> PassOrder:
-        lists = iterate_isolated(self._list_batches(sampler), mix_seed(seed, number))
+        lists = iterate_isolated(self._list_batches(sampler), mix_seed(seed, number), as_stored=True)
         batches, is_all = next(lists)
         return PassOrder(batches, seed, number, None if is_all else (batches for batches, _ in lists if batches))
 
