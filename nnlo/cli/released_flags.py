@@ -83,12 +83,14 @@ _SIXTH_FLAGS = "no-shuffle gather-loss no-gather-loss sync-batchnorm no-sync-bat
 _SIXTH = dict.fromkeys(_FIFTH, _SIXTH_FLAGS) | {"nnlo check": "steps timeout", "nnlo landscape": "no-shuffle"}
 _SIXTH["OptimizationDriver"] += " objectives"
 
+_SEVENTH = dict.fromkeys(_FIFTH, "micro-batch fixed-micro-batches no-fixed-micro-batches")
+
 
 def _list_releases(command: str) -> list[frozenset[str]]:
     """All flags of a command in each release that has changed them, with their leading dashes."""
     names = _GENERAL.split()
     releases = []
-    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH):
+    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH):
         if command in added:
             names += added[command].split()
             releases.append(frozenset(f"--{name}" for name in names))
