@@ -10,6 +10,7 @@ import inspect
 import keyword
 import re
 import threading
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
@@ -101,7 +102,7 @@ class KerasModule(WrappedModel):
     def __init__(self, model: Any) -> None:
         super().__init__()
         self._shared = _SharedModel(model)
-        self._original_id = id(self)  # a copy has another
+        self._original = weakref.ref(self)  # which a copy keeps
         self.input_names = _name_inputs(model)
         forward: Any = partial(KerasModule.forward, self)
         kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
@@ -130,7 +131,7 @@ class KerasModule(WrappedModel):
         trainable = {id(variable) for variable in shared.model.trainable_weights}
         for name, tensor in shared.own_tensors.items():
             is_trainable = id(shared.variables[name]) in trainable
-            if id(self) != self._original_id:
+            if self._original() is not self:
                 tensor = nn.Parameter(tensor.detach().to("cpu", copy=True), is_trainable)
             if is_trainable:
                 own_parameters(self)[name] = tensor

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -151,9 +152,9 @@ class AttributeWatcher:
         before = _list_values(self._roots)
         if self._last is not None:
             self._volatile.update(path for path, value in before.items() if value.differs_from(self._last.get(path)))
-        called: set[int] = set()
+        called: set[type] = set()
         with (
-            register_module_forward_pre_hook(lambda module, inputs: called.add(id(module))),
+            register_module_forward_pre_hook(lambda module, inputs: called.add(type(module))),
             _record_assignments() as assigned,
         ):
             yield
@@ -215,14 +216,14 @@ class AttributeWatcher:
 
 
 @contextmanager
-def _record_assignments() -> Iterator[set[tuple[int, str]]]:
+def _record_assignments() -> Iterator[Container[tuple[int, str]]]:
     """Yields the module's id and the name for each attribute that the body assigns, even its present value."""
-    assigned: set[tuple[int, str]] = set()
+    assigned: WeakValueDictionary[tuple[int, str], nn.Module] = WeakValueDictionary()
     assign = nn.Module.__setattr__
 
     def record(module: nn.Module, name: str, value: Any) -> None:
         if not torch.compiler.is_compiling():
-            assigned.add((id(module), name))
+            assigned[id(module), name] = module
         assign(module, name, value)
 
     nn.Module.__setattr__ = record  # type: ignore[method-assign, assignment]

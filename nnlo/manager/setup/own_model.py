@@ -104,7 +104,7 @@ class _UseDetector(TorchFunctionMode):
 
     def __init__(self, tensors: Sequence[Tensor], ignored: object = None) -> None:
         super().__init__()
-        self._ids = set(map(id, tensors))
+        self._tensors = {id(tensor): tensor for tensor in tensors}
         self._ignored = ignored
         self.is_used = False
 
@@ -113,7 +113,8 @@ class _UseDetector(TorchFunctionMode):
     ) -> Any:
         result = func(*args, **kwargs or {})
         if not torch.compiler.is_compiling() and func is not self._ignored and _list_tensors([result]):
-            self.is_used |= not self._ids.isdisjoint(map(id, _list_tensors([*args, *(kwargs or {}).values()])))
+            inputs = _list_tensors([*args, *(kwargs or {}).values()])
+            self.is_used |= any(id(tensor) in self._tensors for tensor in inputs)
         return result
 
 

@@ -4,26 +4,29 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from nnlo.tensors.structure import map_tensors
 
 #: Autograd has no class of errors for a tensor without a graph.
 _NO_GRAPH = re.compile(r"requires?[ _]grad")
-#: For each model, by the id of a function that has evaluated it: whether that function needs autograd.
-_needs_autograd: WeakKeyDictionary[nn.Module, dict[int, bool]] = WeakKeyDictionary()
+#: For each model, and each function that has evaluated it: whether the function needs autograd.
+_needs_autograd: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()
 
 
 def call_with_derivatives(function: Callable[..., Any], module: nn.Module, *arguments: Any) -> Any:
     """`function(module, *arguments)`; under `no_grad`, with autograd if the function has failed for lack of it."""
     if torch.is_grad_enabled():
         return function(module, *arguments)
-    known = _needs_autograd.setdefault(module, {})
-    key = id(function)
+    known = _needs_autograd.setdefault(module, WeakIdKeyDictionary())
+    # An object that takes no weak reference counts as a new function in each call.
+    key = function if type(function).__weakrefoffset__ else partial(function)
     if not known.get(key):
         with torch.enable_grad():  # a call may change its batch, and the copy has to keep `requires_grad`
             spare = arguments if key in known else map_tensors(arguments, Tensor.clone)

@@ -13,6 +13,11 @@ from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 
 
+def _identify(value: object) -> tuple[int, object]:
+    """A key that is equal only for the same object, whatever its `==` does. It keeps the object, and so its id."""
+    return id(value), value
+
+
 class ModelFingerprint:
     """Records a module's submodules, tensors, hooks and modes, to find later changes. It ignores `requires_grad`."""
 
@@ -22,7 +27,7 @@ class ModelFingerprint:
         for path, part in module.named_modules():
             prefix = f"{path}." if path else ""
             self._modes[f"{prefix}training"] = part.training
-            self._parts[path] = id(part)
+            self._parts[path] = _identify(part)
             self._parts[f"{prefix}hooks"] = list_users_hooks(part)
         for name, tensor in named_tensors(module).items():
             self._parts[name] = compute_checksum(tensor)
@@ -49,5 +54,5 @@ def describe_state(module: nn.Module) -> list[object]:
         elif isinstance(value, CONTAINERS):
             state.append(count_items(value))
         elif isinstance(value, Tensor) and not isinstance(value, nn.Parameter):
-            state.append((id(value), 0 if value.is_inference() else tensor_version(value)))
+            state.append((_identify(value), 0 if value.is_inference() else tensor_version(value)))
     return state

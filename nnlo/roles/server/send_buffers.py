@@ -29,12 +29,14 @@ class SendBuffer:
         header: The header that was last written to it.
         sends: The sends from it that may still be in flight.
         reserved: The number of replies that are yet to be sent from it.
+        version: With several servers, the version of the step that has prepared the reply.
     """
 
     arena: Arena
     header: Opening | None = None
     sends: list[SendRequest] = field(default_factory=list)
     reserved: int = 0
+    version: int = 0
 
     def is_in_flight(self) -> bool:
         self.sends = [send for send in self.sends if not send.ready]

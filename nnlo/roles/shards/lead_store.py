@@ -49,7 +49,6 @@ class LeadStore(SliceStore):
         self._readers = [LineReader(open_order_channel(transport, peer)) for peer in self._servers]
         self._blobs: list[BlobChannel] = []
         self._orders: list[list[Any]] = []
-        self._version_of: dict[int, int] = {}  # of the step that has prepared a reply, by the id of its buffer
         self._is_gathered = False
         self._other_states: list[Tree] = []  # from `gather` for `state_dict`, or from `load_state_dict` for `start`
         self._optimizer_states = None
@@ -140,7 +139,8 @@ class LeadStore(SliceStore):
             self.send_orders()
         self._is_gathered = False
         result = super().apply(updates, workers, replies)
-        self._version_of[id(result)] = self.version
+        if result is not None:
+            result.version = self.version
         return result
 
     def flush(self) -> None:
@@ -153,7 +153,7 @@ class LeadStore(SliceStore):
         super().update_average(decay)
 
     def send_buffer(self, channel: Channel, header: Opening, buffer: SendBuffer) -> None:
-        self.order(OrderKind.SEND_RESULT, [channel.peer], self._version_of[id(buffer)])
+        self.order(OrderKind.SEND_RESULT, [channel.peer], buffer.version)
         self._record_sent(channel.peer, self._other_reply_bytes)
         super().send_buffer(channel, header, buffer)
 
