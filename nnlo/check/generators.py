@@ -7,8 +7,7 @@ import json
 import random
 import tempfile
 import zlib
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any
 
@@ -16,7 +15,7 @@ import numpy as np
 
 from nnlo.check.calls import FunctionCall
 from nnlo.check.draws import Draws
-from nnlo.runtime.rng import RNG_LOCK, isolated_rng
+from nnlo.runtime.rng import RNG_LOCK
 
 _NO_DRAWS = ("seed", "get_state", "set_state", "getstate", "setstate")
 
@@ -79,13 +78,6 @@ def _get_state(generator: Any) -> Any:
     return generator.getstate() if isinstance(generator, random.Random) else generator.state
 
 
-def _set_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, random.Random):
-        generator.setstate(state)
-    else:
-        generator.state = state
-
-
 def _digest(state: Any) -> int:
     return zlib.crc32(json.dumps(state, default=np.ndarray.tolist).encode())
 
@@ -94,17 +86,3 @@ def digest_own() -> set[int]:
     """Return a checksum of the state of each of the script's generators that was used since `find_own` found it."""
     with RNG_LOCK:
         return {_digest(_get_state(generator)) for generator in _own} - set(_own.values())
-
-
-@contextmanager
-def isolate_all(seed: int) -> Iterator[None]:
-    """Seed the global random generators and the script's own ones within the context, and restore them after it."""
-    with isolated_rng(seed):
-        states = {generator: _get_state(generator) for generator in _own}
-        for generator in states:
-            _set_state(generator, _get_state(type(generator)(seed)))
-        try:
-            yield
-        finally:
-            for generator, state in states.items():
-                _set_state(generator, state)
