@@ -99,7 +99,7 @@ class MPIManager:
         gather_loss: With `split_batches`, whether the loss gets the outputs and labels of the global batch. By default,
             it gets them up to 256 MiB unless it is known to be a mean. Give False for a mean of your own.
         sync_batchnorm: Whether BatchNorm layers normalise over the samples of all workers.
-        collate_whole: With `split_batches`, each worker reads and collates the global batch, and then keeps its part.
+        collate_whole: Collate the whole batch, and then cut it by rows into the workers' parts and micro-batches.
         micro_batch: The most samples that the model gets at once. The weights stay those of the whole batch.
         fixed_micro_batches: With `split_batches`, micro-batches and their random numbers do not depend on the ranks.
         num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.

@@ -153,6 +153,7 @@ TRAITS = {
     "callback": ["rate", "freeze", "stop", "batches", "anneal"],
     "validates": [False],
     "sample_weights": [True],
+    "augments": [True],
 }
 SOURCES = ["loader", "arrays", "dataset", "files", "stream", "generator", "sampler"]
 
@@ -179,13 +180,14 @@ COMPANIONS = {
     "gather_loss": {"split_batches": True, "objective": "dice"},
     "sync_batchnorm": {"net": "norm"},
     "collate_whole": {"split_batches": True, "source": "loader", "collate": "mix"},
+    "augments": {"split_batches": True, "source": "loader"},
     "fixed_micro_batches": {"split_batches": True, "micro_batch": 2, "net": "dropout"},
 }
 
 #: How much more often than others these are drawn: each opens a path, or an oracle, of its own.
 _WEIGHTS = {"checkpoint": 10, "net": 10, "objective": 8, "synchronous": 10, "callback": 4, "sync_every": 4}
 _WEIGHTS |= dict.fromkeys(("n_servers", "n_masters", "n_processes", "compress", "transport", "optimizer", "batch"), 3)
-_WEIGHTS |= dict.fromkeys(("master_trains", "micro_batch", *WHOLE_BATCH), 3)
+_WEIGHTS |= dict.fromkeys(("master_trains", "micro_batch", "augments", *WHOLE_BATCH), 3)
 _FOR_LATE_UPDATES = ("aggregate", "staleness", "max_staleness", "delay_compensation", "hogwild")
 _MODES = [*MODES, *["downpour"] * 6, *["allreduce"] * 4, "local", "easgd"]
 #: The ranks of the job that runs cases on real ranks.
@@ -253,7 +255,7 @@ def count_servers(case):
 def _suits(name, mode):
     if name in ("n_servers", "n_masters", "master_trains"):
         return (mode in ("downpour", "easgd", "gem", "sign", "vote")) != (name == "master_trains")
-    if name in WHOLE_BATCH:
+    if name in (*WHOLE_BATCH, "augments"):
         return mode == "allreduce"
     if name in ("optimizer", "lr", "momentum", "weight_decay", "optimizer_params", "clip_norm", "clip_value", "fused"):
         return mode != "gem"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
 import sys
 from pathlib import Path
 
 import h5py
+import numpy as np
 import torch
 from torch import nn
 from torch.nn import functional
@@ -18,7 +20,7 @@ from tests.support.batch_losses import dice
 ROWS = 26
 CLASS_WEIGHTS = torch.tensor([1.0, 4.0, 0.25])
 WITH_BUFFERS = ("norm", "large")
-_TRAITS = ("ranks", "source", "net", "objective", "scheduler", "callback", "validates", "collate")
+_TRAITS = ("ranks", "source", "net", "objective", "scheduler", "callback", "validates", "collate", "augments")
 
 #: The numbers of the rows in each batch that this process has trained on.
 TRAINED = []
@@ -74,6 +76,15 @@ class Stream(IterableDataset):
 
     def __iter__(self):
         return zip(self.x, self.y, strict=True)
+
+
+class Augmented(TensorDataset):
+    """Adds noise from all three global generators to each row, except for its number."""
+
+    def __getitem__(self, key):
+        x, y = super().__getitem__(key)
+        noise = random.random() + np.random.normal() + torch.randn(4)
+        return torch.cat([x[:1], x[1:] + 0.1 * noise]), y
 
 
 class Generator(nnlo.Data):
@@ -229,7 +240,7 @@ class Problem:
             "manual": {"step": manual_step, "optimizer": two_optimizers},
         }
         options |= objectives[case.get("objective")]
-        train = self._data(self.train, "train*.h5", mix if "collate" in case else None)
+        train = self._data(self.train, "train*.h5", mix if "collate" in case else None, "augments" in case)
         validation = self._data(self.validation, "val.h5") if case.get("validates", True) else None
         model = Net(case.get("net")).to(self.dtype)
         TRAINED.clear()
@@ -238,21 +249,22 @@ class Problem:
     def _in_folder(self, value):
         return value.replace("@", str(self.folder)) if isinstance(value, str) else value
 
-    def _data(self, rows, files, collate=None):
+    def _data(self, rows, files, collate=None, augments=False):
         x, y, _ = rows
         x = x.to(self.dtype)
         batch = self.case["batch"]
+        dataset = (Augmented if augments else TensorDataset)(x, y)
         match self.case["source"]:
             case "loader":
-                return DataLoader(TensorDataset(x, y), 4 if batch == "all" else batch, collate_fn=collate)
+                return DataLoader(dataset, 4 if batch == "all" else batch, collate_fn=collate)
             case "sampler":
                 batches = torch.arange(len(x)).split(4 if batch == "all" else batch)
                 keys = [rows.tolist() for rows in batches]
-                return DataLoader(TensorDataset(x, y), batch_sampler=keys, collate_fn=collate)
+                return DataLoader(dataset, batch_sampler=keys, collate_fn=collate)
             case "arrays":
                 return x.numpy(), y.numpy()
             case "dataset":
-                return TensorDataset(x, y)
+                return dataset
             case "stream":
                 return Stream(x, y)
             case "generator":

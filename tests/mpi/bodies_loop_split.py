@@ -14,10 +14,10 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from nnlo.errors import OptionsError
 from tests.support import loops, sharded
 from tests.support.groups import train_on_groups
-from tests.support.habits.batches import ZippedLoaders
+from tests.support.habits.batches import LoaderSubclass, PersistentProcesses, ZippedLoaders
 from tests.support.habits.cases import covering_seeds, draw_case
 from tests.support.habits.checks import judge
-from tests.support.habits.datasets import Squeeze
+from tests.support.habits.datasets import Augmentation, Squeeze
 from tests.support.habits.draws import ScaleOfEachBatch
 from tests.support.habits.loops import SeveralBatchesInAStep
 from tests.support.habits.micro import FixedMicroBatches
@@ -35,6 +35,8 @@ def body_a_composed_loop(comm, seed):
 AWKWARD = {
     "a draw for the batch in a resumed zip": (ScaleOfEachBatch, ZippedLoaders),
     "a padding batch after accumulated ones": (FixedMicroBatches, SeveralBatchesInAStep, Squeeze),
+    "augmentation in persistent processes": (Augmentation, PersistentProcesses),
+    "augmentation in a subclass of DataLoader": (Augmentation, LoaderSubclass),
 }
 
 

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, get_worker_info
 
 from nnlo.errors import OptionsError
 from tests.support import loops
@@ -17,13 +17,18 @@ from tests.support.micro_data import (
     MICRO_BATCH,
     RANDOM_LOADERS,
     SAMPLES,
+    Augmented,
+    Damaged,
     Graphs,
     X,
     Y,
     build_model,
     build_random_model,
+    drop_damaged,
     graph_loss,
     join_graphs,
+    mix,
+    named_loss,
 )
 from tests.support.split_cases import assert_same_weights
 
@@ -49,6 +54,61 @@ def train_fixed(comm, form, **options):
 def body_fixed_micro_batches_train_as_on_one_rank(comm, form):
     expected = train_fixed(comm.Split(comm.rank), "collate_fn" if form == "processes" else form)
     assert_same_weights(train_fixed(comm, form), expected)
+
+
+def check_dataset(_):
+    assert type(get_worker_info().dataset) is Augmented
+
+
+class CheckingLoader(DataLoader):
+    def __iter__(self):
+        assert isinstance(self.dataset, Augmented) and len(self.dataset[0]) == 2
+        yield from super().__iter__()
+
+
+AUGMENTING = {
+    "plain": lambda: DataLoader(Augmented(), BATCH),
+    "processes": lambda: DataLoader(Augmented(), BATCH, num_workers=2, worker_init_fn=check_dataset),
+    "subclass": lambda: CheckingLoader(Augmented(), BATCH),
+}
+
+
+@pytest.mark.parametrize("form", list(AUGMENTING))
+def body_a_validation_is_augmented_as_on_one_rank(comm, form):
+    def read(comm, form):
+        with running(comm, split_batches=True) as run:
+            model = build_model()
+            *_, loader = run.prepare(model, loops.plain_sgd(model), AUGMENTING["plain"](), AUGMENTING[form]())
+            with torch.no_grad():
+                return [run.sum(sum(x.square().sum().item() for x, _ in loader)) for _ in range(2)]
+
+    expected = read(comm.Split(comm.rank), "plain")
+    assert read(comm, form) == pytest.approx(expected, rel=1e-12) and expected[0] != expected[1]
+
+
+def body_a_later_batch_may_lack_samples(comm):
+    loader = DataLoader(Damaged(), BATCH, collate_fn=drop_damaged)
+    with running(comm.Split(comm.rank), micro_batch=2) as run:
+        weights = accumulate(run, build_model(), loader, named_loss)
+    assert_same_weights(weights, loops.train(Alone(), build_model(), loader, loss=named_loss))
+
+
+@pytest.mark.parametrize("collates_whole", [False, True])
+def body_only_training_collates_micro_batches(comm, collates_whole):
+    sizes = []
+
+    def collate(samples):
+        sizes.append(len(samples))
+        return mix(samples)
+
+    loaders = [DataLoader(Augmented(), SAMPLES, collate_fn=collate) for _ in range(2)]
+    with running(comm.Split(comm.rank), micro_batch=20, collate_whole=collates_whole) as run:
+        model = build_model()
+        *_, loader, val_loader = run.prepare(model, loops.plain_sgd(model), *loaders)
+        list(loader)
+        with torch.no_grad():
+            list(val_loader)
+    assert sizes == ([SAMPLES, SAMPLES] if collates_whole else [SAMPLES, 20, 13, SAMPLES])
 
 
 def body_a_worker_may_never_have_a_micro_batch(comm):

@@ -58,6 +58,28 @@ RANDOM_LOADERS = {
     "batches": lambda: DataLoader(AugmentedBatches(), None, sampler=BatchSampler(range(SAMPLES), BATCH, False)),
     "stream": lambda: DataLoader(AugmentedStream(), BATCH, collate_fn=mix),
 }
+
+
+class Damaged(Dataset):
+    """Returns None for some samples: none of the first batch, and all of a worker's part of the second."""
+
+    keys = (14, 15, 16, 17, 18, 21, 31)
+
+    def __len__(self):
+        return SAMPLES
+
+    def __getitem__(self, key):
+        return None if key in self.keys else {"x": X[key], "y": Y[key]}
+
+
+def drop_damaged(samples):
+    return default_collate([sample for sample in samples if sample is not None])
+
+
+def named_loss(model, batch):
+    return F.cross_entropy(model(batch["x"]), batch["y"])
+
+
 GRAPHS = [{"nodes": X[key : key + 2 + key % 3], "label": Y[key]} for key in range(SAMPLES)]
 
 

@@ -112,6 +112,16 @@ def test_code_that_gets_the_global_batch_is_that_of_one_process():
     assert (faults, counts["one process"], counts["resumed"]) == ([], 2, 1)
 
 
+def test_augmentation_is_that_of_one_process():
+    augmented = {"mode": "allreduce", "ranks": 4, "batch": 7, "augments": True, **COMPANIONS["augments"]}
+    cases = [
+        augmented | {"net": "norm", "sync_batchnorm": True, "checkpoint": "@/checkpoints"},
+        augmented | {"source": "sampler", "micro_batch": 2},
+    ]
+    counts, faults = run_cases(dict(enumerate(cases)))
+    assert (faults, counts["one process"], counts["resumed"]) == ([], 2, 1)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "case",

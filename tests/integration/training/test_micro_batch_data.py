@@ -1,8 +1,10 @@
-"""In `fit`, fixed micro-batches give the same weights on any ranks, and graphs give those of plain torch."""
+"""In `fit`, augmentation and fixed micro-batches are the same on any ranks, and a `collate_fn` gets micro-batches."""
 
 import h5py
 import pytest
-from torch.utils.data import DataLoader, TensorDataset
+import torch
+import torch.nn.functional as F
+from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset, default_collate
 
 import nnlo
 from nnlo.comm.costs import Costs, Fault, FaultKind
@@ -14,13 +16,18 @@ from tests.support.micro_data import (
     FIXED,
     MICRO_BATCH,
     RANDOM_LOADERS,
+    SAMPLES,
+    Augmented,
+    Damaged,
     Graphs,
     X,
     Y,
     build_model,
     build_random_model,
+    drop_damaged,
     graph_loss,
     join_graphs,
+    named_loss,
 )
 from tests.support.random_shares import shares_at_random
 from tests.support.split_cases import Stream, assert_same_weights
@@ -38,6 +45,79 @@ def fit_fixed(world, data, **options):
 def test_three_workers_train_as_one(form):
     expected, _ = fit_fixed(None, RANDOM_LOADERS[form]())
     assert_same_weights(fit_fixed(VirtualWorld(4), RANDOM_LOADERS[form]())[0], expected)
+
+
+def fit_augmented(world, processes=0, **options):
+    dataset = Subset(Subset(ConcatDataset([Augmented(), Augmented()]), range(9, 60)), range(SAMPLES))
+    loader = DataLoader(dataset, BATCH, shuffle=True, num_workers=processes)
+    model = build_model()
+    history = nnlo.fit(model, loader, loader, comm=world, split_batches=True, **TRAINING | options)
+    return model.state_dict(), [entry["val_loss"] for entry in history["validations"]]
+
+
+@pytest.mark.parametrize(
+    "options", [{"batch_shares": [3, 1, 2]}, {"processes": 2}, {"collate_whole": True}, {"micro_batch": 3}], ids=str
+)
+def test_samples_have_the_same_seeds_however_they_are_read(options):
+    expected, expected_losses = fit_augmented(None)
+    weights, losses = fit_augmented(VirtualWorld(4), **options)
+    assert_same_weights(weights, expected)
+    assert losses == pytest.approx(expected_losses, rel=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [
+        (4, {"split_batches": True, "micro_batch": 2}),
+        (4, {"split_batches": True}),
+        (4, {"split_batches": True, "collate_whole": True}),
+        (3, {"split_batches": True, "micro_batch": 1}),
+        (0, {"micro_batch": 1}),
+        (0, {"micro_batch": MICRO_BATCH, "collate_whole": True}),
+        (4, FIXED),
+    ],
+    ids=str,
+)
+def test_a_later_batch_may_lack_samples(ranks, options):
+    loader = DataLoader(Damaged(), BATCH, collate_fn=drop_damaged)
+    model = build_model()
+    world = VirtualWorld(ranks) if ranks else None
+    history = nnlo.fit(model, loader, loader, step=named_loss, comm=world, **TRAINING | options)
+    assert_same_weights(model.state_dict(), loops.train(loops.Alone(), build_model(), loader, loss=named_loss))
+    assert [entry["samples"] for entry in history["epochs"]] == [SAMPLES, 2 * SAMPLES]
+    expected_loss = named_loss(model, drop_damaged(map(Damaged().__getitem__, range(SAMPLES))))
+    assert history["validations"][-1]["val_loss"] == pytest.approx(expected_loss.item(), rel=1e-6)
+
+
+def test_a_pair_counts_by_its_rows_if_the_collate_fn_chooses_them():
+    def collate(samples):
+        x, y, keys = default_collate(samples)
+        return x[keys % 7 != 2], y[keys % 7 != 2]
+
+    def loss(model, batch):
+        return F.cross_entropy(model(batch[0]), batch[1])
+
+    loader = DataLoader(TensorDataset(X, Y, torch.arange(SAMPLES)), BATCH, collate_fn=collate)
+    model = build_model()
+    nnlo.fit(model, loader, step=loss, comm=VirtualWorld(4), split_batches=True, micro_batch=3, **TRAINING)
+    assert_same_weights(model.state_dict(), loops.train(loops.Alone(), build_model(), loader, loss=loss))
+
+
+def test_a_collate_fn_gets_micro_batches_unless_it_collates_whole():
+    def collate(samples):
+        x, y = default_collate(samples)
+        return x - x.mean(0), y
+
+    def train(collate, **options):
+        model = build_model()
+        nnlo.fit(model, DataLoader(TensorDataset(X[:28], Y[:28]), BATCH, collate_fn=collate), **TRAINING | options)
+        return model.state_dict()
+
+    def collate_halves(samples):
+        return [torch.cat(halves) for halves in zip(collate(samples[:7]), collate(samples[7:]), strict=True)]
+
+    assert_same_weights(train(collate, micro_batch=7), train(collate_halves))
+    assert_same_weights(train(collate, micro_batch=7, collate_whole=True), train(collate))
 
 
 def test_whole_batches_are_collated_alike():

@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import dataclass
+from operator import attrgetter
 
 from tests.support.habits import (
     batches,
@@ -165,9 +166,8 @@ def _shown_by(case):
         return {case.mode} if script.can_resume and not case.may_be_refused else set()
     if script.is_fixed and not case.is_exact_among_ranks:
         return set()
-    return {
-        habit for habit in case.habits if (habit.is_exact, habit.can_resume) == (script.is_exact, script.can_resume)
-    }
+    checks = attrgetter("is_exact", "can_resume", "augments")
+    return {habit for habit in case.habits if checks(habit) == checks(script)}
 
 
 def _draw_habits(rng, first):

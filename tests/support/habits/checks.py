@@ -97,7 +97,7 @@ def _check_split(comm, case, folder):
         runs = [start(case.ranks)]
     rows = [rows for outcomes in runs for rows in _join_rows(outcomes)]
     assert rows == alone.rows, f"the batches are {rows}, and in one process {alone.rows}"
-    if case.script.is_exact:
+    if case.script.is_exact and not case.script.augments:
         _check_against_torch(case, [alone])
     if case.is_exact_among_ranks:
         _assert_close(runs[0][0].figures | runs[-1][0].figures, alone.figures, case.script.tolerance, "the figures")

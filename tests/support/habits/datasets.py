@@ -1,5 +1,8 @@
 """Habits: what a script does with its dataset and sampler."""
 
+import random
+
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, Sampler, WeightedRandomSampler
 
@@ -40,6 +43,20 @@ class GrowingDataset(Script):
     def begin_epoch(self):
         super().begin_epoch()
         self.dataset.length = self.case.samples + 5 * self.epoch
+
+
+def _augment(x):
+    return x * random.uniform(0.9, 1.1) + 0.05 * np.random.normal() + 0.05 * torch.randn_like(x)
+
+
+class Augmentation(Script):
+    needs = ("loader",)
+    must_split = True
+    augments = True
+
+    def make_loader(self, **options):
+        self.dataset.augment = _augment
+        return super().make_loader(**options)
 
 
 class Shuffle(Script):

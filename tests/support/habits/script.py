@@ -26,12 +26,14 @@ class Points(Dataset):
         self.x = torch.randn(200, WIDTH, dtype=torch.float64, generator=torch.Generator().manual_seed(seed))
         self.length = length
         self.scale = 1.0
+        self.augment = None
 
     def __len__(self):
         return self.length
 
     def __getitem__(self, row):
-        return self.scale * self.x[row], 1.5 + 0.3 * self.x[row, :2], row
+        x = self.augment(self.x[row]) if self.augment else self.x[row]
+        return self.scale * x, 1.5 + 0.3 * self.x[row, :2], row
 
     def whole(self):
         return self[torch.arange(self.length)]
@@ -99,6 +101,8 @@ class Script:
     is_exact = True
     #: False if it does so even with fixed micro-batches.
     is_exact_if_fixed = True
+    #: True if the dataset draws random numbers, which are equal on any ranks, but not those of plain torch.
+    augments = False
     #: The options `micro_batch` and `fixed_micro_batches`.
     micro_batch = None
     is_fixed = False

@@ -295,9 +295,9 @@ def test_indices_that_a_batch_numbers_anew_are_no_difference():
 @pytest.mark.parametrize(("samples", "cure"), [(1.0, "collate_whole=True"), (2.0, "one seed")])
 def test_other_samples_are_told_from_other_collating(samples, cure):
     def rank(rows):
-        return record(2, batch=X[rows] + rows.start, reading={"batch": Randomness(samples=samples)})
+        return record(2, batch=X[rows] + rows.start, reading={"batch": Randomness(samples={0: samples})})
 
-    assert cure in answer(record(reading={"batch": Randomness(samples=1.0)}), rank).text
+    assert cure in answer(record(reading={"batch": Randomness(samples={0: 1.0})}), rank).text
 
 
 def test_a_draw_that_has_left_the_ranks_at_different_batches_is_the_cause():

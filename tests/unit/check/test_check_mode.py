@@ -3,21 +3,22 @@
 import io
 import random
 import warnings
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader, Dataset, default_collate
+from torch.utils.data import default_collate
 
 from nnlo.check import draws as draws_module
-from nnlo.check import generators
 from nnlo.check.calls import FunctionCall
 from nnlo.check.draws import Draws
 from nnlo.check.mode import CheckMode
-from nnlo.check.reading import ReadingLog, SeededKeys, adapt_loader
+from nnlo.check.reading import PartWatcher, ReadingLog
 from nnlo.check.record import DrawKind
+from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.observer import Observer
 from nnlo.runtime.rng import isolated_rng
 
@@ -195,32 +196,23 @@ def test_other_draws_of_a_part_are_not_aligned(function, kind):
     assert draw_on_all(function)[2] == [kind]
 
 
-class Augmented(Dataset):
-    def __init__(self):
-        self.unseeded = np.random.default_rng()
+def test_the_noise_of_a_collate_fn_is_aligned_and_the_samples_are_logged_by_row(monkeypatch):
+    def get_samples(keys):
+        return [torch.tensor([key, random.random(), np.random.rand(), torch.rand(())]) for key in keys]
 
-    def __getitem__(self, key):
-        return torch.tensor([key, random.random(), np.random.rand(), torch.rand(()), self.unseeded.random()])
-
-
-def test_the_samples_of_a_part_are_those_of_one_process(monkeypatch):
-    monkeypatch.setattr(generators, "_own", {})
-    monkeypatch.setattr(Observer, "current", object())  # as in the process of the script
+    def collate(samples):
+        batch = default_collate(samples)
+        return batch + torch.randn_like(batch)
 
     def read(rows, expected=None):
         log = ReadingLog()
-        keys = SeededKeys(np.arange(SAMPLES), rows, lambda _: Draws(expected), log)
-        loader = DataLoader(
-            Augmented(), batch_sampler=[keys], collate_fn=lambda samples: noisy(default_collate(samples))
-        )
-        generators.find_own()
-        adapt_loader(loader)
+        observer = SimpleNamespace(watch_reading=lambda keys: PartWatcher(keys, lambda _: Draws(expected), log))
+        monkeypatch.setattr(Observer, "current", observer)
+        keys = PartKeys(np.arange(SAMPLES), rows, Reading(True, True, False, False, keeps_whole=True), seed=5)
         with CheckMode():
-            return next(iter(loader)), *log.read().values()
-
-    def noisy(batch):
-        return batch + torch.randn_like(batch)
+            return keys.read(get_samples, collate), *log.read().values()
 
     whole, randomness = read(WHOLE)
-    assert torch.equal(torch.cat([read(rows, randomness.draws)[0] for rows in PARTS]), whole)
-    assert randomness.is_augmented
+    batches, (first, second) = zip(*(read(rows, randomness.draws) for rows in PARTS), strict=True)
+    assert torch.equal(torch.cat(batches), whole)
+    assert list(randomness.samples) == list(range(SAMPLES)) and first.samples | second.samples == randomness.samples

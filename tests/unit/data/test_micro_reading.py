@@ -99,7 +99,7 @@ def test_the_sample_of_graphs_is_a_micro_batch():
 
 def test_a_copied_sample_leaves_the_storage_of_its_dataset_behind():
     view = X[3:5]
-    view.name = "third"
+    view.origin = "third"
     copied = copy_samples([{"nodes": view}])[0]["nodes"]
-    assert torch.equal(copied, view) and copied.name == "third"
+    assert torch.equal(copied, view) and copied.origin == "third"
     assert copied.untyped_storage().nbytes() == view.nbytes and copied.data_ptr() != view.data_ptr()
