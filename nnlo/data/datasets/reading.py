@@ -88,7 +88,7 @@ class PartKeys(list[Any]):
         self.seed = seed
         self.first_row = rows.start
         self.global_samples = len(keys)
-        self._watcher = Observer.current and Observer.current.watch_reading(self)
+        self._watcher = Observer.current.watch_reading(self) if Observer.current else None
 
     def read(self, get_samples: GetSamples, collate: Collate) -> Any:
         """Return the collated part, or `Collations`. This seeds the global generators, which the caller restores."""

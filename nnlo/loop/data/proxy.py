@@ -67,7 +67,7 @@ def install_proxy(loader: DataLoader[Any], collates: bool) -> None:
 def hide_proxy() -> None:
     """In a loader process, let torch's `get_worker_info()` show the user's dataset in the place of its proxy."""
     info = get_worker_info()
-    if info and type(info.dataset) is DatasetProxy:
+    if info and isinstance(info.dataset, DatasetProxy):
         set_worker_info(info.dataset._wrapped, info.id, info.num_workers, info.seed)
 
 

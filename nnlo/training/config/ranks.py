@@ -54,7 +54,7 @@ class RanksArguments(Options):
     fixed_micro_batches: bool = option(
         False,
         help="with --split-batches, cut the global batch into the same micro-batches on any number of ranks, so that "
-        "dropout, augmentation and BatchNorm give the same weights too",
+        "dropout and BatchNorm give the same weights too",
     )
     master_trains: bool = option(
         False,
