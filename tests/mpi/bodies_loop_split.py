@@ -14,6 +14,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from nnlo.errors import OptionsError
 from tests.support import loops, sharded
 from tests.support.groups import train_on_groups
+from tests.support.habits import micro
 from tests.support.habits.batches import LoaderSubclass, PersistentProcesses, ZippedLoaders
 from tests.support.habits.cases import covering_seeds, draw_case
 from tests.support.habits.checks import judge
@@ -30,6 +31,15 @@ def body_a_composed_loop(comm, seed):
     case = draw_case(seed, splits=True)
     verdict, reason = judge(comm, case)
     assert verdict == "passed", f"{case}\n{reason}"
+
+
+@pytest.mark.parametrize("name", ["MicroBatchesUnderAutocast", "MicroBatchesThatChangeTheModel", "FixedMicroBatches"])
+def body_a_habit_of_micro_batches_trains_alike_in_fit(comm, name):
+    case = replace(draw_case(len(name), splits=True), habits=(getattr(micro, name),))
+    with running(comm, **case.options) as run:
+        expected = case.script(run, case, None).main()["model"]
+    found = case.script(None, case, None).fit(comm)
+    torch.testing.assert_close(found, expected, atol=case.script.tolerance, rtol=0)
 
 
 AWKWARD = {

@@ -153,7 +153,7 @@ class BatchCutter:
         first_row = fetched.rows.start if fetched else 0
         micro_batches = [MicroBatch(part, rows.stop - rows.start, first_row + rows.start) for part, rows in parts]
         samples = sum(micro_batch.samples for micro_batch in micro_batches)
-        return CutBatch(micro_batches, fetched and (samples if fetched.samples else 0), is_proportional)
+        return CutBatch(micro_batches, None if fetched is None else min(samples, fetched.samples), is_proportional)
 
 
 def _has_rows(value: Any, samples: int) -> bool:

@@ -86,8 +86,7 @@ class Accumulator:
             self._gathered = max(self._gathered, Gathered.OUTPUTS if has_gradient else Gathered.CONSTANTS)
             return gather(value)
 
-        logged: dict[str, Any]
-        within = self._collectives.within_accumulation() if self._most else nullcontext({})
+        within: Any = self._collectives.within_accumulation() if self._most else nullcontext({})
         with within as logged, GatherContext(note_gather):
             returned = function(batch)
         entries = read_entries(returned) if return_dict else {}

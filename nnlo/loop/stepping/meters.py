@@ -39,7 +39,7 @@ class Entries(NamedTuple):
 
 def read_entries(returned: Any) -> dict[str, Any]:
     """The entries of the function's result, without gradients. Raises OptionsError unless all can be merged."""
-    values = {}
+    values: dict[str, Any] = {}
     for name, value in (returned if isinstance(returned, Mapping) else {"loss": returned}).items():
         if not isinstance(value, Tensor | Real):
             raise OptionsError(

@@ -87,7 +87,7 @@ class _Watched:
 
     def add_to_mean(self, fraction: float) -> None:
         """Move `mean` towards the current values. Whole numbers, such as counters, are those of the last run."""
-        assert self.mean is not None
+        assert self.mean is not None and self.before is not None
         now = self.current.detach()
         if fraction == 1 or not (now.is_floating_point() or now.is_complex()):
             self.mean = now.clone()
