@@ -17,8 +17,9 @@ from nnlo.torch_compat import operator_schema
 Arguments = tuple[Any, dict[str, Any]]
 Shape = tuple[int, ...]
 
-#: The operators whose result depends on the shape of a tensor, but not on its values.
-_NOISE = {"rand", "rand_like", "randn", "randn_like", "uniform_", "normal_", "exponential_"}
+#: The operators whose first argument is the mean, or the largest value, of each number that they draw.
+_DRAWN_AROUND = {"poisson", "_standard_gamma", "binomial"}
+_DIRICHLET = "_sample_dirichlet"
 _PERMUTATIONS = {"randperm", "permutation", "shuffle"}
 _SEED_BYTES = 7
 #: The check's seeds are at least this large, so that nnlo does not mistake them for seeds that the script has set.
@@ -68,8 +69,12 @@ class RandomCall(ABC):
         return self.name in _PERMUTATIONS
 
     @property
-    def is_noise(self) -> bool:
-        """Whether the call fills a tensor with noise, as `randn` does, so that `make_constant` is supported."""
+    def samples_by_rejection(self) -> bool:
+        """Whether the noise of a row depends on the parameters of the rows before it, so that `draw_whole` fails."""
+        return False
+
+    def is_noise(self, result: Any) -> bool:
+        """Return whether `result` is a tensor of noise, unlike indices, so that `make_constant` is supported."""
         return False
 
     @abstractmethod
@@ -93,7 +98,7 @@ class RandomCall(ABC):
         """Return the shape of the random numbers in the call's `result`; None if `result` does not show it."""
 
     def make_constant(self, result: Any) -> Any:
-        """Fill the call's `result` with a single value, so that the noise is the same for any shape; return it."""
+        """Give all elements of the call's `result` the same noise, whatever its shape; return it."""
         raise NotImplementedError
 
     def overwrite(self, result: Any, values: Any) -> Any:
@@ -102,7 +107,7 @@ class RandomCall(ABC):
 
 
 class OperatorCall(RandomCall):
-    """An intercepted call of a random ATen operator, such as `randn` or `bernoulli_`."""
+    """An intercepted call of an operator that torch tags as `nondeterministic_seeded`, such as `randn`."""
 
     def __init__(self, operator: Any, arguments: Arguments) -> None:
         self._operator = operator
@@ -110,9 +115,27 @@ class OperatorCall(RandomCall):
         self.name = operator_schema(operator).name.removeprefix("aten::")
         self.generator = next(filter(_is_generator, (*arguments[0], *arguments[1].values())), None)
 
+    def is_noise(self, result: Any) -> bool:
+        return not self.is_permutation and (result.is_floating_point() or result.is_complex() or self._is_mask)
+
     @property
-    def is_noise(self) -> bool:
-        return self.name in _NOISE or self.name == "bernoulli_"
+    def samples_by_rejection(self) -> bool:
+        return self.name in (*_DRAWN_AROUND, _DIRICHLET)
+
+    @property
+    def _is_mask(self) -> bool:
+        return self.name.startswith("bernoulli")
+
+    @property
+    def has_random_slope(self) -> bool:
+        """Whether this is the call of an RReLU in training, which `use_mean_slope` can replace."""
+        return self.name.startswith("rrelu") and any(value is True for value in self._arguments[0])
+
+    def use_mean_slope(self) -> Any:
+        """Return the result of this RReLU with the slope that it has in evaluation."""
+        (tensor, noise, lower, upper, *rest), keywords = self._arguments
+        slope = (lower + upper) / 2
+        return self._operator(tensor, noise, slope, slope, *rest, **keywords)
 
     def is_dropout(self, module: str) -> bool:
         """Return whether the call draws a dropout mask of a torch layer or of attention.
@@ -144,12 +167,20 @@ class OperatorCall(RandomCall):
         return self.draw(lambda item: _extend(item, rows))
 
     def measure(self, result: Any) -> Shape | None:
-        keeps_noise_in_argument = self.name.startswith("rrelu")
-        return tuple(result.shape) if isinstance(result, Tensor) and not keeps_noise_in_argument else None
+        is_activation = self.name.startswith("rrelu")
+        return tuple(result.shape) if isinstance(result, Tensor) and not is_activation else None
 
     def make_constant(self, result: Any) -> Any:
-        if self.name == "bernoulli_":
+        parameters = self._arguments[0]
+        if self._is_mask:
             return result.fill_(1)
+        if self.name in _DRAWN_AROUND:
+            return result.copy_(parameters[0].ceil())
+        if self.name == _DIRICHLET:
+            return result.copy_(parameters[0] / parameters[0].sum(-1, keepdim=True))
+        if self.name == "normal":  # whose mean and deviation may be tensors
+            mean, deviation, *_ = (*parameters, 1.0)
+            return result.copy_(mean + deviation * result.new_empty(()).normal_())
         return result.copy_(self.draw(lambda item: _shrink(item, list(result.shape))))
 
     def overwrite(self, result: Any, values: Any) -> Any:
@@ -208,7 +239,7 @@ def _is_generator(argument: Any) -> bool:
 def _shrink(argument: Any, shape: list[int]) -> Any:
     """Return an operator's argument, changed so that the operator draws one number instead of `shape`."""
     if isinstance(argument, Tensor):
-        return argument.new_empty(1)
+        return argument.new_empty(1) if argument.ndim else argument
     return [1] if argument == shape else argument
 
 

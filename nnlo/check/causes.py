@@ -76,8 +76,8 @@ def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
     It examines the batch, the layers, the loss and the backward pass. Call it for a step whose gradients differ, if
     random draws for the whole batch do not explain that.
     """
-    batches = list(zip(*(record.batches for record in (alone, *ranks)), strict=False))
-    in_batches = {match for whole, *parts in batches for match in compare_all(whole, parts)}
+    batches = _pair_batches(alone, ranks)
+    in_batches = _compare_batches(alone, ranks)
     meetings = list(_meet(alone.steps[step], [record.steps[step] for record in ranks]))
     first = next((index for index, meeting in enumerate(meetings) if _differs(meeting)), None)
     if "fixed_micro_batches" in alone.options:
@@ -95,9 +95,28 @@ def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
         return finding
     if in_batches & {Match.SHAPES, Match.SCALARS} and find_batch_draws(list_reading_scopes(alone, ranks)):
         return _explain_batch(alone, ranks, batches)
-    if Match.SHAPES in in_batches and Match.RENUMBERED not in in_batches and "collate_whole" not in alone.options:
+    if _is_padded_by_part(alone, ranks):
         finding = _add_padding(finding, meetings) if first is None else Finding(_IN_PADDING, _COLLATE_WHOLE)
     return _find_permutation(ranks[-1].steps[step]) or finding
+
+
+def suggest_equal_padding(alone: Record, ranks: Sequence[Record]) -> str:
+    """Return a line with a cure for noise that cannot be aligned, if the parts have different padding; else ""."""
+    cure = f"\ncure: the parts are padded to different lengths, so {_COLLATE_WHOLE}"
+    return cure if _is_padded_by_part(alone, ranks) else ""
+
+
+def _pair_batches(alone: Record, ranks: Sequence[Record]) -> list[Sequence[list[Summary]]]:
+    return list(zip(*(record.batches for record in (alone, *ranks)), strict=False))
+
+
+def _compare_batches(alone: Record, ranks: Sequence[Record]) -> set[Match]:
+    return {match for whole, *parts in _pair_batches(alone, ranks) for match in compare_all(whole, parts)}
+
+
+def _is_padded_by_part(alone: Record, ranks: Sequence[Record]) -> bool:
+    matches = _compare_batches(alone, ranks)
+    return Match.SHAPES in matches and Match.RENUMBERED not in matches and "collate_whole" not in alone.options
 
 
 def _explain_fixed(is_in_batch: bool) -> Finding:

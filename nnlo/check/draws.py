@@ -80,7 +80,7 @@ class Draws:
     Attributes:
         parts: For each recent batch, this worker's rows of the global batch, and the size of the global batch.
         made: The draws recorded in this step or batch, by source line.
-        has_dropout: Whether a dropout call was seen, and disabled.
+        disabled: The random layers that were seen and made deterministic, such as "dropout".
         aligns_all: Whether draws for the whole batch also get the numbers of the single-process run.
         leaves_all: Whether all draws stay as in the real job, since they are meant not to depend on the ranks.
     """
@@ -91,7 +91,7 @@ class Draws:
 
     def __init__(self, expected: DrawsByLine | None = None, turn: int = 0) -> None:
         self.parts: deque[tuple[slice, int]] = deque(maxlen=_HELD_BATCHES)
-        self.has_dropout = False
+        self.disabled: set[str] = set()
         self.aligns_all = False
         self.leaves_all = False
         self._first_turn = turn
@@ -139,9 +139,12 @@ class Draws:
                 return call.run()
             source = self._find_source(call)
             if isinstance(call, OperatorCall) and call.is_dropout(modules[0]):
-                self.has_dropout = True
+                self.disabled.add("dropout")
                 _advance_generator(call, source)
                 return call.keep_all()
+            if isinstance(call, OperatorCall) and call.has_random_slope:
+                self.disabled.add("the random slopes of RReLU")
+                return call.use_mean_slope()
             return self._draw_in_line(call, describe_line(callers), source)
 
     def _find_source(self, call: RandomCall) -> Source:
@@ -165,7 +168,8 @@ class Draws:
         index = next((index for index, draw in enumerate(made) if draw[:2] == (seed, shape)), len(made))
         of_line = (self._expected or {}).get(line, [])
         if self._expected is None:
-            kind = DrawKind.CONSTANT if self._may_be_of_parts(call, shape, source) else DrawKind.ALIKE
+            is_constant = call.is_noise(result) and self._may_be_of_parts(call, shape, source)
+            kind = DrawKind.CONSTANT if is_constant else DrawKind.ALIKE
             result = _repeat(call, result, Draw(seed, shape, kind, source)) if kind is DrawKind.CONSTANT else result
         elif index >= len(of_line):
             kind = DrawKind.UNALIGNED
@@ -182,8 +186,8 @@ class Draws:
 
         Its shape may still depend on the samples, so such noise is replaced by a constant in all runs.
         """
-        has_rows = any(samples in shape[:2] for _, samples in self.parts)
-        return call.is_noise and prod(shape) > 1 and source is not Source.SCRIPT and bool(self.parts) and not has_rows
+        has_rows = any(samples in shape[:2] for _, samples in self.parts) and not call.samples_by_rejection
+        return prod(shape) > 1 and source is not Source.SCRIPT and bool(self.parts) and not has_rows
 
     def _align(self, call: RandomCall, result: Any, own: Draw, expected: Draw) -> tuple[DrawKind, Any]:
         """On a rank, classify its draw `own` by the single-process draw `expected`; return the kind and result.
@@ -195,7 +199,7 @@ class Draws:
         if expected.kind is not DrawKind.CONSTANT and (rows := self._find_rows(own.shape, expected.shape)):
             return _take_rows(call, result, rows, expected.seed)
         if own.shape != expected.shape:
-            if expected.kind is DrawKind.CONSTANT and call.is_noise:
+            if expected.kind is DrawKind.CONSTANT and call.is_noise(result):
                 return DrawKind.CONSTANT, _repeat(call, result, expected)
             return DrawKind.UNALIGNED, result
         if own.seed == expected.seed or self.aligns_all:

@@ -140,6 +140,7 @@ class Record:
         reading: The random draws made while loading each batch, by a batch name that is the same in all runs.
         unfinished: The random draws since the last completed step.
         options: The names of the training options that are set and matter for the diagnosis.
+        fixed_size: The samples in a micro-batch, with `fixed_micro_batches`.
         taken_out: What the check has turned off in this script, apart from noise.
         omissions: What the check cannot cover in this script, beyond its usual limits.
         failure: Why the run has ended early, as a sentence about the script without its subject.
@@ -152,6 +153,7 @@ class Record:
     reading: dict[str, Randomness] = field(default_factory=dict)
     unfinished: Randomness = field(default_factory=Randomness)
     options: set[str] = field(default_factory=set)
+    fixed_size: int | None = None
     taken_out: set[str] = field(default_factory=set)
     omissions: list[str] = field(default_factory=list)
     failure: str | None = None

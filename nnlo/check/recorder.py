@@ -124,6 +124,7 @@ class Recorder(Observer):
             fix = "give split_batches=True or --split-batches"
             self.end(f"trains without split batches, so more ranks take other steps: {fix}", is_wrong_use=True)
         self.record.options = {name for name in _RECORDED if options.get(name)}
+        self.record.fixed_size = options.get("micro_batch") if options.get("fixed_micro_batches") else None
         generators.find_own()
         return self.adapt_options(options) | {"output": None}
 
@@ -278,8 +279,7 @@ class Recorder(Observer):
         record.is_wrong_use = is_wrong_use
         record.reading = self._log.read()
         record.unfinished = Randomness({line: list(draws) for line, draws in list(self._draws.made.items())})
-        if self._draws.has_dropout:
-            record.taken_out.add("dropout")
+        record.taken_out |= self._draws.disabled
         if "fixed_micro_batches" in record.options:
             record.omissions.append("a loss that needs a count or a gather (check without fixed_micro_batches too)")
         if len(self._steps) < self._optimizers:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from nnlo.check.arrays import TOLERANCE, ZERO, measure_distance
-from nnlo.check.causes import Finding, describe_draws, locate
+from nnlo.check.causes import Finding, describe_draws, locate, suggest_equal_padding
 from nnlo.check.randomness import Scope, find_batch_draws, find_doubt, find_lines, list_reading_scopes, list_step_scopes
 from nnlo.check.record import DrawKind, Record
 from nnlo.text.formatting import pluralize
@@ -97,6 +97,9 @@ def judge(alone: Record, ranks: Sequence[Record], repeat: Repeat) -> Judgement:
     scopes = [*list_step_scopes(alone, ranks), *list_reading_scopes(alone, ranks)]
     if taken_out := _list_taken_out(alone, scopes):
         lines.append(f"taken out: {'; '.join(taken_out)}; real runs differ by that")
+    if alone.fixed_size:
+        samples = pluralize(alone.fixed_size, "sample")
+        lines.append(f"with fixed micro-batches, BatchNorm and padding see {samples} at a time, in one process too")
     idle = [f"a later effect of each rank's own draw in {line}" for line in find_batch_draws(scopes)]
     return Judgement(SAME, "\n".join([*lines, _describe_omissions(alone, idle)]))
 
@@ -159,7 +162,8 @@ def _judge_difference(alone: Record, ranks: Sequence[Record], first: int, repeat
     doubt = find_doubt([*scopes[aligned.start : step + 1], *list_reading_scopes(alone, ranks)])
     if doubt and "fixed_micro_batches" not in alone.options:
         doubt += "; the check aligns more without micro_batch" if "micro_batch" in alone.options else ""
-        return Judgement(CANNOT_TELL, f"cannot tell: {fact}, but {doubt}\nit begins {finding.place}")
+        cure = suggest_equal_padding(alone, ranks)
+        return Judgement(CANNOT_TELL, f"cannot tell: {fact}, but {doubt}\nit begins {finding.place}{cure}")
     return _judge_by_repeating(alone, _Difference(step, distance, fact, finding), repeat)
 
 

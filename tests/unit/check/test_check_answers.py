@@ -209,6 +209,12 @@ def test_the_same_says_what_was_taken_out():
     assert "taken out: dropout; each sample's noise in line 3; real runs differ" in text
 
 
+@pytest.mark.parametrize(("width", "names_cure"), [(3, True), (4, False)])
+def test_noise_on_parts_of_different_lengths_gets_a_cure(width, names_cure):
+    code, text = answer(record(), lambda rows: record(2, batch=X[rows, :width], randomness=drawn(DrawKind.UNALIGNED)))
+    assert (code, "collate_whole=True" in text) == (CANNOT_TELL, names_cure)
+
+
 def judge_events(make_events, **fields):
     """The answer for gradients that differ. `make_events` gets a run's rows, and their number."""
     alone = record(events=make_events(slice(0, 6), 6), **fields)

@@ -161,7 +161,7 @@ def test_noise_of_the_parts_moves_shared_numbers_apart(monkeypatch):
 
 def test_dropout_keeps_everything():
     kept, draws = draw(lambda x: F.dropout(x, 0.5) / x, PARTS[0])
-    assert (kept.unique().tolist(), draws.has_dropout) == ([2.0], True)
+    assert (kept.unique().tolist(), draws.disabled) == ([2.0], {"dropout"})
 
 
 def test_the_kernel_of_a_gpus_dropout_is_not_run_for_training():
@@ -175,6 +175,69 @@ def test_the_kernel_of_a_gpus_dropout_is_not_run_for_training():
         kernels.impl("native_dropout", kernel, "CPU")
         draw(lambda x: torch.native_dropout(x, 0.5, True), WHOLE)
     assert calls == [False]
+
+
+def list_random_operators():
+    """torch's operators with the tag of random ones, except the kernels of layers, whose noise is their dropout."""
+    for name in sorted(torch._C._dispatch_get_all_op_names()):
+        space, _, rest = name.partition("::")
+        if space != "aten" or torch._C._dispatch_has_kernel_for_dispatch_key(name, "CompositeImplicitAutograd"):
+            continue  # which never reach a dispatch mode
+        packet, _, overload = rest.partition(".")
+        operator = getattr(getattr(torch.ops.aten, packet), overload or "default")
+        is_of_layer = any(word in str(operator._schema) for word in ("dropout", "_nested_"))
+        if torch.Tag.nondeterministic_seeded in operator.tags and not is_of_layer:
+            yield operator
+
+
+def call_operator(operator, x):
+    """Call a random operator for numbers of the shape of `x`, which holds probabilities."""
+    numbers = {"p": 0.5, "mean": 0.5, "std": 2.0, "low": 0, "from": 0, "high": 9, "to": 9, "n": len(x)}
+    numbers |= {"size": list(x.shape), "num_samples": 2, "generator": None, "lower": 0.1, "upper": 0.3}
+    values, keywords = [], {}
+    is_rrelu = "rrelu" in operator.__name__
+    for argument in operator._schema.arguments:
+        if argument.has_default_value() and not (is_rrelu and argument.name != "generator"):
+            continue
+        if str(argument.type) != "Tensor":
+            value = argument.name == "training" or numbers[argument.name]
+        elif argument.name == "high":
+            value = torch.tensor(9)
+        elif argument.is_out:
+            value = x.new_empty(0, dtype=torch.int64 if "multinomial" in operator.__name__ else x.dtype)
+            value = value.resize_(x.shape) if "multinomial" not in operator.__name__ else value
+        else:
+            value = (9 * x).ceil() if argument.name == "count" else -x if is_rrelu else x.clone()
+        if argument.kwarg_only:
+            keywords[argument.name] = value
+        else:
+            values.append(value)
+    result = operator(*values, **keywords)
+    return result[0] if isinstance(result, tuple) else result
+
+
+@pytest.mark.parametrize("has_rows", [True, False])
+def test_the_noise_of_every_random_operator_is_aligned(has_rows):
+    aligned, others = set(), set()
+    for operator in list_random_operators():
+        whole, parts, _ = draw_on_all(
+            lambda x, op=operator: call_operator(op, x if has_rows else x.repeat_interleave(5, 0))
+        )
+        if whole.is_floating_point() or has_rows:
+            (aligned if torch.equal(torch.cat(parts), whole) else others).add(operator.overloadpacket.__name__)
+    assert others == {"randperm"}
+    assert {"normal", "poisson", "cauchy_", "_sample_dirichlet", "rrelu_with_noise"} <= aligned
+
+
+def test_constant_noise_keeps_the_mean_and_the_deviation_of_each_element():
+    scaled, _ = draw(lambda x: (torch.normal(x.flatten(), 2 * x.flatten()) - x.flatten()) / x.flatten(), WHOLE)
+    assert scaled.std() < 1e-12 < scaled.mean().abs()
+
+
+def test_an_rrelu_has_the_gradient_of_its_mean_slope():
+    x = torch.tensor([-1.0, 1.0], dtype=torch.float64, requires_grad=True)
+    _, draws = draw(lambda _: F.rrelu(x, 0.25, 0.75, training=True).sum().backward(), WHOLE)
+    assert (x.grad.tolist(), draws.disabled) == ([0.5, 1.0], {"the random slopes of RReLU"})
 
 
 def test_noise_without_a_row_for_each_sample_is_constant():
