@@ -24,6 +24,7 @@ from nnlo.data.base import Arrays, Data, are_empty_labels, as_list, count_batch,
 from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
 from nnlo.data.cut import ALL_ROWS, BatchCut
 from nnlo.data.datasets.layout import BatchLayout
+from nnlo.data.datasets.order_digest import OrderDigest
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
@@ -233,6 +234,7 @@ class GeneratorLoader(BatchLoader):
         monitor: Is shown the labels.
         epoch_seed: The seed of the generator's random stream in an epoch; None if it needs no stream of its own.
         locator: Places the batches in the training; None if they are for something else.
+        digests: Receives the `OrderDigest` of each epoch that has been read to its end.
     """
 
     data: Data
@@ -241,6 +243,7 @@ class GeneratorLoader(BatchLoader):
     monitor: BalanceMonitor | None = None
     epoch_seed: Callable[[int], int] | None = None
     locator: BatchLocator | None = None
+    digests: dict[int, int] | None = None
 
     def __post_init__(self) -> None:
         self.draws_random_numbers = self.epoch_seed is not None
@@ -270,7 +273,14 @@ class GeneratorLoader(BatchLoader):
     def _own_batches(self, epoch: int) -> Iterator[tuple[Arrays, Arrays]]:
         if self.locator and hasattr(self.data, "set_epoch"):
             self.data.set_epoch(epoch)
-        yield from islice(self.data.checked_batches(), self.turn[0], None, self.turn[1])
+        digest = OrderDigest()
+        for number, batch in enumerate(self.data.checked_batches()):
+            if self.digests is not None:
+                digest.update(*batch)
+            if number % self.turn[1] == self.turn[0]:
+                yield batch
+        if self.digests is not None:
+            self.digests[epoch] = digest.value
 
 
 class RewindingGeneratorLoader(GeneratorLoader):

@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
-from nnlo.comm.agreement import raise_on_all, run_and_gather
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
+from nnlo.comm.virtual.local import LocalTransport
+from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
 from nnlo.data.cut import Shares, cut_probe
 from nnlo.data.datasets.batches import PyDatasetData
@@ -37,6 +39,8 @@ from nnlo.model import user_code
 from nnlo.observer import Observer
 from nnlo.tensors.structure import Inputs
 from nnlo.training.job import Job
+
+T = TypeVar("T")
 
 #: The number of bad files that an error message names.
 _NAMED_FILES = 10
@@ -63,6 +67,30 @@ class FileSummary:
     layout: FileLayout = field(default_factory=FileLayout)
     fault: str = ""
     absent: Sequence[str] = ()
+
+
+async def read_on_all(transport: Transport, read: Callable[[], T]) -> T:
+    """Like `run_on_all`, but rank 0 and the first worker get one result if they share a process, and so the data.
+
+    A read may change the user's data, as by a shuffle in place. They stay alike only if each process reads as often.
+    """
+    results: list[T] = []
+    if isinstance(transport, LocalTransport) and transport.size == 2:
+        results = await transport.share(results)
+    elif (shared := await transport.create_in_process(lambda: results)) is not None:
+        results = shared
+
+    def read_once() -> T:
+        if not results:
+            results.append(read())
+        return results[0]
+
+    return await run_on_all(transport, read_once)
+
+
+def reads_with_rank_zero(transport: Transport) -> bool:
+    """Whether this rank makes the reads that only rank 0 needs, so that each process makes them once."""
+    return transport.rank == 0 or not (transport.shares_process or isinstance(transport, VirtualTransport))
 
 
 async def count_files(
@@ -200,10 +228,11 @@ def _can_cut(data: DatasetData, index: SampleIndex, size: int) -> bool:
     return can_cut_batches(batch, len(rows), lambda count: data.read_batch(rows[:count], 0))
 
 
-def read_collated_part(data: DatasetData, index: SampleIndex, shares: Shares, layout: BatchLayout) -> ProbeBatch:
-    """A part of the first batch, which is collated whole. Raises OptionsError if it cannot be cut."""
+def cut_first_batch(
+    data: DatasetData, index: SampleIndex, whole: ProbeBatch, shares: Shares, layout: BatchLayout
+) -> ProbeBatch:
+    """A part of the first batch, which is collated `whole`. Raises OptionsError if it cannot be cut."""
     samples = len(_list_first_rows(data, index))
-    whole = read_first_rows(data, index)
     part = cut_sample(whole, samples, shares, layout)
     layout.require_rows(join_sides(whole.x, whole.y), samples)
     return part
@@ -299,7 +328,7 @@ async def compare_samples(transport: Transport, data: DatasetData | PyDatasetDat
 
     for times in (1, _REREADS):
         # The axes are ranks, readings, samples, and parts of a sample.
-        numbers = np.array(await run_and_gather(transport, partial(read, times)))
+        numbers = np.array(await all_gather_object(transport, await read_on_all(transport, partial(read, times))))
         is_stable = np.isclose(numbers, numbers[:, :1], rtol=1e-4).all(axis=(0, 1, 2))
         is_same = np.isclose(numbers, numbers[:1], rtol=1e-4)[..., is_stable].all(axis=(1, 2, 3))
         if is_same.all():

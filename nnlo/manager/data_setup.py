@@ -34,8 +34,9 @@ from nnlo.manager.data_probe import (
     choose_reading,
     count_dataset,
     count_files,
-    read_collated_part,
+    cut_first_batch,
     read_first_rows,
+    read_on_all,
     require_pairs_for_teams,
 )
 from nnlo.manager.setup.generator_setup import plan_generator, plan_generator_validation
@@ -106,7 +107,7 @@ async def index_training_data(
     else:
         index = await count_files(transport, data, job.train_files, "--train-data", warns)
     if job.config.data_loading.classes is not None and index.samples:
-        index = await run_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
+        index = await read_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
     held_out = None
     if job.config.train_split is not None:
         shares = await run_on_all(transport, partial(_split_samples, job, index))
@@ -145,10 +146,11 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     reading = await run_on_all(
         transport, partial(choose_reading, data, index, size, job.config.ranks.fixed_micro_batches)
     )
-    read_sample = (
-        partial(read_collated_part, layout=layout) if collates_whole else partial(read_first_rows, reading=reading)
+    sample = await read_on_all(
+        transport, partial(read_first_rows, data, index, (1,) if collates_whole else shares, reading)
     )
-    sample = await run_on_all(transport, partial(read_sample, data, index, shares))
+    if collates_whole:
+        sample = await run_on_all(transport, partial(cut_first_batch, data, index, sample, shares, layout))
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
     if data.sampler:
@@ -158,7 +160,7 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     if not collates_whole:
         return plan
     alone = replace(plan.locator, worker=0, workers=1)
-    return replace(plan, make_loader=partial(RowsLoader, plan.make_loader, layout, locator=alone))
+    return replace(plan, make_loader=partial(RowsLoader, plan.make_loader, layout, locator=alone), is_replicated=True)
 
 
 async def _plan_order(
@@ -170,7 +172,7 @@ async def _plan_order(
     reading: MicroBatchReading | None,
 ) -> TrainingDataPlan:
     """The plan for a dataset whose order nnlo decides."""
-    parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
+    parts = await read_on_all(transport, partial(_partition_samples, job, data, index))
     pools, samples = zip(*(count_epoch(data, part.samples) for part in parts or [index]), strict=True)
     await run_on_all(transport, partial(_require_full_batch, data, min(pools), "--train-data"))
     own_index = parts[data.worker] if parts else index
@@ -230,6 +232,7 @@ def _plan_sampler(
         files_digest=index.digest,
         order=f"{DATASET_ORDER}{stride}",
         locator=locator,
+        digest_order=sampler.digest,
     )
 
 
@@ -446,8 +449,8 @@ async def plan_validation_data(
             data.sampler.start(derive_seed(job.split_seed, SeedPurpose.SPLIT), 1)
         index = held_out or await count_dataset(transport, data, "--val-data")
         if job.config.data_loading.classes is not None and held_out is None:
-            index = await run_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
-        return await run_on_all(transport, partial(_plan_dataset_validation, job, data, index))
+            index = await read_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
+        return await read_on_all(transport, partial(_plan_dataset_validation, job, data, index))
     if not job.val_files and held_out is None:
         if job.val_data is not job.data:
             raise OptionsError(f"val_data: the {type(data).__name__} reads files, and there are none: give a val_list")

@@ -105,7 +105,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     job = await run_on_all(transport, partial(adopt_schedulers, job, module))
     job = await run_on_all(transport, partial(fit_scale, job, train_data, module))
     with report_if_slow("counting the labels"):
-        job = await resolve_weights(transport, job, module)
+        job = await resolve_weights(transport, job, module, is_replicated=train_data.is_replicated)
     if adapter_of(module).is_keras:
         job = await run_on_all(transport, partial(_adapt_to_keras, job, module, train_data.sample, transport.rank == 0))
     loss, metrics = place_objective(job.loss, job.metrics, place, module)

@@ -9,12 +9,13 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from nnlo.comm.base import Transport
 from nnlo.data.base import Data
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
 from nnlo.data.plan import TrainingDataPlan
-from nnlo.manager.data_probe import read_first_batch
+from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
 from nnlo.manager.data_setup import unsharded_copy
 from nnlo.manager.weighting import weighting_of
 from nnlo.model import ModelBuilder, ModelPytorch
@@ -31,24 +32,16 @@ _PLACES = 16
 _PLACE_BYTES = 16 << 10
 
 
-def with_provenance(job: Job, context: RankContext) -> RankContext:
-    """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that.
-
-    Samples are read only in a run that writes files, and under a custom loop only from arrays.
-    """
-    config = job.config
+def with_provenance(job: Job, context: RankContext, data: DataFingerprint) -> RankContext:
+    """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that."""
     layout = context.layout
     initial = job.builder.weights if isinstance(job.builder, ModelPytorch) else None
-    is_stored = config.folder or config.checkpoints.checkpoint or config.checkpoints.source
-    has_data = job.loop is None or (
-        job.loop.has_dataset and isinstance(job.data, DatasetData) and job.data.indexes_arrays
-    )
     provenance = {
         "model": job.builder.name,
         "model_params": describe_params(job.builder),
         "layers": list_layers(context.module),
         "loss": _describe_loss(job),
-        "data": _fingerprint_training_data(job, context.train_data) if is_stored and has_data else [],
+        "data": data,
     }
     set_provenance(context.module, provenance)
     for_checkpoints = {
@@ -91,8 +84,18 @@ def _describe_loss(job: Job) -> str:
     return " ".join(words)
 
 
-def _fingerprint_training_data(job: Job, plan: TrainingDataPlan) -> DataFingerprint:
-    """The fingerprint of all training data, whatever the number of workers."""
+def fingerprint_training_data(transport: Transport, job: Job, plan: TrainingDataPlan) -> DataFingerprint:
+    """On rank 0, the fingerprint of all training data, whatever the number of workers. Every rank must call this.
+
+    Samples are read only in a run that writes files, and under a custom loop only from arrays.
+    """
+    config = job.config
+    is_stored = config.folder or config.checkpoints.checkpoint or config.checkpoints.source
+    has_arrays = isinstance(job.data, DatasetData) and job.data.indexes_arrays
+    has_data = job.loop is None or (job.loop.has_dataset and has_arrays)
+    reads = transport.rank == 0 if has_arrays or plan.source else reads_with_rank_zero(transport)
+    if not (is_stored and has_data and reads):
+        return []
     data = unsharded_copy(job)
     sample = plan.sample
     if plan.source is None or plan.index is None or sample is None:

@@ -26,7 +26,7 @@ from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_a
 from nnlo.manager.evaluate import measure_worker, run_evaluation
 from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
-from nnlo.manager.provenance import with_provenance
+from nnlo.manager.provenance import fingerprint_training_data, with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.restore import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.schedule_check import (
@@ -145,9 +145,10 @@ class Session:
             with report_if_slow("copying the data files"):
                 job = await _follow_earlier_run(transport, await cache.copy_files(transport), loan)
             job, context = await prepare_rank(transport, job, assignment.devices[transport.rank], loan)
+            data_fingerprint = fingerprint_training_data(transport, job, context.train_data)
             if transport.rank == 0:
                 select_saved_tensors(context.module, job.config.output.save_trainable_only)
-                context = with_provenance(job, context)
+                context = with_provenance(job, context, data_fingerprint)
             job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
             await run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
             scheduler_length = await run_on_rank_zero(transport, partial(_try_scheduler, job, context))
@@ -172,6 +173,8 @@ class Session:
             if context.plan.route and not job.loop:
                 plan = await follow_torch_group(transport, job, context.train_data, context.torch_group is not None)
                 context = replace(context, train_data=plan)
+            if context.train_data.rewind:
+                await run_on_all(transport, context.train_data.rewind)
             await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
             await self._gather_warnings(transport)
             if job.loop:

@@ -19,10 +19,11 @@ from nnlo.data.datasets.loader import make_evaluation_order
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import copy_to_tensor
+from nnlo.data.plan import ProbeBatch
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import add_data_hint, read_first_batch, read_first_rows
+from nnlo.manager.data_probe import add_data_hint, read_first_batch, read_first_rows, read_on_all, reads_with_rank_zero
 from nnlo.manager.data_setup import index_training_data, require_samples, unsharded_copy
 from nnlo.model import Loss
 from nnlo.model.batch_step import BatchStep, StepResult
@@ -89,7 +90,9 @@ def has_balanced_weights(job: Job) -> bool:
     return weighting_of(job.data).class_weights == BALANCED
 
 
-async def resolve_weights(transport: Transport, job: Job, module: nn.Module, trains: bool = True) -> Job:
+async def resolve_weights(
+    transport: Transport, job: Job, module: nn.Module, trains: bool = True, is_replicated: bool = False
+) -> Job:
     """The job with a loss that is ready to use, the same on every rank.
 
     Args:
@@ -97,6 +100,7 @@ async def resolve_weights(transport: Transport, job: Job, module: nn.Module, tra
         job: the job, with its files.
         module: its model, which stays as it is.
         trains: False if the job only evaluates; then just balanced class weights need the training data.
+        is_replicated: whether every worker makes all batches, so that each process has to read all labels.
 
     Raises:
         OptionsError: on every rank, if the weights do not fit the model.
@@ -113,28 +117,35 @@ async def resolve_weights(transport: Transport, job: Job, module: nn.Module, tra
         flag = "--train-data" if trains else f"--class-weights {BALANCED} counts the labels of --train-data"
         index, _ = await index_training_data(transport, job, data, warns=False)
         await run_on_all(transport, partial(require_samples, index, 1, flag))
+    sample = await read_on_all(transport, partial(_read_sample, data, index))
     forms, elements = await run_on_all(
-        transport, partial(_inspect_labels, job, module, loss, data, index, transport.rank == 0)
+        transport, partial(_inspect_labels, job, module, loss, sample, transport.rank == 0)
     )
-    if index is None or isinstance(data, DatasetData):
-        labels = _own_batch_labels(transport, data, index, module)
+    counting_ranks = transport.size
+    if index is None or is_replicated:
+        counting_ranks = 1
+        reads = reads_with_rank_zero(transport) if is_replicated else transport.rank == 0
+        labels = _read_batch_labels(data, index, module, 0, 1) if reads else iter(())
+    elif isinstance(data, DatasetData):
+        labels = _read_batch_labels(data, index, module, transport.rank, transport.size)
     else:
         labels = _own_file_labels(transport, data, index, elements, job.config.fault_tolerance.on_bad_file == "skip")
     rank_counts = await run_and_gather(transport, partial(_count, loss.weighting, forms, labels))
-    scales = await run_on_all(transport, partial(_output_scales, loss.weighting, rank_counts))
+    scales = await run_on_all(transport, partial(_output_scales, loss.weighting, rank_counts[:counting_ranks]))
     return replace(job, loss=LabelWeightedLoss(loss.unweighted, loss.weighting, scales))
 
 
-def _inspect_labels(
-    job: Job, module: nn.Module, loss: LabelWeightedLoss, data: Data, index: SampleIndex | None, warns: bool
-) -> tuple[list[LabelForm], int]:
-    """Try the model on a few samples; returns the form of each output's labels, and the labels in one sample."""
-    if index is None:
-        sample = read_first_batch(data)
-    else:
-        sample = read_first_rows(data, index)
+def _read_sample(data: Data, index: SampleIndex | None) -> ProbeBatch:
+    sample = read_first_batch(data) if index is None else read_first_rows(data, index)
     if sample is None:
         raise DataError(f"generate_data() of {type(data).__name__} yields no sample: it must yield (x, y) batches")
+    return sample
+
+
+def _inspect_labels(
+    job: Job, module: nn.Module, loss: LabelWeightedLoss, sample: ProbeBatch, warns: bool
+) -> tuple[list[LabelForm], int]:
+    """Try the model on a few samples; returns the form of each output's labels, and the labels in one sample."""
     dtype = parameter_dtype(module)
     batch = sample.to_batch(dtype)
     loss = loss.with_step(adapter_of(module).adapt_job(replace(job, loss=loss), sample).loss.step)
@@ -170,14 +181,16 @@ def _check_own_loss(module: nn.Module, x: Any, y: Any, loss: LabelWeightedLoss, 
         LOG.warning("%s: %s is trained in place of the model's own loss: name it as --loss to say so", flags, loss.name)
 
 
-def _own_batch_labels(transport: Transport, data: Data, index: SampleIndex | None, module: nn.Module) -> Iterator[Any]:
-    """The labels of this rank's share of a dataset's batches; of a generator's, rank 0 has all."""
-    batches: Iterable[tuple[Any, Any]] = ()
+def _read_batch_labels(
+    data: Data, index: SampleIndex | None, module: nn.Module, first: int, step: int
+) -> Iterator[Any]:
+    """The labels of the batches `first`, `first + step`, ... of a dataset, or of all batches of a generator."""
+    batches: Iterable[tuple[Any, Any]]
     if isinstance(data, DatasetData) and index is not None:
         order = make_evaluation_order(data, index, 0)
-        own = range(transport.rank, order.batches, transport.size)
+        own = range(first, order.batches, step)
         batches = (split_batch(data.read_batch(order.rows(0, k), k)) for k in own)
-    elif transport.rank == 0:
+    else:
         batches = data.checked_batches()
     for x, y in batches:
         if count_batch(x, y):

@@ -19,6 +19,7 @@ from tests.support.model_files import MODEL_FILE
 
 pytestmark = pytest.mark.slow
 
+test_own_reads = bodies_test("bodies_own_reads.py", ranks=(3,), seconds=90.0, others=())
 test_user_data = bodies_test("bodies_user_data.py", ranks=(3,), seconds=60.0, others=())
 test_script_objects = bodies_test("bodies_script_objects.py", ranks=(3,), seconds=90.0, others=())
 test_nested_calls = bodies_test("bodies_nested_calls.py", ranks=(3,), seconds=60.0, others=())
@@ -52,6 +53,19 @@ for options in ({"synchronous": True}, {"mode": "allreduce"}):
 torch.testing.assert_close(nnlo.predict(model, x, batch=3), expected(x))
 print("agrees")
 """
+
+
+@pytest.mark.parametrize("kind", ["stream", "sampler"])
+def test_split_batches_that_differ_in_a_later_epoch_are_refused(kind, tmp_path):
+    (tmp_path / "program.py").write_text(
+        f"import sys; sys.path.insert(0, {str(EXAMPLES.parent)!r})\n"
+        "from nnlo.comm import world_comm\n"
+        "from tests.mpi.bodies_own_reads import fit, make_drifting, make_model\n"
+        f"fit(None, make_model(), make_drifting(world_comm().rank, {kind!r}))\n"
+    )
+    result = launch(3, tmp_path / "program.py", cwd=tmp_path)
+    assert result.code == 1, result
+    assert "other batches on each worker in epoch 2" in result.stderr and "unseeded" in result.stderr, result
 
 
 def test_all_ranks_start_from_rank_0_and_end_with_the_trained_model(tmp_path):

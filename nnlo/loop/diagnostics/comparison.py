@@ -56,8 +56,9 @@ class Comparison:
                 for name in find_differences(contents, first["passes"].get(key, {}))[:1]:
                     self._warnings.warn(
                         f"a prepared loader has other samples or another order on each worker ({name} differs), so "
-                        f"sharding its batches loses samples: make and split them alike on all workers; {OWN_SHUFFLE}; "
-                        "if each worker has data of its own, do not prepare the loader"
+                        f"sharding its batches loses samples: make and split them alike on all workers, with no "
+                        f"unseeded generator; {OWN_SHUFFLE}; if each worker has data of its own, do not prepare the "
+                        "loader"
                     )
             for name in find_differences(first["attached"], other["attached"])[:1]:
                 self._warnings.warn(

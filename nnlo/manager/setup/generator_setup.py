@@ -30,7 +30,15 @@ from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import compare_samples, cut_sample, read_batches, read_first_batch, require_pairs_for_teams
+from nnlo.manager.data_probe import (
+    compare_samples,
+    cut_sample,
+    read_batches,
+    read_first_batch,
+    read_on_all,
+    require_pairs_for_teams,
+)
+from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loader, find_generators
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.training.job import Job
@@ -81,6 +89,7 @@ async def plan_generator(
         return await _plan_split_generator(transport, job, unsharded, data.worker, checks_balance)
     data.file_names = job.train_files[data.worker :: data.num_workers]
     has_warned = await _begin_first_epoch(transport, job, data)
+    unread = HeldStates(find_generators({"data": data}).values())
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
     size = count_batch(probe.sample.x, probe.sample.y) if probe.sample else 1
@@ -90,7 +99,8 @@ async def plan_generator(
     await _require_samples(transport, data, samples)
     if not has_warned:
         await _warn_of_rank_shards(transport, job, data)
-    if len(set(orders) - {None}) > 1:
+    distinct_orders = set(orders) - {None}
+    if len(distinct_orders) > 1:
         await _refuse_different_orders(transport, job, data)
     turn = (0, 1)
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker)
@@ -99,6 +109,7 @@ async def plan_generator(
         seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, 0)
     epoch_seed = partial(mix_seed, seed) if any(need_streams) else None
     loader = partial(GeneratorLoader, turn=turn, epoch_seed=epoch_seed)
+    digests: dict[int, int] = {}
     step_samples = max(sizes)
     if in_turn[0]:
         step_samples *= data.num_workers
@@ -106,10 +117,12 @@ async def plan_generator(
     if is_worker:
         measured = BatchRange(partial(loader, copy.copy(data), locator=locator))
     else:
-        measured = BatchRange(partial(loader, unsharded))
+        measured = BatchRange(partial(choose_evaluation_loader(data, seed), unsharded, epoch_seed=epoch_seed))
     is_monitored = checks_balance and transport.rank == job.topology.leads[0]
     monitor = BalanceMonitor(type(data).__name__) if is_monitored else None
-    make_loader = partial(loader, data, monitor=monitor, locator=locator)
+    make_loader = partial(
+        loader, data, monitor=monitor, locator=locator, digests=digests if len(distinct_orders) == 1 else None
+    )
     pools = (UNBOUNDED,) * len(counts)
     batches = -(-samples // max(sizes))
     return TrainingDataPlan(
@@ -122,6 +135,9 @@ async def plan_generator(
         locator=locator,
         generated_batches=batches,
         generated_size=max(sizes),
+        is_replicated=in_turn[0],
+        digest_order=digests.get,
+        rewind=unread.restore,
     )
 
 
@@ -130,6 +146,7 @@ async def _plan_split_generator(
 ) -> TrainingDataPlan:
     """Return the data plan for `split_batches`: each worker runs the whole generator, and keeps its rows of a batch."""
     await _begin_first_epoch(transport, job, data)
+    unread = HeldStates(find_generators({"data": data}).values())
     if data.shards_itself and not isinstance(data, PyDatasetData):
         await run_on_all(transport, partial(refuse, OWN_SHARDS, fault="the training data have shards_itself = True"))
     is_worker = job.topology.nodes[transport.rank].worker
@@ -137,7 +154,8 @@ async def _plan_split_generator(
     by_rank = await all_gather_object(transport, [probe.samples, probe.order, probe.needs_stream])
     first, *others = (by_rank[lead] for lead in job.topology.leads)
     if any(other != first for other in others):
-        await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=_OTHER_BATCHES))
+        fault = f"{_OTHER_BATCHES}, as with an unseeded generator"
+        await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=fault))
     samples, _, needs_stream = first
     await _require_samples(transport, data, samples)
     workers = job.topology.workers
@@ -145,16 +163,29 @@ async def _plan_split_generator(
     size = min(samples, data.batch_size)
     sample = await run_on_all(transport, lambda: probe.sample and cut_sample(probe.sample, size, shares, probe.layout))
     batches = -(-samples // data.batch_size)
-    epoch_seed = partial(mix_seed, derive_seed(job.seed, SeedPurpose.SHUFFLE, 0)) if needs_stream else None
+    seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, 0)
+    epoch_seed = partial(mix_seed, seed) if needs_stream else None
     turn = (worker, workers) if is_worker else (0, 1)
-    measured = BatchRange(partial(GeneratorLoader, copy.copy(data), turn=turn, epoch_seed=epoch_seed))
+    loader = GeneratorLoader if is_worker else choose_evaluation_loader(data, seed)
+    measured = BatchRange(partial(loader, copy.copy(data), turn=turn, epoch_seed=epoch_seed))
     monitor = BalanceMonitor(type(data).__name__) if checks_balance and worker == 0 else None
     alone = BatchLocator(0, 1, batches)
     make_whole = partial(RewindingGeneratorLoader, data, monitor=monitor, epoch_seed=epoch_seed, locator=alone)
-    make_loader = partial(RowsLoader, make_whole, probe.layout)
+    digests: dict[int, int] = {}
+    make_loader = partial(RowsLoader, make_whole, probe.layout, digests=digests if workers > 1 else None)
     locator = BatchLocator(worker, workers, batches)
     return TrainingDataPlan(
-        samples, (UNBOUNDED,), 1, sample, make_loader, measured, locator=locator, generated_batches=batches
+        samples,
+        (UNBOUNDED,),
+        1,
+        sample,
+        make_loader,
+        measured,
+        locator=locator,
+        generated_batches=batches,
+        is_replicated=True,
+        digest_order=digests.get,
+        rewind=unread.restore,
     )
 
 
@@ -193,7 +224,7 @@ async def follow_torch_group(
     if plan.generated_batches and await differs(job.data):
         if job.splits_batches:
             await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=_OTHER_BATCHES))
-        return replace(plan, make_loader=partial(plan.make_loader, turn=(0, 1)))  # type: ignore[call-arg]
+        return replace(plan, make_loader=partial(plan.make_loader, turn=(0, 1), digests=None))  # type: ignore[call-arg]
     return plan
 
 
@@ -238,8 +269,8 @@ async def _probe_on_workers(transport: Transport, job: Job, data: Data) -> _Gene
 
     Shuffling of a Keras `PyDataset` is turned on only afterwards, so that the trial sees its short batch last.
     """
-    is_worker = job.topology.nodes[transport.rank].worker
-    probe = await run_on_all(transport, partial(_probe_generator, job, data) if is_worker else _GeneratorProbe)
+    has_worker = job.topology.nodes[transport.rank].worker or transport.shares_process
+    probe = await read_on_all(transport, partial(_probe_generator, job, data) if has_worker else _GeneratorProbe)
     if isinstance(data, PyDatasetData):
         data.shuffles = not job.config.keeps_order
     return probe
@@ -252,16 +283,16 @@ async def _warn_of_rank_shards(transport: Transport, job: Job, data: Data) -> No
     if processes[0] == processes[lead]:
         return
 
-    def read_on(rank: int) -> list[float] | None:
-        if transport.rank == rank:
+    def read_if(reads: bool) -> list[float] | None:
+        if reads:
             with suppress_unless_io_error("--train-data"):  # the host of rank 0 may lack the data
                 return _fingerprint_first_batch(copy.copy(data), 0)
         return None
 
-    first, again = (await all_gather_object(transport, [read_on(0), read_on(0)]))[0]
+    first, again = (await all_gather_object(transport, [read_if(transport.rank == 0) for _ in range(2)]))[0]
     if first is None or first != again or not any(first):
         return
-    other = (await all_gather_object(transport, read_on(lead)))[lead]
+    other = (await all_gather_object(transport, read_if(transport.rank > 0)))[lead]  # the workers read equally often
     if transport.rank == 0 and other is not None and not np.allclose(first, other, rtol=1e-4):
         LOG.warning(
             "the training data yield other samples on rank 0 than on the first worker: if they are shuffled or split "
@@ -275,15 +306,16 @@ async def _refuse_different_orders(transport: Transport, job: Job, data: Data) -
     """Raise DataError if the workers get the same samples in different orders; only warn if the samples differ."""
 
     def summarize() -> list[list[int]] | None:
-        if transport.rank not in job.topology.leads:
+        if not job.topology.nodes[transport.rank].worker:
             return None
         with _as_worker(data):
             return summarize_samples(data.checked_batches())
 
-    summaries = [found for found in await run_and_gather(transport, summarize) if found is not None]
+    by_rank = await run_and_gather(transport, summarize)
+    summaries = [by_rank[lead] for lead in job.topology.leads]
     what = f"{type(data).__name__} yields other batches on each worker"
     fix = (
-        "shuffle with the global generator of torch, numpy or random, or with one seed on all ranks; "
+        "shuffle with the global generator of torch, numpy or random, not with an unseeded generator; "
         "if each worker has samples of its own, set shards_itself = True"
     )
     if has_same_samples(summaries):
@@ -396,4 +428,4 @@ async def plan_generator_validation(transport: Transport, job: Job, data: Data) 
     draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
     epoch_seed = (lambda _: seed) if draws else None
-    return ValidationDataPlan(None, partial(GeneratorLoader, data, epoch_seed=epoch_seed))
+    return ValidationDataPlan(None, partial(choose_evaluation_loader(job.data, seed), data, epoch_seed=epoch_seed))

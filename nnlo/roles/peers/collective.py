@@ -17,6 +17,8 @@ from nnlo.comm.sum_sizes import choose_bucket_bytes
 from nnlo.compress import Codec, Compressor, Reduction
 from nnlo.compress.identity import Identity
 from nnlo.data.scheduler import BatchSpan
+from nnlo.errors import DataError
+from nnlo.logs import LOG
 from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.sync_norm import SyncNorms
@@ -62,6 +64,7 @@ class CollectiveWorker(PeerWorker):
     _buffer_sum: BufferSum | None = None
     #: The weight of this round's batches, as the engine has told it.
     _weight = 0.0
+    _has_warned_of_batches = False
 
     def _set_group(self, workers: CollectiveTransport) -> None:
         if self._context.torch_group:
@@ -204,6 +207,21 @@ class CollectiveWorker(PeerWorker):
         if not any(worker.has_batches for worker in stats):
             self.progress.epoch += 1
             self._partition.begin_epoch()
+            if len({worker.order for worker in stats} - {-1}) > 1:
+                self._report_other_batches()
+
+    def _report_other_batches(self) -> None:
+        """Raise DataError if batches are split. Else only warn, since samples that are made anew may differ."""
+        fault = (
+            f"the training data have yielded other batches on each worker in epoch {self.progress.epoch}, so sharding "
+            "them loses samples: shuffle with the global generator of torch, numpy or random, not with an unseeded "
+            "generator, nor by a state that validation changes"
+        )
+        if self._cut:
+            raise DataError(fault)
+        if self._workers.rank == 0 and not self._has_warned_of_batches:
+            self._has_warned_of_batches = True
+            LOG.warning(fault)
 
     # One round.
 

@@ -32,6 +32,7 @@ class RoundStats:
         poisoned_sum: Whether values that are not finite have entered the sum nevertheless.
         report_reason: NO_FULL_REPORT, REQUESTED by rank 0, or SIGNALLED if the job is preempted.
         unread: The samples of a batch that could not be read.
+        order: Once it has no more batches in this epoch, the digest of their order; else -1.
         sums: Loss and metrics, summed over samples.
     """
 
@@ -45,14 +46,15 @@ class RoundStats:
     poisoned_sum: bool
     report_reason: int
     unread: int
+    order: int
     sums: list[float]
 
     @classmethod
     def from_row(cls, row: Sequence[float]) -> RoundStats:
-        samples, non_finite, batches, has_batches, busy, up, down, poisoned_sum, reason, unread, *sums = row
+        samples, non_finite, batches, has_batches, busy, up, down, poisoned_sum, reason, unread, order, *sums = row
         return cls(
             int(samples), int(non_finite), int(batches), bool(has_batches), busy, int(up), int(down),
-            bool(poisoned_sum), int(reason), int(unread), sums,
+            bool(poisoned_sum), int(reason), int(unread), int(order), sums,
         )  # fmt: skip
 
     def to_row(self) -> list[float]:

@@ -246,6 +246,7 @@ class PeerWorker(ABC):
             report_reason = REQUESTED
         else:
             report_reason = NO_FULL_REPORT
+        order = None if self._has_batches else self._context.train_data.digest_order(self.progress.epoch)
         return RoundStats(
             samples=samples,
             non_finite=result.samples - samples,
@@ -257,6 +258,7 @@ class PeerWorker(ABC):
             poisoned_sum=self._reducer.poisoned_sum,
             report_reason=report_reason,
             unread=result.unread,
+            order=-1 if order is None else order,
             sums=model.host_sums.tolist(),
         )
 

@@ -22,7 +22,7 @@ def simulate(seconds, workers=4, batch=120, noise=0.0, rounds=300):
         stats = []
         for worker, size in enumerate(sizes):
             busy = seconds(worker, size, step) * rng.lognormvariate(0, noise)
-            stats.append(RoundStats(size, 0, 1, True, busy, 0, 0, False, 0, 0, []))
+            stats.append(RoundStats(size, 0, 1, True, busy, 0, 0, False, 0, 0, -1, []))
         schedule.advance()
         if policy.observe(stats):
             schedule.change(policy.shares, delay=12)

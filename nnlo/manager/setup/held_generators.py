@@ -1,0 +1,107 @@
+"""Finds the random generators that the user's data hold, and keeps nnlo's own reads from advancing them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, Dataset
+
+from nnlo.data.base import Data
+from nnlo.data.loader import Batch, GeneratorLoader, mix_seed
+from nnlo.model.inspect.walker import list_members, walk
+from nnlo.runtime.accelerator import global_generators
+from nnlo.runtime.rng import RNG_LOCK
+
+_KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+
+
+def find_generators(roots: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the generators in the attributes of `roots`, by paths such as "dataset.rng", without the global ones."""
+    known = [*global_generators(), np.random.mtrand._rand, vars(random)["_inst"]]
+    found = {}
+    for member in walk(roots, _list_parts):
+        if type(member.value) in _KINDS and not any(member.value is other for other in known):
+            known.append(member.value)
+            found[member.path] = member.value
+    return found
+
+
+def _list_parts(_: str, value: Any) -> Mapping[Any, Any]:
+    return getattr(value, "__dict__", {}) if isinstance(value, Data | DataLoader | Dataset) else list_members(value)
+
+
+def get_state(generator: Any) -> Any:
+    """Return the state of a generator of torch, NumPy or Python."""
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    return generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
+
+
+def _set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    else:
+        generator.set_state(state)
+
+
+def _seed(generator: Any, seed: int) -> None:
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    elif isinstance(generator, torch.Generator):
+        generator.manual_seed(seed)
+    else:
+        generator.seed(seed % 2**32)
+
+
+class HeldStates:
+    """A snapshot of some generators. As a context, it restores them at the end."""
+
+    def __init__(self, generators: Iterable[Any]) -> None:
+        self._states = [(generator, get_state(generator)) for generator in generators]
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.restore()
+
+    def restore(self) -> None:
+        for generator, state in self._states:
+            _set_state(generator, state)
+
+
+class _AsideLoader(GeneratorLoader):
+    """Gives `generators` another stream while it reads, which starts from `seed` in each pass."""
+
+    def __init__(self, generators: list[Any], seed: int, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._generators = generators
+        self._seed = seed
+        self._states = HeldStates([])
+
+    def read(self, epoch: int, k: int) -> Batch | None:
+        with RNG_LOCK, HeldStates(self._generators):  # training reads under the same lock
+            self._states.restore()
+            if epoch != self._epoch:
+                for number, generator in enumerate(self._generators):
+                    _seed(generator, mix_seed(self._seed, number))
+            batch = super().read(epoch, k)
+            self._states = HeldStates(self._generators)
+        return batch
+
+
+def choose_evaluation_loader(training_data: Data, seed: int) -> Callable[..., GeneratorLoader]:
+    """Return the class of loader for passes that rank 0 makes alone, with the arguments of `GeneratorLoader`.
+
+    Rank 0 may share its process with the first worker. If such a pass advanced a generator of `training_data`, that
+    worker would shuffle otherwise than the others.
+    """
+    generators = list(find_generators({"data": training_data}).values()) if training_data.makes_batches else []
+    return partial(_AsideLoader, generators, seed) if generators else GeneratorLoader
