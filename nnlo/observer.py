@@ -14,8 +14,10 @@ class ReadingWatcher(ABC):
     """Follows the reading of one part of a batch. It may be sent to a loader process."""
 
     @abstractmethod
-    def watch(self, get_samples: _Function, collate: _Function) -> AbstractContextManager[tuple[_Function, _Function]]:
-        """A context for the reading, which gives the functions to call in the place of these."""
+    def watch(
+        self, dataset: Any, get_samples: _Function, collate: _Function
+    ) -> AbstractContextManager[tuple[_Function, _Function]]:
+        """A context for reading `dataset`, which gives the functions to call in the place of these."""
 
 
 class Observer(ABC):

@@ -18,6 +18,8 @@ from nnlo.check.record import DrawKind, Event, GatherCall, LayerCall, LossCall, 
 _COLLATE_WHOLE = "give collate_whole=True (--collate-whole)"
 _IN_PADDING = "in the batch, where each part is padded by itself"
 _GATHER_ROWS = "compute that from nnlo.gather() of the rows"
+#: A pipeline of transforms may have dozens of generators.
+_NAMED_GENERATORS = 3
 _DRAW_CURES = {
     Source.WORKER: "draw within `with nnlo.same_random():`",
     Source.SCRIPT: "seed all ranks alike, and draw no noise for the samples of a part from the same numbers before it",
@@ -67,6 +69,28 @@ def describe_draws(lines: Mapping[str, Source]) -> Finding:
     return Finding(
         f"in {' and in '.join(lines)}, where each rank draws other random numbers for the whole batch",
         "; ".join(dict.fromkeys(_DRAW_CURES[source] for source in lines.values())),
+    )
+
+
+def blame_generators(alone: Record, ranks: Sequence[Record]) -> Finding | None:
+    """Return a diagnosis if the batches differ, and a generator object gives a rank's sample other numbers."""
+    paths = {
+        path: None
+        for own, *others in list_reading_scopes(alone, ranks)
+        for other in others
+        for row, states in other.generators.items()
+        for path, state in states.items()
+        if own.generators.get(row, {}).get(path, state) != state
+    }
+    matches = _compare_batches(alone, ranks)
+    if not paths or (matches and matches.isdisjoint({Match.VALUES, Match.SHAPES})):
+        return None
+    named = ", ".join(list(filter(None, paths))[:_NAMED_GENERATORS])
+    source = f"the generator {named}" if named else "a generator that the script has made"
+    return Finding(
+        f"in the dataset, where {source} gives a sample other numbers than in one process",
+        "seed it for each sample from a global generator, as by transform.set_random_seed(np.random.randint(2**31)) "
+        "in __getitem__",
     )
 
 

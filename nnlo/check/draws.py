@@ -194,6 +194,8 @@ class Draws:
 
         Per-sample noise in `result` is replaced by the numbers that the single-process run has for the same samples.
         """
+        if own[:2] == expected[:2]:  # as for a batch that is collated whole
+            return DrawKind.ALIKE, _repeat(call, result, expected)
         if call.is_permutation and own.shape != expected.shape:
             return DrawKind.PERMUTATION, result
         if expected.kind is not DrawKind.CONSTANT and (rows := self._find_rows(own.shape, expected.shape)):
@@ -202,7 +204,7 @@ class Draws:
             if expected.kind is DrawKind.CONSTANT and call.is_noise(result):
                 return DrawKind.CONSTANT, _repeat(call, result, expected)
             return DrawKind.UNALIGNED, result
-        if own.seed == expected.seed or self.aligns_all:
+        if self.aligns_all:
             return DrawKind.ALIKE, _repeat(call, result, expected)
         return DrawKind.OWN, result
 

@@ -7,7 +7,8 @@ import json
 import random
 import tempfile
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache, wraps
 from typing import Any
 
@@ -15,11 +16,13 @@ import numpy as np
 
 from nnlo.check.calls import FunctionCall
 from nnlo.check.draws import Draws
+from nnlo.manager.setup.held_generators import get_state
 from nnlo.runtime.rng import RNG_LOCK
 
 _NO_DRAWS = ("seed", "get_state", "set_state", "getstate", "setstate")
 
-#: The generator objects that the script has created, each with a checksum of its state when it was found.
+#: The generator objects that the script has created, each with a checksum of its state when it was found,
+#: or when a sample has last drawn from it.
 _own: dict[Any, int] = {}
 #: NumPy's global generator, which virtual ranks replace for a time.
 _GLOBAL_BITS = np.random.get_bit_generator()  # type: ignore[attr-defined]
@@ -67,22 +70,36 @@ def find_own() -> None:
     with RNG_LOCK:
         for item in objects:
             if _is_generator(type(item)) and not any(item is other for other in foreign):
-                _own.setdefault(item, _digest(_get_state(item)))
+                _own.setdefault(item, _digest(item))
 
 
 def _is_generator(kind: type) -> bool:
     return kind is random.Random or issubclass(kind, np.random.BitGenerator)
 
 
-def _get_state(generator: Any) -> Any:
-    return generator.getstate() if isinstance(generator, random.Random) else generator.state
-
-
-def _digest(state: Any) -> int:
-    return zlib.crc32(json.dumps(state, default=np.ndarray.tolist).encode())
+def _digest(generator: Any) -> int:
+    state = generator.state if isinstance(generator, np.random.BitGenerator) else get_state(generator)
+    return zlib.crc32(json.dumps(state, default=lambda array: array.tolist()).encode())
 
 
 def digest_own() -> set[int]:
-    """Return a checksum of the state of each of the script's generators that was used since `find_own` found it."""
+    """Return a checksum of the state of each of the script's generators that was used, other than by a sample."""
     with RNG_LOCK:
-        return {_digest(_get_state(generator)) for generator in _own} - set(_own.values())
+        return {_digest(generator) for generator in _own} - set(_own.values())
+
+
+@contextmanager
+def watch_sample(held: Mapping[str, Any]) -> Iterator[dict[str, int]]:
+    """A context for reading a sample, whose dict then has a checksum of each generator that has been used.
+
+    The keys are the paths of those that are `held` by the dataset. The key "" stands for all that `find_own` has found.
+    """
+    watched = [*held.items(), *(("", generator) for generator in _own)]
+    before = [_digest(generator) for _, generator in watched]
+    used: dict[str, int] = {}
+    yield used
+    for (path, generator), old in zip(watched, before, strict=True):
+        if (new := _digest(generator)) != old:
+            used[path] = used.get(path, 0) + new
+            if generator in _own:
+                _own[generator] = new

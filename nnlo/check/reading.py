@@ -11,11 +11,12 @@ from typing import Any
 
 from nnlo.check.arrays import digest_samples
 from nnlo.check.draws import Draws
-from nnlo.check.generators import digest_own, watch_global
+from nnlo.check.generators import digest_own, watch_global, watch_sample
 from nnlo.check.mode import CheckMode
 from nnlo.check.record import Randomness
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.reading import GetSamples, PartKeys
+from nnlo.manager.setup.held_generators import find_generators
 from nnlo.observer import Observer, ReadingWatcher
 
 
@@ -60,12 +61,15 @@ class PartWatcher(ReadingWatcher):
         self._log = log
 
     @contextmanager
-    def watch(self, get_samples: GetSamples, collate: Collate) -> Iterator[tuple[GetSamples, Collate]]:
+    def watch(self, dataset: Any, get_samples: GetSamples, collate: Collate) -> Iterator[tuple[GetSamples, Collate]]:
         digests: list[float] = []
+        held = find_generators({"dataset": dataset})
+        uses: list[dict[str, int]] = []
 
         def get_logged(keys: Any) -> Any:
-            with Draws.use(None if self._seeds_samples else self._draws):
+            with Draws.use(None if self._seeds_samples else self._draws), watch_sample(held) as used:
                 samples = get_samples(keys)
+            uses.extend([used] * len(keys))
             has_own_noise = not self._seeds_samples and self._draws.made
             if type(samples) is list and len(samples) == len(keys) and not (self._takes_batches or has_own_noise):
                 digests.extend(map(digest_samples, samples))
@@ -81,4 +85,5 @@ class PartWatcher(ReadingWatcher):
         with nullcontext() if Observer.current else CheckMode():
             yield get_logged, collate_aligned
         samples = dict(zip(self._rows, digests, strict=False))
-        self._log.write(self._scope, Randomness(self._draws.made, digest_own() - states, samples))
+        generators = dict(zip(self._rows, uses, strict=False))
+        self._log.write(self._scope, Randomness(self._draws.made, digest_own() - states, samples, generators))

@@ -56,11 +56,13 @@ class Randomness:
         draws: The draws from torch and from the global generators.
         states: Checksums of the states of the script's own NumPy and Python generators that were used.
         samples: By row in the global batch, a checksum of each sample that was read, as it is before `collate_fn`.
+        generators: By row, the states of the generator objects that the sample has drawn from; see `watch_sample`.
     """
 
     draws: DrawsByLine = field(default_factory=dict)
     states: set[int] = field(default_factory=set)
     samples: dict[int, float] = field(default_factory=dict)
+    generators: dict[int, dict[str, int]] = field(default_factory=dict)
 
 
 class Place(NamedTuple):

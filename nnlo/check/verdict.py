@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from nnlo.check.arrays import TOLERANCE, ZERO, measure_distance
-from nnlo.check.causes import Finding, describe_draws, locate, suggest_equal_padding
+from nnlo.check.causes import Finding, blame_generators, describe_draws, locate, suggest_equal_padding
 from nnlo.check.randomness import Scope, find_batch_draws, find_doubt, find_lines, list_reading_scopes, list_step_scopes
 from nnlo.check.record import DrawKind, Record
 from nnlo.text.formatting import pluralize
@@ -149,6 +149,8 @@ def _judge_difference(alone: Record, ranks: Sequence[Record], first: int, repeat
     distance = distances[step][0 if is_of_weights else 1]
     size = f"by {distance:.2g} of their length" if math.isfinite(distance) else "in kind or are not finite"
     fact = f"the {'weights' if is_of_weights else 'gradients'} of step {step + 1} differ {size} {_compared(ranks)}"
+    if not is_of_weights and (finding := blame_generators(alone, ranks)):
+        return Judgement(DIFFERS, f"differs: {fact}\n{finding}")
     if draws and step == first:
         finding = describe_draws(draws)
     elif is_of_weights:

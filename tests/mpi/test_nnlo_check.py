@@ -30,7 +30,8 @@ def check(folder, *words, mpi="mpich", **variables):
         ("fit augmented processes files batchnorm sync_batchnorm mixup collate_whole", 0, "the same:"),
         ("fit mixup processes", 1, "it begins in the batch"),
         ("scaled", 1, "it begins in the loop before the model Net"),
-        ("fit batchnorm", 1, "it begins in the layer 'norm' (BatchNorm1d)"),
+        ("fit augmented unseeded processes", 1, "where the generator dataset.noise gives a sample other numbers"),
+        ("fit augmented batchnorm", 1, "it begins in the layer 'norm' (BatchNorm1d)"),
         ("mask", 1, "it begins in the loss"),
         ("time_first", 1, "if your batches have time first"),
         ("rate", 1, "it begins in the update"),
@@ -100,6 +101,7 @@ def test_only_fixed_micro_batches_keep_their_randomness(words, code, text, tmp_p
     assert result.code == code, result
     assert text in result.stdout, result
     assert "taken out" not in result.stdout, result
+    assert ("BatchNorm and padding see" in result.stdout) == (code == 0), result
 
 
 def test_float64_does_not_push_a_loss_over_the_limit_of_gathering(tmp_path):

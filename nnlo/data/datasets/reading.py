@@ -90,11 +90,11 @@ class PartKeys(list[Any]):
         self.global_samples = len(keys)
         self._watcher = Observer.current and Observer.current.watch_reading(self)
 
-    def read(self, get_samples: GetSamples, collate: Collate) -> Any:
+    def read(self, dataset: Any, get_samples: GetSamples, collate: Collate) -> Any:
         """Return the collated part, or `Collations`. This seeds the global generators, which the caller restores."""
         if self._watcher is None:
             return self._read(get_samples, collate)
-        with self._watcher.watch(get_samples, collate) as functions:
+        with self._watcher.watch(dataset, get_samples, collate) as functions:
             return self._read(*functions)
 
     def _read(self, get_samples: GetSamples, collate: Collate) -> Any:

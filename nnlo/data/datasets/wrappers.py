@@ -133,7 +133,7 @@ class _MapReader(_Reader):
         with randomness:
             self.set_epoch(epoch)
             if isinstance(rows, PartKeys):
-                return rows.read(self._get_samples, self.collate_fn)
+                return rows.read(self.dataset, self._get_samples, self.collate_fn)
             return self.collate_fn(self._get_samples(rows))
 
     def read_for(self, info: WorkerInfo | None, rows: Any, seed: int) -> Any:

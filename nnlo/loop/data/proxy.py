@@ -49,11 +49,11 @@ class DatasetProxy:
         if not isinstance(keys, PartKeys):
             return self._collate(get_samples(keys))
         if get_worker_info() or not keys.reading.is_seeded:
-            return keys.read(get_samples, self._collate)
+            return keys.read(self._wrapped, get_samples, self._collate)
         if threading.get_ident() != self._thread:  # a subclass's thread shares the generators with the training
             return self._collate(get_samples(list(keys)))
         with RNG_LOCK, RngState():
-            return keys.read(get_samples, self._collate)
+            return keys.read(self._wrapped, get_samples, self._collate)
 
 
 def install_proxy(loader: DataLoader[Any], collates: bool) -> None:

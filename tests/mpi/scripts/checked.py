@@ -31,6 +31,8 @@ class Samples(Dataset):
     def __getitem__(self, row):
         x = self.x[row]
         if "augmented" in WORDS:
+            if "unseeded" not in WORDS:
+                self.noise.bit_generator.state = np.random.PCG64(np.random.randint(2**31)).state
             x = x * random.random() + np.random.rand() + self.noise.random() + torch.rand(()).item()
         return x, int(self.x[row].sum() > 0)
 

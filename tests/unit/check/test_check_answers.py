@@ -215,6 +215,21 @@ def test_noise_on_parts_of_different_lengths_gets_a_cure(width, names_cure):
     assert (code, "collate_whole=True" in text) == (CANNOT_TELL, names_cure)
 
 
+@pytest.mark.parametrize(
+    ("states", "shift", "text"),
+    [
+        ({"dataset.rng": 2, "": 2}, 1, "the generator dataset.rng gives"),
+        ({"dataset.rng": 1, "": 2}, 1, "a generator that the script has made gives"),
+        ({"dataset.rng": 1, "": 1}, 1, "in the batch"),
+        ({"dataset.rng": 2, "": 2}, 0, "in the loss"),
+    ],
+)
+def test_a_generator_is_blamed_if_it_and_the_batch_differ(states, shift, text):
+    alone = record(reading={"batch": Randomness(generators={4: {"dataset.rng": 1, "": 1}})})
+    reading = {"batch": Randomness(generators={4: states})}
+    assert text in answer(alone, lambda rows: record(2, batch=X[rows] + shift, reading=reading)).text
+
+
 def judge_events(make_events, **fields):
     """The answer for gradients that differ. `make_events` gets a run's rows, and their number."""
     alone = record(events=make_events(slice(0, 6), 6), **fields)
