@@ -179,8 +179,8 @@ class OperatorCall(RandomCall):
         if self.name == _DIRICHLET:
             return result.copy_(parameters[0] / parameters[0].sum(-1, keepdim=True))
         if self.name == "normal":  # whose mean and deviation may be tensors
-            mean, deviation, *_ = (*parameters, 1.0)
-            return result.copy_(mean + deviation * result.new_empty(()).normal_())
+            deviation = parameters[1] if len(parameters) > 1 else 1.0
+            return result.copy_(parameters[0] + deviation * result.new_empty(()).normal_())
         return result.copy_(self.draw(lambda item: _shrink(item, list(result.shape))))
 
     def overwrite(self, result: Any, values: Any) -> Any:
