@@ -273,7 +273,7 @@ def test_the_noise_of_a_collate_fn_is_aligned_and_the_samples_are_logged_by_row(
         monkeypatch.setattr(Observer, "current", observer)
         keys = PartKeys(np.arange(SAMPLES), rows, Reading(True, True, False, False, keeps_whole=True), seed=5)
         with CheckMode():
-            return keys.read(get_samples, collate), *log.read().values()
+            return keys.read(None, get_samples, collate), *log.read().values()
 
     whole, randomness = read(WHOLE)
     batches, (first, second) = zip(*(read(rows, randomness.draws) for rows in PARTS), strict=True)
