@@ -18,6 +18,8 @@ from nnlo.check.record import DrawKind, Event, GatherCall, LayerCall, LossCall, 
 _COLLATE_WHOLE = "give collate_whole=True (--collate-whole)"
 _IN_PADDING = "in the batch, where each part is padded by itself"
 _GATHER_ROWS = "compute that from nnlo.gather() of the rows"
+#: A pipeline of transforms may have dozens of generators.
+_NAMED_GENERATORS = 3
 _DRAW_CURES = {
     Source.WORKER: "draw within `with nnlo.same_random():`",
     Source.SCRIPT: "seed all ranks alike, and draw no noise for the samples of a part from the same numbers before it",
@@ -70,14 +72,36 @@ def describe_draws(lines: Mapping[str, Source]) -> Finding:
     )
 
 
+def blame_generators(alone: Record, ranks: Sequence[Record]) -> Finding | None:
+    """Return a diagnosis if the batches differ, and a generator object gives a rank's sample other numbers."""
+    paths = {
+        path: None
+        for own, *others in list_reading_scopes(alone, ranks)
+        for other in others
+        for row, states in other.generators.items()
+        for path, state in states.items()
+        if own.generators.get(row, {}).get(path, state) != state
+    }
+    matches = _compare_batches(alone, ranks)
+    if not paths or (matches and matches.isdisjoint({Match.VALUES, Match.SHAPES})):
+        return None
+    named = ", ".join(list(filter(None, paths))[:_NAMED_GENERATORS])
+    source = f"the generator {named}" if named else "a generator that the script has made"
+    return Finding(
+        f"in the dataset, where {source} gives a sample other numbers than in one process",
+        "seed it for each sample from a global generator, as by transform.set_random_seed(np.random.randint(2**31)) "
+        "in __getitem__",
+    )
+
+
 def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
     """Return where in `step` the `ranks` begin to differ from the single-process run (`alone`), and the fix.
 
     It examines the batch, the layers, the loss and the backward pass. Call it for a step whose gradients differ, if
     random draws for the whole batch do not explain that.
     """
-    batches = list(zip(*(record.batches for record in (alone, *ranks)), strict=False))
-    in_batches = {match for whole, *parts in batches for match in compare_all(whole, parts)}
+    batches = _pair_batches(alone, ranks)
+    in_batches = _compare_batches(alone, ranks)
     meetings = list(_meet(alone.steps[step], [record.steps[step] for record in ranks]))
     first = next((index for index, meeting in enumerate(meetings) if _differs(meeting)), None)
     if "fixed_micro_batches" in alone.options:
@@ -95,9 +119,28 @@ def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
         return finding
     if in_batches & {Match.SHAPES, Match.SCALARS} and find_batch_draws(list_reading_scopes(alone, ranks)):
         return _explain_batch(alone, ranks, batches)
-    if Match.SHAPES in in_batches and Match.RENUMBERED not in in_batches and "collate_whole" not in alone.options:
+    if _is_padded_by_part(alone, ranks):
         finding = _add_padding(finding, meetings) if first is None else Finding(_IN_PADDING, _COLLATE_WHOLE)
     return _find_permutation(ranks[-1].steps[step]) or finding
+
+
+def suggest_equal_padding(alone: Record, ranks: Sequence[Record]) -> str:
+    """Return a line with a cure for noise that cannot be aligned, if the parts have different padding; else ""."""
+    cure = f"\ncure: the parts are padded to different lengths, so {_COLLATE_WHOLE}"
+    return cure if _is_padded_by_part(alone, ranks) else ""
+
+
+def _pair_batches(alone: Record, ranks: Sequence[Record]) -> list[Sequence[list[Summary]]]:
+    return list(zip(*(record.batches for record in (alone, *ranks)), strict=False))
+
+
+def _compare_batches(alone: Record, ranks: Sequence[Record]) -> set[Match]:
+    return {match for whole, *parts in _pair_batches(alone, ranks) for match in compare_all(whole, parts)}
+
+
+def _is_padded_by_part(alone: Record, ranks: Sequence[Record]) -> bool:
+    matches = _compare_batches(alone, ranks)
+    return Match.SHAPES in matches and Match.RENUMBERED not in matches and "collate_whole" not in alone.options
 
 
 def _explain_fixed(is_in_batch: bool) -> Finding:
