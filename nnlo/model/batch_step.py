@@ -98,6 +98,9 @@ class MicroBatching(Protocol):
     def cut(self, x: Any, y: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
         """The x, the y and the size of each micro-batch. `samples` is None for a trial of the set-up."""
 
+    def list_first_rows(self, x: Any) -> list[int]:
+        """Where each micro-batch begins in its batch, if they were collated apart and so may lack samples; else []."""
+
 
 @dataclass(frozen=True)
 class BatchStep:

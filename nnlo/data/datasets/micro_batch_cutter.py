@@ -38,6 +38,10 @@ class MicroBatchCutter:
         has_users_batches = isinstance(data, DatasetData) or data.makes_batches
         return cls(most, data.stacks_samples or not has_users_batches, run_merged)
 
+    def list_first_rows(self, x: Any) -> list[int]:
+        """See `MicroBatching.list_first_rows`."""
+        return [rows.start for rows in x.rows or ()] if isinstance(x, CollatedMicroBatches) else []
+
     def cut(self, x: Any, y: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
         """See `MicroBatching.cut`."""
         if samples is not None and samples <= self.most and not isinstance(x, CollatedMicroBatches):

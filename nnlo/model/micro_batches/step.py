@@ -92,6 +92,8 @@ class MicroBatchStep(GradientStep):
         restart_step()
         self._batches += 1
         micro_batches = number_micro_batches([(part, part[2]) for part in parts], plan.first_row)
+        for number, row in enumerate(self.loss.step.micro_batching.list_first_rows(x)):
+            micro_batches[number] = micro_batches[number]._replace(first_row=plan.first_row + row)
         self._pass = MicroBatchPass(self._compute, micro_batches, plan.state, plan.is_fixed, is_checked(self._batches))
         detached: StepResult = map_tensors(self._pass.start(), Tensor.detach)
         return detached

@@ -4,6 +4,7 @@ import h5py
 import pytest
 import torch
 import torch.nn.functional as F
+from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset, default_collate
 
 import nnlo
@@ -87,6 +88,16 @@ def test_a_later_batch_may_lack_samples(ranks, options):
     assert [entry["samples"] for entry in history["epochs"]] == [SAMPLES, 2 * SAMPLES]
     expected_loss = named_loss(model, drop_damaged(map(Damaged().__getitem__, range(SAMPLES))))
     assert history["validations"][-1]["val_loss"] == pytest.approx(expected_loss.item(), rel=1e-6)
+
+
+def test_missing_samples_do_not_shift_the_seeds_of_fixed_micro_batches():
+    def train(world):
+        model = build_model(nn.Dropout(0.3))
+        loader = DataLoader(Damaged(), BATCH, collate_fn=drop_damaged)
+        nnlo.fit(model, loader, step=named_loss, comm=world, **TRAINING | FIXED)
+        return model.state_dict()
+
+    assert_same_weights(train(VirtualWorld(4)), train(None))
 
 
 def test_a_pair_counts_by_its_rows_if_the_collate_fn_chooses_them():
