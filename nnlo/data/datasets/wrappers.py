@@ -154,6 +154,9 @@ class _MapReader(_Reader):
         """A batch for each of the `parts` of these samples. The samples are read once."""
         with self._reading(), WorkerContext(WorkerInfo), isolated_rng(0):
             samples = self._get_samples(rows)
+            if type(samples) is list:  # each part has to keep its size, so another sample stands for a missing one
+                present = next((sample for sample in samples if sample is not None), None)
+                samples = [copy_samples(present) if sample is None else sample for sample in samples]
             return [self.collate_fn(copy_samples(samples[part])) for part in parts]
 
     def _get_samples(self, rows: Any) -> Any:

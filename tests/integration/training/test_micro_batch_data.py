@@ -86,6 +86,7 @@ def test_a_later_batch_may_lack_samples(ranks, options):
     history = nnlo.fit(model, loader, loader, step=named_loss, comm=world, **TRAINING | options)
     assert_same_weights(model.state_dict(), loops.train(loops.Alone(), build_model(), loader, loss=named_loss))
     assert [entry["samples"] for entry in history["epochs"]] == [SAMPLES, 2 * SAMPLES]
+    assert not any("not a mean" in text for text in history.get("warnings", ()))
     expected_loss = named_loss(model, drop_damaged(map(Damaged().__getitem__, range(SAMPLES))))
     assert history["validations"][-1]["val_loss"] == pytest.approx(expected_loss.item(), rel=1e-6)
 

@@ -31,7 +31,7 @@ class Samples(Dataset):
     def __getitem__(self, row):
         x = self.x[row]
         if "augmented" in WORDS:
-            x = x * random.random() + np.random.rand() + self.noise.random() + torch.rand(()).item()
+            x = x * random.random() + np.random.rand() + torch.rand(()).item()
         return x, int(self.x[row].sum() > 0)
 
 
