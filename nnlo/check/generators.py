@@ -16,8 +16,8 @@ import numpy as np
 
 from nnlo.check.calls import FunctionCall
 from nnlo.check.draws import Draws
-from nnlo.manager.setup.held_generators import get_state
 from nnlo.runtime.rng import RNG_LOCK
+from nnlo.training.seeds import GeneratorState
 
 _NO_DRAWS = ("seed", "get_state", "set_state", "getstate", "setstate")
 
@@ -78,7 +78,7 @@ def _is_generator(kind: type) -> bool:
 
 
 def _digest(generator: Any) -> int:
-    state = generator.state if isinstance(generator, np.random.BitGenerator) else get_state(generator)
+    state = generator.state if isinstance(generator, np.random.BitGenerator) else GeneratorState(generator).state_dict()
     return zlib.crc32(json.dumps(state, default=lambda array: array.tolist()).encode())
 
 

@@ -16,8 +16,7 @@ from nnlo.data.loader import Batch, GeneratorLoader, mix_seed
 from nnlo.model.inspect.walker import list_members, walk
 from nnlo.runtime.accelerator import global_generators
 from nnlo.runtime.rng import RNG_LOCK
-
-_KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+from nnlo.training.seeds import GeneratorState
 
 
 def find_generators(roots: Mapping[str, Any]) -> dict[str, Any]:
@@ -25,7 +24,7 @@ def find_generators(roots: Mapping[str, Any]) -> dict[str, Any]:
     known = [*global_generators(), np.random.mtrand._rand, vars(random)["_inst"]]
     found = {}
     for member in walk(roots, _list_parts):
-        if type(member.value) in _KINDS and not any(member.value is other for other in known):
+        if type(member.value) in GeneratorState.KINDS and not any(member.value is other for other in known):
             known.append(member.value)
             found[member.path] = member.value
     return found
@@ -33,22 +32,6 @@ def find_generators(roots: Mapping[str, Any]) -> dict[str, Any]:
 
 def _list_parts(_: str, value: Any) -> Mapping[Any, Any]:
     return getattr(value, "__dict__", {}) if isinstance(value, Data | DataLoader | Dataset) else list_members(value)
-
-
-def get_state(generator: Any) -> Any:
-    """Return the state of a generator of torch, NumPy or Python."""
-    if isinstance(generator, np.random.Generator):
-        return generator.bit_generator.state
-    return generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
-
-
-def _set_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = state
-    elif isinstance(generator, random.Random):
-        generator.setstate(state)
-    else:
-        generator.set_state(state)
 
 
 def _seed(generator: Any, seed: int) -> None:
@@ -64,7 +47,7 @@ class HeldStates:
     """A snapshot of some generators. As a context, it restores them at the end."""
 
     def __init__(self, generators: Iterable[Any]) -> None:
-        self._states = [(generator, get_state(generator)) for generator in generators]
+        self._states = [(holder, holder.state_dict()) for holder in map(GeneratorState, generators)]
 
     def __enter__(self) -> None:
         pass
@@ -73,8 +56,8 @@ class HeldStates:
         self.restore()
 
     def restore(self) -> None:
-        for generator, state in self._states:
-            _set_state(generator, state)
+        for holder, state in self._states:
+            holder.load_state_dict(state)
 
 
 class _AsideLoader(GeneratorLoader):
