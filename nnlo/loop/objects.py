@@ -116,8 +116,13 @@ class LoopObjects:
         return self._sharded_parameters.get(module) or module.parameters()
 
     def list_replicated(self) -> list[nn.Parameter]:
-        """Return the optimized parameters that require a gradient and are not sharded across the workers."""
-        return [part for part in self.list_optimized() if part.requires_grad and not is_sharded(part)]
+        """Return the optimized parameters that require a gradient and are not sharded across the workers.
+
+        They are in the models' order, since that of an optimizer which was given a set differs between the workers.
+        """
+        optimized = dict.fromkeys(self.list_optimized())
+        ordered = dict.fromkeys(part for module in self.modules for part in self._list_parameters(module)) | optimized
+        return [part for part in ordered if part in optimized and part.requires_grad and not is_sharded(part)]
 
     def measure_optimizer_states(self) -> list[float]:
         """Return the L1 norm of each unsharded tensor in the optimizers' states, to compare them between workers."""

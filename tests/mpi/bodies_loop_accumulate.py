@@ -12,6 +12,7 @@ from nnlo.errors import OptionsError
 from tests.support import loops, sharded
 from tests.support.loops import running
 from tests.support.micro_batches import SIZES, STEPS, Network, assert_exact, batches, make_optimizer, train_plainly
+from tests.support.micro_state import build_layer
 
 
 def train(run, model, step, epochs=None, splits=False, every=1):
@@ -129,3 +130,24 @@ def body_what_cannot_be_exact_is_refused(comm, text):
     model.generator = torch.Generator()
     with pytest.raises(OptionsError, match=text), running(comm.Split(comm.rank), micro_batch=2) as model.run:
         train(model.run, model, REFUSED[text])
+
+
+def body_the_optimizers_may_list_their_parameters_in_different_orders(comm):
+    """As they do if they are given a set. The first layers are unfrozen later."""
+
+    def fit(run, order):
+        model = Network(build_layer(lambda: nn.Linear(8, 8))).layers
+        model[:2].requires_grad_(False)
+        optimizer = torch.optim.Adam(list(model.parameters())[::order], 0.01)
+        model, optimizer, loader = run.prepare(model, optimizer, batches())
+        for epoch in run.epochs(2):
+            model[:2].requires_grad_(epoch > 0)
+            for batch in loader:
+                optimizer.zero_grad()
+                run.backward(STEPS["mean"](model, batch)["loss"])
+                optimizer.step()
+        return model.state_dict()
+
+    with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+        assert_exact(fit(run, -1 if comm.rank == 1 else 1), fit(loops.Alone(), 1))
+    assert not texts

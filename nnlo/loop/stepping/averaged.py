@@ -144,9 +144,10 @@ class AveragedStepping(Stepping):
         objects = self.state.objects
         has_codec = self._collectives.options.get("compress")
         unknown = (parameter for parameter in objects.list_optimized() if parameter not in mean.parameters)
-        if new := [part for part in unknown if part.requires_grad and part not in objects.distributed.parameters]:
+        if added := {part for part in unknown if part.requires_grad and part not in objects.distributed.parameters}:
             if has_codec:
                 refuse(LATE_PARAMETERS, mode=self._mode)
+            new = [parameter for parameter in objects.list_replicated() if parameter in added]
             self._watch(new)
             mean.add_parameters(new)
         if has_codec:

@@ -33,6 +33,7 @@ class _Watched:
     def __init__(self, model: nn.Module, name: str) -> None:
         self.name = saved_name(name)
         self.place = find_owner(model, name)
+        self._owner, self._leaf = self.place
         self.before: Tensor | None = None
         self.mean: Tensor | None = None
         self._attributes: dict[str, Any] = {}
@@ -40,7 +41,7 @@ class _Watched:
 
     @property
     def current(self) -> Any:
-        return getattr(*self.place)
+        return getattr(self._owner, self._leaf)
 
     @property
     def keeps_form(self) -> bool:
@@ -56,7 +57,7 @@ class _Watched:
     @property
     def is_of_norm(self) -> bool:
         """Whether it belongs to the running statistics of a norm layer of torch or Keras."""
-        return hasattr(self.place[0], "num_batches_tracked") or self.name.endswith(("moving_mean", "moving_variance"))
+        return hasattr(self._owner, "num_batches_tracked") or self.name.endswith(("moving_mean", "moving_variance"))
 
     def mark(self) -> None:
         """Remember the tensor as it is before a run of the step."""
@@ -69,16 +70,16 @@ class _Watched:
         """Copy the values, and the layer's plain attributes, which may say whether a cache is filled."""
         if self.before is None:
             self.before = self.memory.clone()
-            self._attributes = {name: value for name, value in vars(self.place[0]).items() if type(value) in SCALARS}
+            self._attributes = {name: value for name, value in vars(self._owner).items() if type(value) in SCALARS}
 
     def restore(self) -> None:
         assert self.before is not None
-        vars(self.place[0]).update(self._attributes)
+        vars(self._owner).update(self._attributes)
         self.write(self.before)
 
     def write(self, values: Tensor) -> None:
         if self.is_moved:
-            setattr(*self.place, self._tensor)
+            setattr(self._owner, self._leaf, self._tensor)
             self._tensor.data = self.memory
         self.current.data.copy_(values)  # unseen by autograd, as BatchNorm's own update is
 
