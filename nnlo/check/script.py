@@ -22,7 +22,6 @@ from nnlo.check.draws import make_seed
 from nnlo.check.mode import enter_everywhere
 from nnlo.check.record import Record
 from nnlo.check.recorder import Recorder
-from nnlo.comm.mpi_access import find_loaded_mpi
 from nnlo.errors import NnloError, is_user_file
 from nnlo.runtime.forks import exit_code_of, reset_in_children
 from nnlo.runtime.rng import RngState
@@ -95,7 +94,7 @@ def exit_process(code: int, finalizes: bool = True) -> NoReturn:
     """Kill all child processes, and exit without running the script's clean-up. Call it on the main thread."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch raises an error for a loader process that is killed
     end_children()
-    mpi = find_loaded_mpi()
+    mpi = sys.modules.get("mpi4py.MPI")
     if finalizes and mpi and mpi.Is_initialized() and not mpi.Is_finalized():
         mpi.Finalize()
         signal.signal(signal.SIGALRM, signal.SIG_DFL)

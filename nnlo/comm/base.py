@@ -220,6 +220,11 @@ class Averaging(ABC):
 class BackgroundProgress:
     """Keeps collectives moving while their rank computes. This base class serves where they move by themselves."""
 
+    @property
+    def can_run(self) -> bool:
+        """Whether collectives move within `running`. If not, they move only while their rank waits for them."""
+        return True
+
     def running(self, is_done: Callable[[], bool]) -> AbstractContextManager[None]:
         """A context for a long computation, which may use the transport only within `paused`.
 

@@ -11,7 +11,6 @@ import sys
 import time
 from types import TracebackType
 
-from nnlo.comm.mpi_access import find_loaded_mpi
 from nnlo.errors import Cause, Finished, NnloError, Preempted
 from nnlo.runtime.forks import reset_in_children
 from nnlo.runtime.launcher import launched_rank
@@ -71,7 +70,7 @@ def _cut_at_library(trace: TracebackType | None) -> TracebackType | None:
 
 def _has_other_ranks() -> bool:
     """Whether MPI is running with more than one rank."""
-    mpi = find_loaded_mpi()
+    mpi = sys.modules.get("mpi4py.MPI")
     return mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized() and mpi.COMM_WORLD.size > 1
 
 

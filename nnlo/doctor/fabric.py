@@ -1,7 +1,7 @@
-"""Checks that a rank may fork, as it does for loader processes, while a network adapter accesses its memory.
+"""Checks of what an RDMA adapter affects: MPI's thread level, and whether a rank may fork, as for loader processes.
 
-The variables are those of fi_cxi(7), fi_efa(7) and ibv_fork_init(3). nnlo sets none of them, since a child that touches
-the protected memory crashes.
+The variables for forks are those of fi_cxi(7), fi_efa(7) and ibv_fork_init(3). nnlo sets none of them, since a child
+that touches the protected memory crashes.
 """
 
 from __future__ import annotations
@@ -20,6 +20,18 @@ _VARIABLES = {
 }
 #: From this version on, Linux tells rdma-core that a fork copies registered memory. Slingshot does not use rdma-core.
 _SAFE_KERNEL = (5, 13)
+
+
+def check_thread_level(level: str) -> Verdict:
+    """Whether the `level` that MPI has granted lets a second thread move sums during the backward pass."""
+    if level == "multiple":
+        return Verdict("thread level", OK, "multiple, so sums between hosts travel during the backward pass")
+    finding = f"{level}, so sums between hosts travel after the backward pass"
+    choice = "set MPI4PY_RC_THREAD_LEVEL=multiple for all ranks"
+    if not find_fabrics():
+        return Verdict("thread level", WARN, finding, f"{choice}, with an MPI library that supports it")
+    trial = "keep it if the doctor's network is as fast as before and a short training is faster"
+    return Verdict("thread level", OK, f"{finding}; to overlap the two on this fabric, {choice}, and {trial}")
 
 
 def check_forks() -> Verdict:

@@ -58,13 +58,14 @@ class CheckRunner:
         except (OptionsError, ImportError) as error:
             self._check_without_mpi(software.mpi_load_failure(error))
             return
-        from nnlo.comm.mpi.lifecycle import MPI, loaded_library
+        from nnlo.comm.mpi.lifecycle import MPI, loaded_library, query_thread_level
 
         verdict = software.check_mpi(loaded_library(), MPI.COMM_WORLD.size)
         if verdict.status == FAIL:
             self._check_without_mpi(verdict)
             return
         self.verdicts += [verdict, *software.check_gpu_support(has_started=True)]
+        self.verdicts.append(run_check("thread level", fabric.check_thread_level, query_thread_level()))
         self._announce_risk(before_mpi, _network_failure())
         MpiWorld(MPI.COMM_WORLD).run(self._check_with_mpi)
 

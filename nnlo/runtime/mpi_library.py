@@ -65,14 +65,15 @@ class MpiLibrary:
         return f"{self.name} ({self.path})" if self.path else self.name
 
 
-def thread_level(settings: Mapping[str, object]) -> str:
+def thread_level(settings: Mapping[str, object], has_fabric: bool) -> str:
     """The level of thread support to ask MPI for.
 
-    The default is "serialized": nnlo's progress thread takes turns with the rank's own, and at "multiple" Open MPI
+    The default is "multiple", which nnlo's progress thread needs. On a fabric it is "funneled": at "multiple", Open MPI
     gives up UCX, and with it InfiniBand, where UCX was built without threads.
 
     Args:
         settings: what the program has set in `mpi4py.rc`. As in mpi4py, MPI4PY_RC_THREAD_LEVEL takes precedence.
+        has_fabric: whether this host has an RDMA adapter.
 
     Returns:
         One of THREAD_LEVELS.
@@ -80,7 +81,8 @@ def thread_level(settings: Mapping[str, object]) -> str:
     Raises:
         MpiFault: if another level is asked for.
     """
-    level = str(os.environ.get("MPI4PY_RC_THREAD_LEVEL") or settings.get("thread_level", "serialized")).lower()
+    default = "funneled" if has_fabric or not settings.get("threads", True) else "multiple"
+    level = str(os.environ.get("MPI4PY_RC_THREAD_LEVEL") or settings.get("thread_level", default)).lower()
     if level not in THREAD_LEVELS:
         raise MpiFault(f"MPI4PY_RC_THREAD_LEVEL={level} is not a thread level: give one of {', '.join(THREAD_LEVELS)}")
     return level

@@ -14,7 +14,6 @@ import h5py
 import numpy as np
 import torch
 
-from nnlo.comm.mpi_access import find_loaded_mpi
 from nnlo.data.lists import FileList
 from nnlo.errors import NnloError, Preempted
 from nnlo.text.redaction import redact, redact_message
@@ -42,7 +41,7 @@ def begin_history(resumed: Mapping[str, Any] | None = None, **details: Any) -> H
 def package_versions() -> dict[str, str]:
     """The versions of Python, of the packages that results depend on, and of the MPI library if one is in use."""
     packages = {"python": platform.python_version(), "torch": torch.__version__, "numpy": np.__version__}
-    mpi = find_loaded_mpi()
+    mpi = sys.modules.get("mpi4py.MPI")
     library = {"mpi": mpi.Get_library_version().splitlines()[0].strip(" \x00")} if mpi else {}
     return {**packages, "h5py": h5py.__version__, **library}
 

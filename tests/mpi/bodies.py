@@ -23,7 +23,6 @@ from pathlib import Path
 
 import pytest
 
-from nnlo.comm.mpi_access import find_loaded_mpi
 from tests.mpi.cases import list_cases
 from tests.mpi.launch import IMPLEMENTATIONS, JobFailure, Result, launch
 from tests.mpi.run_bodies import merge
@@ -41,9 +40,9 @@ def body_names(path: Path) -> list[str]:
     bodies = [node for node in tree.body if isinstance(node, ast.FunctionDef) and node.name.startswith("body_")]
     if not any(body.decorator_list for body in bodies):
         return [body.name for body in bodies]
-    had_mpi = find_loaded_mpi()
+    had_mpi = "mpi4py.MPI" in sys.modules
     module = importlib.import_module(f"tests.mpi.{path.stem}")
-    assert had_mpi or not find_loaded_mpi(), f"{path.name} starts MPI: import MPI only if TYPE_CHECKING"
+    assert had_mpi or "mpi4py.MPI" not in sys.modules, f"{path.name} starts MPI: import MPI only if TYPE_CHECKING"
     return [name for body in bodies for name in list_cases(getattr(module, body.name))]
 
 

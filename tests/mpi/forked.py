@@ -139,14 +139,12 @@ def end_quickly() -> None:
     """
     import gc
 
-    from nnlo.comm.mpi_access import find_loaded_mpi
-
     if not EXIT_CODE:
         return
     gc.collect()  # closes what the program's global variables hold
     sys.stdout.flush()
     sys.stderr.flush()
-    mpi = find_loaded_mpi()
+    mpi = sys.modules.get("mpi4py.MPI")
     if mpi and mpi.Is_initialized() and not mpi.Is_finalized():
         mpi.Finalize()
     # MPICH takes leave of its launcher in an exit handler of C. That of DTensor's cache needs the GIL.

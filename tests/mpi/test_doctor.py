@@ -41,6 +41,7 @@ def test_a_job_that_is_well(mpi: str, tmp_path: Path) -> None:
     assert found["MPI"].endswith(f"({library(mpi)}) joins 3 of the 3 processes that {NAMES[mpi]}'s mpirun started")
     assert found["hosts"].startswith("ranks 0-2 on ")
     assert "protect" in found["forks"]
+    assert "multiple" in found["thread level"]
     assert re.fullmatch(
         r"\d+ us a message, [\d.e+]+ GB/s between rank 0 \(.*\) and rank 1 \(.*\)", found["within a host"]
     )

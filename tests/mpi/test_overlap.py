@@ -24,14 +24,14 @@ def run(mpi, *arguments, **how):
 def test_sums_end_within_one_long_operation(mpi, device):
     result = run(mpi, device, "overlap", forks=device == "cpu")
     assert result.code == 0, result
-    trainings, steps_with_overlap = 6, 2
+    trainings, steps_with_overlap = 7, 2
     assert result.stdout.count("completed") == RANKS * trainings * steps_with_overlap, result
-    assert result.stderr.count("since your code may call MPI too") == 1, result
 
 
-def test_a_lower_thread_level_still_trains():
-    result = run("mpich", "cpu", "train_without_thread", env={"MPI4PY_RC_THREAD_LEVEL": "funneled"})
-    assert result.code == 0 and result.stderr.count("allows no second thread") == 1, result
+@pytest.mark.parametrize("level", ["funneled", "serialized"])
+def test_a_lower_thread_level_trains_without_the_thread(level):
+    result = run("mpich", "cpu", "train_without_thread", env={"MPI4PY_RC_THREAD_LEVEL": level})
+    assert result.code == 0, result
 
 
 def test_a_stall_within_a_sum_ends_the_job():

@@ -226,7 +226,7 @@ def test_right_import_passes(module: str, line: str) -> None:
 
 @pytest.mark.parametrize("module", ["nnlo", "nnlo.drivers", "nnlo.models"])
 def test_importing_the_package_starts_no_mpi(module: str, tmp_path: Path) -> None:
-    program = f"import sys, {module}; sys.exit('mpi4py.rc' in sys.modules)"
+    program = f"import sys, {module}; sys.exit('mpi4py' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=60).returncode == 0
 
 

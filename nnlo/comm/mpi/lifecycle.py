@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NoReturn
 
-from nnlo.comm.mpi_access import keep_mpi_private
+from nnlo.comm.fabrics import find_fabrics
 from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.errors import MpiFault
 from nnlo.runtime.alarm import alarm_scope, set_alarm
@@ -28,13 +28,12 @@ from nnlo.runtime.mpi_library import (
     thread_level,
 )
 
-_IS_FIRST_IMPORT = "mpi4py" not in sys.modules
 try:
     import mpi4py
 
     mpi4py.rc.initialize = False  # started below, if the library matches the launcher
     mpi4py.rc.finalize = True
-    _THREAD_LEVEL = thread_level(vars(mpi4py.rc))
+    _THREAD_LEVEL = thread_level(vars(mpi4py.rc), has_fabric=bool(find_fabrics()))
     from mpi4py import MPI as MPI
 except (ImportError, RuntimeError) as error:
     raise MpiFault(describe_missing_library(error)) from None
@@ -96,8 +95,6 @@ if not MPI.Is_initialized():
     with warnings.catch_warnings():  # check_world_size() detects the launcher of another MPI more reliably
         warnings.simplefilter("ignore", RuntimeWarning)
         _init_mpi()
-    if _IS_FIRST_IMPORT:
-        keep_mpi_private()
 ParentOnly()  # MPI itself, which a forked child must not finalise
 
 

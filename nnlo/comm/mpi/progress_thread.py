@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from nnlo.comm.background import BackgroundExecutor
 from nnlo.comm.base import BackgroundProgress
-from nnlo.comm.mpi_access import PROGRESS_LOCK, is_mpi_private
 from nnlo.errors import PeerLost
-from nnlo.logs import warn_once
 
 #: More frequent polls take the cores and the GIL from the computation. A poll can move a segment of each open piece.
 POLL_SECONDS = 1.5e-3
 #: The pause after a transfer has ended. Short messages, as those of Open MPI over TCP, move only a few at a time.
 BUSY_POLL_SECONDS = 0.3e-3
-_TOO_LOW = (
-    "gradients travel only after the backward pass, since {cause}: to overlap the two, set "
-    "MPI4PY_RC_THREAD_LEVEL=multiple if your MPI library supports it"
-)
+#: The thread holds this lock while it calls MPI. A fork waits for it, so that the child finds it free.
+_LOCK = threading.RLock()
+os.register_at_fork(before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release)
 
 
 class ProgressThread(BackgroundProgress):
@@ -30,28 +28,26 @@ class ProgressThread(BackgroundProgress):
 
     Attributes:
         level: The thread level that MPI has granted, one of THREAD_LEVELS.
-        warns: Whether this rank tells the user if that level rules the thread out.
         error: What a poll has raised. The rank's own thread has to raise it at its next wait.
     """
 
     def __init__(self, poll: Callable[[], bool]) -> None:
         self._poll = poll
         self.level = "single"
-        self.warns = False
         self._executor = BackgroundExecutor()
-        self._changed = threading.Condition(PROGRESS_LOCK)
+        self._changed = threading.Condition(_LOCK)
         self._is_done: Callable[[], bool] | None = None  # given within `running`
         self._pauses = 0
         self.error: BaseException | None = None
 
     @property
-    def _is_allowed(self) -> bool:
-        return self.level == "multiple" or (self.level == "serialized" and is_mpi_private())
+    def can_run(self) -> bool:
+        """Only at "multiple": the user's code may call MPI too, and some Open MPIs grant "serialized" unsafely."""
+        return self.level == "multiple"
 
     @contextmanager
     def running(self, is_done: Callable[[], bool]) -> Iterator[None]:
-        if not self._is_allowed:
-            self._explain_refusal()
+        if not self.can_run:
             yield
             return
         try:
@@ -77,20 +73,11 @@ class ProgressThread(BackgroundProgress):
                 self._pauses -= 1
                 self._changed.notify()
 
-    def _explain_refusal(self) -> None:
-        if not self.warns:
-            return
-        self.warns = False
-        if self.level == "serialized":
-            warn_once(_TOO_LOW.format(cause="your code may call MPI too"))
-        else:
-            warn_once(_TOO_LOW.format(cause="MPI's thread level allows no second thread"))
-
     def _keep_polling(self) -> None:
         """The lock is free only within `wait`, so whoever takes it knows that this thread is not within MPI."""
         with self._changed:
             try:
-                while (is_done := self._is_done) and self._is_allowed and self.error is None:
+                while (is_done := self._is_done) and self.error is None:
                     if self._pauses or _has_ended(is_done):
                         self._changed.wait()
                     else:

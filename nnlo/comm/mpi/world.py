@@ -164,7 +164,6 @@ class MpiWorld(World):
         engine.host_of = host_of
         engine.is_open_mpi_over_tcp = _is_open_mpi_over_tcp(self.comm)
         engine.thread.level = query_thread_level()
-        engine.thread.warns = comm.rank == 0
         return MpiTransport(comm, peers, self.spin, engine)
 
     def start(self, main: Main[T]) -> Generator[None, Any, T | None]:

@@ -9,7 +9,6 @@ from typing import Any, NoReturn, SupportsFloat
 
 import torch
 
-from nnlo.comm.mpi_access import share_mpi
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.optimize.function.reports import Reports, choose_pruned_class
@@ -54,7 +53,6 @@ class Trial:
         """An mpi4py communicator of the block's ranks, until the function returns; `MPI.COMM_SELF` for one process."""
         from nnlo.comm.mpi.lifecycle import MPI
 
-        share_mpi()
         return MPI.COMM_SELF if self._scope.comm is None else self._scope.comm
 
     @property

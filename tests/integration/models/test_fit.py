@@ -144,7 +144,7 @@ def test_a_single_process_imports_only_what_it_needs(tmp_path):
         "model = torch.nn.Linear(2, 2); x = torch.randn(4, 2)\n"
         "nnlo.fit(model, (x, x.argmax(1)), epochs=1); nnlo.predict(model, x)\n"
         "nnlo.fit(model, (x, x.argmax(1)), epochs=1, split_batches=True, train_split=0.5, checkpoint='saved')\n"
-        "needless = sys.modules.keys() & {'mpi4py.rc', 'sympy', 'nnlo.loop', 'nnlo.optimize'}\n"
+        "needless = sys.modules.keys() & {'mpi4py', 'sympy', 'nnlo.loop', 'nnlo.optimize'}\n"
         "assert not needless, needless\n"
         "import typing; from nnlo.api import SearchResult, search\n"
         "assert search is nnlo.search and typing.get_type_hints(search)['return'] is SearchResult"

@@ -106,7 +106,7 @@ def wait_for_sums():
 
 
 def overlap():
-    """The script's own call of MPI, in the last training, takes away the thread and changes no bit."""
+    """The script's own call of MPI, in the last training, leaves the thread running and changes no bit."""
     expected = train_by_torch()
     for way in ("loop", "fit"):
         torch.testing.assert_close(train(way, wait_for_sums, compress="bf16"), expected, rtol=0, atol=1e-4)
@@ -116,17 +116,15 @@ def overlap():
     if DEVICE == "cpu":
         train("fit", transport="auto", bucket_mib=None)
         assert not polls, "one host needs no thread"
-    counts = []
 
     def call_mpi():
         from mpi4py import MPI
 
-        counts.append(len(polls))
-        assert MPI.Query_thread() == MPI.THREAD_SERIALIZED
+        assert MPI.Query_thread() == MPI.THREAD_MULTIPLE
         assert MPI.COMM_WORLD.allreduce(1) == 3
+        wait_for_sums()
 
     torch.testing.assert_close(train("fit", call_mpi), weights, rtol=0, atol=0)
-    assert counts == [len(polls)] * (STEPS - 1), "the thread has polled after the script's import"
 
 
 def train_without_thread():

@@ -328,7 +328,7 @@ def test_loader_processes_give_the_same_batches_and_end(method):
             return torch.rand(1) + row + np.random.rand(), getattr(self, "tag", -1)
 
     def set_tag(number):
-        assert method == "fork" or not sys.modules.keys() & {"mpi4py.rc", "pytest"}
+        assert method == "fork" or not sys.modules.keys() & {"mpi4py", "pytest"}
         torch_data.get_worker_info().dataset.tag = number
 
     before = psutil.Process().children()

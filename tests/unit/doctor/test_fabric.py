@@ -35,3 +35,13 @@ def test_the_missing_variables_are_named(adapters, kernel, variables, status, na
     verdict = fabric.check_forks()
     assert verdict.status == status
     assert [word for word in f"{verdict.found} {verdict.fix}".split() if "=" in word] == named
+
+
+@pytest.mark.parametrize(
+    ("level", "fabrics", "status"), [("funneled", ["EFA"], "ok"), ("serialized", [], "warn"), ("multiple", [], "ok")]
+)
+def test_a_level_without_the_thread_names_the_variable(level, fabrics, status, monkeypatch):
+    monkeypatch.setattr(fabric, "find_fabrics", lambda: fabrics)
+    verdict = fabric.check_thread_level(level)
+    assert verdict.status == status
+    assert ("MPI4PY_RC_THREAD_LEVEL=multiple" in f"{verdict.found} {verdict.fix}") == (level != "multiple")

@@ -202,11 +202,13 @@ def test_a_command_typed_in_the_shell_of_srun_is_one_process(
     assert ("PMI_FD" in os.environ) == (size is not None)
 
 
-def test_the_thread_level_is_serialized_unless_another_is_asked_for(started):
-    assert thread_level({}) == "serialized"
-    assert thread_level({"thread_level": "multiple"}) == "multiple"
+def test_the_thread_level_follows_the_fabric_unless_one_is_asked_for(started):
+    assert thread_level({}, has_fabric=False) == "multiple"
+    assert thread_level({}, has_fabric=True) == "funneled"
+    assert thread_level({"threads": False}, has_fabric=False) == "funneled"
+    assert thread_level({"thread_level": "multiple"}, has_fabric=True) == "multiple"
     started({"MPI4PY_RC_THREAD_LEVEL": "Funneled"})
-    assert thread_level({"thread_level": "multiple"}) == "funneled"
+    assert thread_level({"thread_level": "multiple"}, has_fabric=False) == "funneled"
     started({"MPI4PY_RC_THREAD_LEVEL": "many"})
     with pytest.raises(MpiFault, match=r"MPI4PY_RC_THREAD_LEVEL=many .*: give one of single, funneled, "):
-        thread_level({})
+        thread_level({}, has_fabric=False)
