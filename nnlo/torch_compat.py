@@ -17,6 +17,7 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from nnlo.errors import OptionsError
 
@@ -64,6 +65,7 @@ accumulation_hooks = _getter(Tensor, "_post_accumulate_grad_hooks")
 #: One call for a list of tensors, which must not be empty.
 zero_all = _find("torch:_foreach_zero_", _zero_each)
 copy_all = _find("torch:_foreach_copy_", _copy_each)
+is_in_func_transform = _find("torch._C._functorch:is_functorch_wrapped_tensor", lambda tensor: False)
 has_storage = _find("torch._C:_has_storage", lambda tensor: tensor.layout is torch.strided)
 
 #: A module's own dicts, which also have the entries that are None or tied.
@@ -90,6 +92,7 @@ fused_sgd = _find("torch:_fused_sgd_")
 fused_adam = _find("torch:_fused_adam_")
 fused_adamw = _find("torch:_fused_adamw_")
 
+_will_execute = _find("torch._C:_will_engine_execute_node")
 _is_in_export = _find("torch.compiler:is_exporting", bool)
 _collation = _find("torch.utils.data._utils.collate:")
 _loader_worker = _find("torch.utils.data._utils.worker:")
@@ -248,3 +251,34 @@ def operator_schema(operator: Any) -> Any:
 def is_in_backward_pass() -> bool:
     """Whether autograd runs this code, as when activation checkpointing repeats a forward pass."""
     return bool(_read(torch._C, "_current_graph_task_id")() != -1)
+
+
+def is_in_autograd_function() -> bool:
+    """Whether the `forward` of an autograd function runs this code, as that of a reentrant checkpoint does."""
+    return not (_read(torch._C, "_is_fwd_grad_enabled")() or torch.is_inference_mode_enabled())
+
+
+def is_input_of_grad(node: Any) -> bool:
+    """Whether `node` is that of a leaf among the inputs of the running `torch.autograd.grad`."""
+    try:
+        _will_execute(node)
+    except RuntimeError:
+        return True
+    return False
+
+
+def will_get_gradient(node: Any) -> bool:
+    """Whether the running autograd call takes a gradient to `node`."""
+    return is_input_of_grad(node) or bool(_will_execute(node))
+
+
+def hook_gradient(node: Any, number: int, hook: Callable[[Tensor], None]) -> RemovableHandle:
+    """As `register_hook` of the output `number` of `node`. Unlike a node's hook, it also runs for inputs of `grad`."""
+    if hasattr(node, "variable"):
+        handle: RemovableHandle = node.variable.register_hook(hook)
+        return handle
+    with torch.enable_grad():
+        stand_in = torch.empty(number + 1, device="cpu", requires_grad=True).unbind()[number]
+    handle = stand_in.register_hook(hook)  # type: ignore[no-untyped-call]
+    _read(node, "_register_hook_dict")(stand_in)
+    return handle

@@ -61,6 +61,7 @@ class GradientStep:
         self._started: StepResult | None = None
         self.complete: Callable[[StepResult], StepResult] | None = None
         self.weigh: Callable[[Tensor], Tensor] | None = None
+        self.is_in_forward = False
 
     @property
     def batch_weight(self) -> float | None:
@@ -134,6 +135,12 @@ class GradientStep:
 
     def _forward(self, x: Any, y: Any) -> StepResult:
         restart_step()
+        self.is_in_forward = True
+        result = self._run_forward(x, y)
+        self.is_in_forward = False
+        return result
+
+    def _run_forward(self, x: Any, y: Any) -> StepResult:
         if self._amp is None:
             return self.loss.step(self.module, x, y)
         with torch.autocast(self._device, self._amp):

@@ -7,11 +7,13 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, update_bn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.errors import DataError, OptionsError
 from tests.support import loops
+from tests.support.derivatives import OWN_ROWS, REFUSED
 from tests.support.loops import Alone, running
 
 
@@ -235,20 +237,60 @@ def body_a_gradient_penalty_passes_through_a_model_that_gathers(comm, epochs):
     compare(comm, script, sync_batchnorm=None)
 
 
-@pytest.mark.parametrize("way", ["by inputs", "by weights", "by weights within", "backward"])
+@pytest.mark.parametrize("way", list(OWN_ROWS))
+def body_a_derivative_of_own_rows_is_exact(comm, way):
+    def loss(model, batch):
+        slopes = OWN_ROWS[way](model, batch[0].clone().requires_grad_())
+        return loss_of(model(batch[0] + slopes), batch[1])
+
+    def script(run):
+        model = network(Centred())
+        loops.train(run, model, batches(27), loss=loss, epochs=1)
+        return model.state_dict()
+
+    compare(comm, script, sync_batchnorm=None)
+
+
+@pytest.mark.parametrize("way", list(REFUSED))
 def body_other_derivatives_are_refused(comm, way):
     def loss(model, batch):
-        x = batch[0].requires_grad_()
-        output = model(x)
-        value = output.sum() if way == "by weights within" else loss_of(output, batch[1])
         with pytest.raises(OptionsError, match="before the gather"):
-            value.backward() if way == "backward" else torch.autograd.grad(value, x if "inputs" in way else weight)
-        return loss_of(model(x), batch[1])
+            REFUSED[way](model, batch[0].clone().requires_grad_())
+        model.zero_grad()
+        return loss_of(model(batch[0]), batch[1])
 
-    model = network(Centred())
-    weight = model[0].weight
     with running(comm, split_batches=True) as run:
-        loops.train(run, model, batches(8), loss=loss, epochs=1)
+        loops.train(run, network(Centred()), batches(8), loss=loss, epochs=1)
+
+
+class Checkpointed(Centred):
+    def forward(self, x):
+        return checkpoint(super().forward, x, use_reentrant=True)
+
+
+@pytest.mark.parametrize("way", ["prepared", "split"])
+def body_a_reentrant_checkpoint_may_gather(comm, way):
+    def script(run):
+        model = network(Checkpointed())
+        model, optimizer = run.prepare(model, loops.plain_sgd(model))
+        splits = way == "split" and not isinstance(run, Alone)
+        for batch in batches(27) if way == "split" else run.prepare(batches(27)):
+            x, y = run.split(batch) if splits else batch
+            optimizer.zero_grad()
+            run.backward(F.cross_entropy(model(x), y))
+            optimizer.step()
+        return model.state_dict()
+
+    compare(comm, script, sync_batchnorm=None)
+
+
+def body_a_reentrant_checkpoint_in_eval_mode_is_refused(comm):
+    model = network(Checkpointed()).eval()
+    with running(comm, split_batches=True) as run:
+        model, _ = run.prepare(model, loops.plain_sgd(model))
+        loss = model(run.split(next(iter(batches(8))))[0]).mean()
+        with pytest.raises(OptionsError, match="use_reentrant=False"):
+            run.backward(loss)
 
 
 # BatchNorm.

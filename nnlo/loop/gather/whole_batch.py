@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from nnlo.compatibility import MEETING_IN_STEP, refuse
-from nnlo.errors import TrainingError
+from nnlo.errors import OptionsError, TrainingError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.gather.device_rows import RowTable, describe
 from nnlo.loop.gather.held_part import HeldPart
@@ -18,6 +18,7 @@ from nnlo.loop.group import GATHER, Answer
 from nnlo.model.global_batch.backflow import Backflow, with_summed_gradients
 from nnlo.model.global_batch.step_group import describe_single_value, list_rows_to_gather
 from nnlo.tensors.rows import replace_rows
+from nnlo.torch_compat import is_in_autograd_function, is_in_backward_pass
 
 _BACKWARD = "differentiates the result of a gather"
 
@@ -51,11 +52,20 @@ class BatchGatherer:
         self._fetcher = collectives.fetcher
         self._state = collectives.state
         self._held = HeldPart(collectives)
+        self._has_checkpoint_gathered = True  # whether the latest call within a reentrant checkpoint has joined rows
 
     def gather(self, value: Any) -> Any:
         """Return `value` with the rows of all workers, or unchanged if the batch is not sharded. See `nnlo.gather`."""
         held = self._held
-        if not held.may_be_held:
+        is_held = held.may_be_held
+        if is_in_autograd_function():
+            self._has_checkpoint_gathered = is_held
+        elif is_held and is_in_backward_pass() and not self._has_checkpoint_gathered:
+            raise OptionsError(
+                "nnlo.gather() has taken a reentrant checkpoint for an evaluation, since it runs without gradients: "
+                "give checkpoint() use_reentrant=False"
+            )
+        if not is_held:
             return value
         own = list_rows_to_gather(value)
         warn = self._collectives.progress.warnings.warn
@@ -114,7 +124,8 @@ class BatchGatherer:
         if not parts:
             return own
         joined = [part.join(tensor, self._name_cure()) for part, tensor in zip(parts, own, strict=True)]
-        self._state.has_gathered |= any(tensor.requires_grad for tensor in joined)
+        # A reentrant checkpoint gathers without gradients now, and with them in the backward pass.
+        self._state.has_gathered |= is_in_autograd_function() or any(tensor.requires_grad for tensor in joined)
         joined = with_summed_gradients(joined, self._make_backflow(parts[0].counts[parts[0].worker]))
         if keeps_padding:
             joined = [part.insert_padding(rows) for part, rows in zip(parts, joined, strict=True)]
@@ -148,7 +159,7 @@ class BatchGatherer:
         def is_counted() -> bool:
             return has_samples if state.loss_weight is None else state.loss_weight > 0
 
-        return Backflow(self._find_used, self._add_up, self._add_up, is_counted, lambda: state.loss_weight is not None)
+        return Backflow(self._find_used, self._add_up, self._add_up, lambda: state.loss_weight is not None, is_counted)
 
     def _find_used(self, are_used: list[bool]) -> list[bool]:
         if worker := self._driver.allreduce:

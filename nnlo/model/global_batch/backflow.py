@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-import sys
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import reduce
 from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import get_gradient_edge
 
 from nnlo.errors import OptionsError
+from nnlo.torch_compat import hook_gradient, is_in_backward_pass, is_input_of_grad, will_get_gradient
 
 T = TypeVar("T")
 #: Returns the sum of the workers' vectors, in the type and on the device of this worker's.
 AddUp = Callable[[Tensor], Tensor]
+_WRONG_DERIVATIVE = (
+    "autograd leads through a gather, so this derivative would not be that of one process: take it before the "
+    "gather, from this worker's own rows. Then gather a derivative by the inputs; of one by weights, take "
+    "nnlo.gather(derivative.expand(len(x), *derivative.shape)).mean(0) for a mean over the part x"
+)
 
 
 class Backflow(NamedTuple):
@@ -24,17 +27,17 @@ class Backflow(NamedTuple):
 
     Attributes:
         find_used: Given which tensors have a gradient on this worker, tells which have one on any worker.
-        add_up: Sums a vector over the workers for a derivative with `create_graph`, which counts as forward pass.
+        add_up: Sums a vector over the workers for a derivative that the step takes, which counts as forward pass.
         add_up_gradients: Sums a vector that is linear in each worker's gradient, in an ordinary backward pass.
+        is_training: Tells whether a `backward()` that runs now is the training loss's, as in `run.backward`.
         is_counted: Tells whether this worker's gradient enters the sum.
-        is_training: Tells whether the running backward pass is the training loss's, as in `run.backward`.
     """
 
     find_used: Callable[[list[bool]], list[bool]]
     add_up: AddUp
     add_up_gradients: AddUp
+    is_training: Callable[[], bool]
     is_counted: Callable[[], bool] = lambda: True
-    is_training: Callable[[], bool] = lambda: True
 
 
 def with_summed_gradients(tensors: Sequence[Tensor], flow: Backflow) -> list[Tensor]:
@@ -62,14 +65,14 @@ class _SummedGradients(torch.autograd.Function):
     def forward(context: Any, flow: Backflow, *tensors: Tensor) -> tuple[Tensor, ...]:
         context.set_materialize_grads(False)
         context.backflow = flow
-        context.thread = threading.get_ident()
+        context.is_recomputed = is_in_backward_pass()
         context.forms = [(tensor.shape, tensor.dtype, tensor.device) for tensor in tensors]
         return tuple(tensor.detach() for tensor in tensors)
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
         flow: Backflow = context.backflow
-        _check_derivative(context.thread, flow.is_training())
+        is_derivative = _check_call(context)
         are_used = flow.find_used([gradient is not None for gradient in gradients])
         used = {number: context.forms[number] for number, is_used in enumerate(are_used) if is_used}
         results: list[Tensor | None] = [None] * len(gradients)
@@ -83,76 +86,111 @@ class _SummedGradients(torch.autograd.Function):
             if (gradient := gradients[number]) is not None:
                 vector[start : start + size] = gradient.flatten()
             start += size
-        if not flow.is_counted():
-            vector.zero_()  # which keeps the graph of a derivative, whose collectives this worker has to join
-        total = _VectorSum.apply(vector, flow, *choose_backward_sum(flow.add_up, flow.add_up_gradients))  # type: ignore[no-untyped-call]
+        if not flow.is_counted():  # unlike `zero_`, this keeps the graphs of all derivatives, and so their collectives
+            vector = vector.masked_fill(vector.new_ones((), dtype=torch.bool), 0)
+        total = _VectorSum.apply(vector, flow, is_derivative or torch.is_grad_enabled())  # type: ignore[no-untyped-call]
         for (number, (shape, dtype, device)), part in zip(used.items(), total.split(sizes), strict=True):
             results[number] = (part if dtype.is_complex else part.real).view(shape).to(device, dtype)
+        if is_derivative:
+            _follow(context, results)
         return None, *results
 
 
 class _VectorSum(torch.autograd.Function):
-    """A differentiable all-reduce: forward sums a vector over the workers by `add_up`, and backward by `adjoint`."""
+    """A differentiable all-reduce within a backward pass, which is the training's unless `is_derivative`."""
 
     @staticmethod
-    def forward(context: Any, vector: Tensor, flow: Backflow, add_up: AddUp, adjoint: AddUp) -> Tensor:
-        context.arguments = (flow, adjoint, add_up)
+    def forward(context: Any, vector: Tensor, flow: Backflow, is_derivative: bool) -> Tensor:
+        context.flow = flow
+        add_up = flow.add_up if is_derivative else flow.add_up_gradients
         return add_up(vector.clone() if vector.requires_grad else vector)
 
     @staticmethod
-    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        context.arguments[0].find_used([True])
-        return _VectorSum.apply(gradients[0].clone(), *context.arguments), None, None, None  # type: ignore[no-untyped-call]
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        flow: Backflow = context.flow
+        flow.find_used([True])
+        is_derivative = torch.is_grad_enabled() or not (flow.is_training() and _is_backward(context))
+        return _VectorSum.apply(gradients[0].clone(), flow, is_derivative), None, None  # type: ignore[no-untyped-call]
 
 
-def _check_derivative(thread: int, is_training: bool) -> None:
-    """Raise OptionsError if the running autograd call would give a wrong derivative through `nnlo.gather`.
+def _find_leaves(node: Any) -> Iterator[Any]:
+    """Yield the nodes of the leaves to which the running autograd call takes a gradient from `node`."""
+    reached = _walk([node], lambda earlier: not will_get_gradient(earlier))
+    return (earlier for earlier in reached if hasattr(earlier, "variable"))
+
+
+def _is_backward(node: Any) -> bool:
+    """Whether the autograd call that has reached `node` is a `backward()`, and not a `grad()`. One leaf tells it."""
+    leaf = next(_find_leaves(node), None)
+    return leaf is not None and not is_input_of_grad(leaf)
+
+
+def _check_call(gather: Any) -> bool:
+    """Return whether the autograd call that has reached `gather` takes a derivative, instead of training.
 
     The gather's backward sums over the workers. That is right if each worker differentiates a term of its own rows by
-    its own inputs, as for a gradient penalty on a model that gathers within. A value of gathered rows alone would count
-    once for each worker, and a derivative by weights would lack the other workers' rows.
+    its own inputs, as for a gradient penalty on a model that gathers within. A derivative by weights would lack the
+    other workers' rows, and raises OptionsError here. A value of gathered rows alone would count once for each worker,
+    which `_follow` refuses.
     """
-    name, arguments = _find_autograd_call(thread)
-    if name == "grad":
-        inputs = _list_tensors(arguments["inputs"])
-        reached = set(_walk_to_gathers(arguments["outputs"]))
-        is_by_own_rows = all(get_gradient_edge(tensor).node in reached for tensor in inputs)
-        if is_by_own_rows and not any(isinstance(tensor, nn.Parameter) for tensor in inputs):
-            return
+    is_backward = _is_backward(gather)
+    if gather.backflow.is_training() and (is_backward or gather.is_recomputed):
+        return False
+    are_weights = [isinstance(node.variable, nn.Parameter) for node in _find_leaves(gather)]
+    if is_backward and all(are_weights):
         raise OptionsError(
-            "torch.autograd.grad() leads through a gather, so this derivative would not be that of one process: take "
-            "it before the gather, from this worker's own rows. Then gather a derivative by the inputs; of one by "
-            "weights, take nnlo.gather(derivative.expand(len(x), *derivative.shape)).mean(0) for a mean over the part x"
+            "loss.backward() leads through a gather: to train, write run.backward(loss), or return the loss from the "
+            "step; take any other derivative before the gather, from this worker's own rows"
         )
-    if name == "backward" and not is_training:
-        leaves = (node.variable for node in _walk_to_gathers(arguments["tensors"]) if hasattr(node, "variable"))
-        if all(isinstance(leaf, nn.Parameter) for leaf in leaves):
-            raise OptionsError(
-                "loss.backward() leads through a gather: to train, write run.backward(loss); take any other derivative "
-                "before the gather, from this worker's own rows"
-            )
+    if not is_backward and any(are_weights):
+        raise OptionsError(_WRONG_DERIVATIVE)
+    return True
 
 
-def _find_autograd_call(thread: int) -> tuple[str, dict[str, Any]]:
-    """Return the name and arguments of the outermost `torch.autograd.grad` or `backward` call on `thread`.
+def _follow(node: Any, gradients: Sequence[Tensor | None]) -> None:
+    """Follow the `gradients` that `node` passes on, which have come through gathers alone, until another joins them."""
+    for (earlier, number), gradient in zip(node.next_functions, gradients, strict=True):
+        if gradient is None or earlier is None or hasattr(earlier, "backflow") or not will_get_gradient(earlier):
+            continue
+        if not isinstance(getattr(earlier, "variable", None), nn.Parameter):
+            arrivals = earlier.metadata.get(_Arrivals) or _Arrivals(earlier, number)
+            arrivals.sent.setdefault(number, []).append(gradient)
 
-    They are read from the stack, since torch does not tell an autograd node. The name is "" without such a call.
+
+class _Arrivals:
+    """Waits for the gradient of `node`, and raises OptionsError if an input of the call gets one only through gathers.
+
+    torch does not tell a node what is differentiated. But the value depends on the worker's own rows by another way
+    exactly if some node gets more than the gathers have sent it.
+
+    Attributes:
+        sent: For each output of the node, by its number, the gradients that have come through gathers alone.
     """
-    found: tuple[str, dict[str, Any]] = ("", {})
-    frame = sys._current_frames().get(thread)
-    while frame is not None:
-        if frame.f_code in (torch.autograd.grad.__code__, torch.autograd.backward.__code__):
-            found = frame.f_code.co_name, frame.f_locals
-        frame = frame.f_back
-    return found
+
+    def __init__(self, node: Any, number: int) -> None:
+        self.sent: dict[int, list[Tensor]] = {}
+        self._node = node
+        self._is_input = not any(earlier and will_get_gradient(earlier) for earlier, _ in node.next_functions)
+        node.metadata[_Arrivals] = self
+        if self._is_input:
+            self._hook = hook_gradient(node, number, lambda gradient: self._see((), {number: gradient}))
+        else:
+            self._hook = node.register_hook(lambda results, gradients: self._see(results, dict(enumerate(gradients))))
+
+    def _see(self, results: Sequence[Tensor | None], gradients: dict[int, Tensor | None]) -> None:
+        self._hook.remove()
+        del self._node.metadata[_Arrivals]
+        if all(total is None or _is_sum(total, self.sent.get(number, [])) for number, total in gradients.items()):
+            if self._is_input:
+                raise OptionsError(_WRONG_DERIVATIVE)
+            _follow(self._node, results)
 
 
-def _list_tensors(argument: Any) -> list[Tensor]:
-    return [argument] if isinstance(argument, Tensor) else [item for item in argument if isinstance(item, Tensor)]
-
-
-def _walk_to_gathers(outputs: Any) -> Iterator[Any]:
-    return _walk([tensor.grad_fn for tensor in _list_tensors(outputs)], lambda node: hasattr(node, "backflow"))
+def _is_sum(total: Tensor, parts: list[Tensor]) -> bool:
+    """Whether autograd has added nothing else to `parts`. It passes a single part on as it is; zeros tell nothing."""
+    if len(parts) < 2:
+        return any(total is part for part in parts)
+    return bool(total.any()) and torch.equal(total, reduce(torch.add, parts))
 
 
 def _walk(roots: list[Any], is_left_out: Callable[[Any], bool]) -> Iterator[Any]:

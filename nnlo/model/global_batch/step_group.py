@@ -10,12 +10,13 @@ from typing import Any, NoReturn, Protocol, Self, TypeVar
 import numpy as np
 import torch
 from torch import Tensor
+from torch.autograd.forward_ad import unpack_dual
 
 from nnlo.errors import OptionsError
 from nnlo.observer import Observer
 from nnlo.tensors.rows import list_rows, replace_rows
 from nnlo.tensors.structure import list_non_tensors, map_leaves
-from nnlo.torch_compat import outside_compiler
+from nnlo.torch_compat import is_in_func_transform, outside_compiler
 
 T = TypeVar("T")
 Gather = Callable[[Any], Any]
@@ -91,7 +92,7 @@ def gather(value: T) -> T:
     returns its argument wherever a rank has the whole batch: in one process, in the validation of `fit`, and on a
     loader that is not prepared.
 
-    Take derivatives, such as forces, before the call. `torch.autograd.grad` of gathered rows is refused.
+    Take derivatives, such as forces, first. A derivative of gathered rows alone, or by weights, is refused.
 
     Args:
         value: A tensor, or tensors in tuples, lists, dicts and dataclasses, with the samples along their first axis.
@@ -128,7 +129,18 @@ def list_rows_to_gather(value: Any) -> list[Tensor]:
     for other in list_non_tensors(value):
         if not np.isscalar(other):  # which holds for strings too
             refuse(other)
-    return list_rows(value)
+    rows = list_rows(value)
+    check_untransformed(rows)
+    return rows
+
+
+def check_untransformed(tensors: Sequence[Tensor]) -> None:
+    """Raise OptionsError for tensors of `torch.func` or with a tangent, of which a gather would send only values."""
+    if any(is_in_func_transform(tensor) or unpack_dual(tensor).tangent is not None for tensor in tensors):
+        raise OptionsError(
+            "torch.func or a forward-mode derivative leads through a gather: apply it before the gather, or take the "
+            "derivative with torch.autograd.grad()"
+        )
 
 
 def _is_list_of_numbers(part: Any) -> bool:

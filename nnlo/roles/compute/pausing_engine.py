@@ -18,6 +18,7 @@ from nnlo.logs import LOG
 from nnlo.model.global_batch.backflow import Backflow, stop_nan, with_summed_gradients
 from nnlo.model.global_batch.gathered_loss import describe_shapes
 from nnlo.model.global_batch.step_group import describe_single_value, list_rows_to_gather
+from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm import list_norms
 from nnlo.model.sync_norm.counts import BatchCounts
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
@@ -182,7 +183,7 @@ class PausingEngine(GradientEngine):
         own = list_rows_to_gather(value)
         if not self.step_samples:
             self._follow_one()
-            flow = Backflow(self._find_used, self._follow_one, self._follow_one)
+            flow = Backflow(self._find_used, self._follow_one, self._follow_one, self._is_training)
             return replace_rows(value, with_summed_gradients(own, flow))
         if self._warns and (text := describe_single_value(own, self.step_samples)):
             LOG.warning("%s", text)
@@ -194,8 +195,12 @@ class PausingEngine(GradientEngine):
         assert parts is not None
         add_up = partial(_add_on_host, partial(self._call, GATHER_BACKWARD))
         add_up_gradients = partial(_add_on_host, partial(self._add_up_gradients, GATHER_BACKWARD))
-        flow = Backflow(self._find_used, add_up, add_up_gradients)
+        flow = Backflow(self._find_used, add_up, add_up_gradients, self._is_training)
         return replace_rows(value, with_summed_gradients(parts.join(own), flow))
+
+    def _is_training(self) -> bool:
+        """A step with optimizers of its own trains by any `backward()`."""
+        return isinstance(self._step, ManualStep) or not self._step.step.is_in_forward
 
     def _find_used(self, are_used: list[bool]) -> list[bool]:
         if len(are_used) == 1:

@@ -20,6 +20,7 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.manager.setup import loss_rule
 from tests.support import batch_losses
 from tests.support.batch_losses import LOSSES, SAMPLES, Centred, X, Y, assert_same_model, build, dice, train_plainly
+from tests.support.derivatives import OWN_ROWS, REFUSED
 
 NO_MEAN = "not a mean over samples"
 NOT_GATHERED = "may need the global batch"
@@ -509,29 +510,27 @@ def test_gather_returns_its_argument_where_a_rank_has_the_whole_batch():
     assert last["val_rows"] == 11
 
 
-def test_a_gradient_penalty_passes_through_gather():
+@pytest.mark.parametrize("way", OWN_ROWS)
+def test_a_derivative_of_own_rows_passes_through_gather(way):
     def step(model, batch):
-        x = batch[0].requires_grad_()
-        (slopes,) = torch.autograd.grad(model(x).sum(), x, create_graph=True)
-        return slopes.square().mean()
+        slopes = OWN_ROWS[way](model, batch[0].clone().requires_grad_())
+        return slopes.square().mean() + model(batch[0] + slopes).square().mean()
 
     models = [build(Centred) for _ in range(2)]
-    for workers, model in zip((1, 3), models, strict=True):
-        fit(workers, model, step=step)
+    fit(1, models[0], step=step)
+    fit(3, models[1], step=step, batch_shares=[1, 3, 1])
     assert_same_model(*models)
 
 
-def derive_after_gather(model, batch, by):
-    x = batch[0].requires_grad_()
-    loss = mean_loss(*nnlo.gather((model(x), batch[1])))
-    (slopes,) = torch.autograd.grad(loss, x if by == "inputs" else model[0].weight, retain_graph=True)
-    return loss * slopes.norm()
+@pytest.mark.parametrize("way", REFUSED)
+def test_a_derivative_by_weights_or_of_gathered_rows_is_refused(way):
+    def step(model, batch):
+        REFUSED[way](model, batch[0].clone().requires_grad_())
+        model.zero_grad()
+        return mean_loss(model(batch[0]), batch[1])
 
-
-@pytest.mark.parametrize("by", ["inputs", "weights"])
-def test_a_derivative_of_gathered_rows_is_refused(by):
-    with pytest.raises(OptionsError, match="derivative would not be that of one process"):
-        fit(3, build(), step=lambda model, batch: derive_after_gather(model, batch, by))
+    with pytest.raises(OptionsError, match="leads through a gather"):
+        fit(3, build(Centred), step=step)
 
 
 def test_the_cure_for_a_derivative_by_weights_is_exact():
