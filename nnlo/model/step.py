@@ -136,15 +136,13 @@ class GradientStep:
     def _forward(self, x: Any, y: Any) -> StepResult:
         restart_step()
         self.is_in_forward = True
-        result = self._run_forward(x, y)
-        self.is_in_forward = False
-        return result
-
-    def _run_forward(self, x: Any, y: Any) -> StepResult:
-        if self._amp is None:
-            return self.loss.step(self.module, x, y)
-        with torch.autocast(self._device, self._amp):
-            result = self.loss.step(self.module, x, y)
+        try:
+            if self._amp is None:
+                return self.loss.step(self.module, x, y)
+            with torch.autocast(self._device, self._amp):
+                result = self.loss.step(self.module, x, y)
+        finally:
+            self.is_in_forward = False
         if result.loss is not None:
             result = result._replace(loss=result.loss.float())
         if result.loss is None or self.metrics:
