@@ -199,8 +199,10 @@ class PausingEngine(GradientEngine):
         return replace_rows(value, with_summed_gradients(parts.join(own), flow))
 
     def _is_training(self) -> bool:
-        """A step with optimizers of its own trains by any `backward()`."""
-        return isinstance(self._step, ManualStep) or not self._step.step.is_in_forward
+        """A step with optimizers of its own trains by any `backward()`, and micro-batches do so within the step."""
+        if isinstance(self._step, ManualStep) or self._accumulation is not None:
+            return True
+        return not self._step.step.is_in_forward
 
     def _find_used(self, are_used: list[bool]) -> list[bool]:
         if len(are_used) == 1:
