@@ -115,7 +115,8 @@ class _VectorSum(torch.autograd.Function):
 
 def _find_leaves(node: Any) -> Iterator[Any]:
     """Yield the nodes of the leaves to which the running autograd call takes a gradient from `node`."""
-    reached = _walk([node], lambda earlier: not will_get_gradient(earlier))
+    operands = [earlier for earlier, _ in node.next_functions]  # torch does not count the root of a call as reached
+    reached = _walk(operands, lambda earlier: not will_get_gradient(earlier))
     return (earlier for earlier in reached if hasattr(earlier, "variable"))
 
 

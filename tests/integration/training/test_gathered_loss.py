@@ -533,6 +533,13 @@ def test_a_derivative_by_weights_or_of_gathered_rows_is_refused(way):
         fit(3, build(Centred), step=step)
 
 
+def test_the_backward_passes_of_micro_batches_are_no_derivatives():
+    models = [build(Centred) for _ in range(2)]
+    fit(1, models[0], step=gathering_step)
+    fit(3, models[1], step=gathering_step, micro_batch=2, batch_shares=[1, 3, 1])
+    assert_same_model(*models)
+
+
 def test_the_cure_for_a_derivative_by_weights_is_exact():
     def step(model, batch):
         x, labels = batch
