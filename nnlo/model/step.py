@@ -61,6 +61,7 @@ class GradientStep:
         self._started: StepResult | None = None
         self.complete: Callable[[StepResult], StepResult] | None = None
         self.weigh: Callable[[Tensor], Tensor] | None = None
+        self.is_in_forward = False
 
     @property
     def batch_weight(self) -> float | None:
@@ -134,10 +135,14 @@ class GradientStep:
 
     def _forward(self, x: Any, y: Any) -> StepResult:
         restart_step()
-        if self._amp is None:
-            return self.loss.step(self.module, x, y)
-        with torch.autocast(self._device, self._amp):
-            result = self.loss.step(self.module, x, y)
+        self.is_in_forward = True
+        try:
+            if self._amp is None:
+                return self.loss.step(self.module, x, y)
+            with torch.autocast(self._device, self._amp):
+                result = self.loss.step(self.module, x, y)
+        finally:
+            self.is_in_forward = False
         if result.loss is not None:
             result = result._replace(loss=result.loss.float())
         if result.loss is None or self.metrics:
