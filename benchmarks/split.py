@@ -3,11 +3,14 @@
 python benchmarks/split.py                                # all rows; those with hosts need root
 python benchmarks/split.py --rows two four                # one host
 python benchmarks/split.py --rows 3 6 3x2 --mpis openmpi  # some hosts, with one MPI
-python benchmarks/split.py --rows 24-layers 96-layers     # sums that have to travel during the backward pass
+python benchmarks/split.py --rows 24-layers 24-norms      # sums that have to travel during the backward pass
 
 A perceptron of 4 MB trains on 32 samples for each rank, and each batch sleeps, as if an accelerator computed it. In the
 rows of layers, one of 96 MB trains with SGD on 2 samples for each rank, and the time lies in its layers: together they
 sleep for 1.44 s forwards and 2.88 s backwards. These rows time a third of the steps.
+
+As in the README's loop, `nnlo.gather` joins the outputs and labels before the loss, also in `fit`. They are as wide as
+the layers, unless `--classes` makes the model a classifier. `--programs` also has both without the gather.
 
 The programs take turns within one job. A figure is the median step on the slowest rank, without the first steps, and
 then the median of the rounds. The hosts are network namespaces (`hosts.py`). One host uses the environment's own MPI.
@@ -20,6 +23,7 @@ import json
 import math
 import tempfile
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -38,20 +42,36 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.utils.data import TensorDataset
 
+import nnlo
 from nnlo.comm import world_comm
 from nnlo.runtime.memory import keep_freed_memory
 
 PART = 32
 LAYERS = 6
 SLEEPING_PARAMETERS = 24_000_000
-#: The loss is a mean of torch's, which `fit` keeps local, but cannot recognise within `TimedLoss`.
-PROGRAMS = {"fit": partial(train_by_fit, gather_loss=False), "custom loop": train_by_loop}
+
+
+def with_gather(train: Callable[..., None]) -> Callable[..., None]:
+    def train_with_gather(model: nn.Module, data: TensorDataset, batch: int, loss: TimedLoss, **options: Any) -> None:
+        train(model, data, batch, lambda output, labels: loss(*nnlo.gather((output, labels))), **options)
+
+    return train_with_gather
+
+
+PROGRAMS = {
+    "fit": with_gather(train_by_fit),
+    "custom loop": with_gather(train_by_loop),
+    # The loss is a mean of torch's, which `fit` keeps local, but cannot recognise within `TimedLoss`.
+    "fit, no gather": partial(train_by_fit, gather_loss=False),
+    "custom loop, no gather": train_by_loop,
+}
 
 
 class Row(NamedTuple):
     """`rate` is that of each host's link. With `in_turn`, consecutive ranks lie on different hosts.
 
     With `sleeping_layers`, the model has that many layers, which share `sleep` forwards and twice that backwards.
+    With `norms`, BatchNorm follows every fourth of them: nnlo synchronises it, and DDP does not.
     """
 
     title: str
@@ -62,6 +82,7 @@ class Row(NamedTuple):
     in_turn: bool = False
     fp16: bool = False
     sleeping_layers: int = 0
+    norms: bool = False
 
     @property
     def part(self) -> int:
@@ -79,6 +100,9 @@ ROWS = {
     "3-fast": Row("3 hosts at 1 Gbit/s", 3, 3, "1gbit"),
     "8-fast": Row("8 hosts at 1 Gbit/s, sleep of 0.4 s", 8, 8, "1gbit", 0.4),
     "24-layers": Row("4 hosts at 500 Mbit/s, 96 MB in 24 layers", 4, 4, "500mbit", 1.44, sleeping_layers=24),
+    "24-norms": Row(
+        "4 hosts at 500 Mbit/s, 96 MB in 24 layers, BatchNorm", 4, 4, "500mbit", 1.44, sleeping_layers=24, norms=True
+    ),
     "96-layers": Row("4 hosts at 500 Mbit/s, 96 MB in 96 layers", 4, 4, "500mbit", 1.44, sleeping_layers=96),
 }
 
@@ -113,27 +137,40 @@ def make_workload(row: Row, samples: int) -> Workload:
         return model, data, TimedLoss(F.mse_loss, row.sleep)
     torch.manual_seed(0)
     width = math.isqrt(SLEEPING_PARAMETERS // row.sleeping_layers)
-    model = nn.Sequential(*(SleepingLayer(width, row.sleep / row.sleeping_layers) for _ in range(row.sleeping_layers)))
+    model = nn.Sequential()
+    for number in range(1, row.sleeping_layers + 1):
+        model.append(SleepingLayer(width, row.sleep / row.sleeping_layers))
+        if row.norms and number % 4 == 0:
+            model.append(nn.BatchNorm1d(width))
     model.make_optimizer = partial(torch.optim.SGD, lr=0.01)
     return model, TensorDataset(*torch.randn(2, samples, width)), TimedLoss(F.mse_loss)
 
 
-def run_rank(names: list[str], fields: list[Any], steps: int, folder: str) -> None:
+def make_classifier(row: Row, samples: int, classes: int) -> Workload:
+    model, data, _ = make_workload(row, samples)
+    x = data.tensors[0]
+    model.append(nn.Linear(x.shape[1], classes))
+    loss = TimedLoss(F.cross_entropy, 0.0 if row.sleeping_layers else row.sleep)
+    return model, TensorDataset(x, torch.randint(classes, (samples,))), loss
+
+
+def run_rank(names: list[str], fields: list[Any], classes: int, steps: int, folder: str) -> None:
     """One process of a job; the first prints the seconds of each program's step."""
     comm = world_comm()
     keep_freed_memory()  # which nnlo would do only for the programs after its first
     row = Row(*fields)
     batch = row.part * comm.size
-    codec = {"compress": "fp16"} if row.fp16 else {}
+    options = ({"compress": "fp16"} if row.fp16 else {}) | ({"sync_batchnorm": True} if row.norms else {})
+    make = partial(make_classifier, classes=classes) if classes else make_workload
     results = {}
     for name in ("DDP", *names):
-        model, data, loss = make_workload(row, (UNTIMED_STEPS + steps + 1) * batch)
+        model, data, loss = make(row, (UNTIMED_STEPS + steps + 1) * batch)
         if name == "DDP":
             dist.init_process_group("gloo", f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
             train_by_ddp(model, data, row.part, loss, fp16_compress_hook if row.fp16 else None)
             dist.destroy_process_group()
         else:
-            PROGRAMS[name](model, data, batch, loss, split_batches=True, **codec)
+            PROGRAMS[name](model, data, batch, loss, split_batches=True, **options)
         results[name] = {"seconds": max(comm.allgather(loss.median_seconds(steps)))}
     if comm.rank == 0:
         print(json.dumps(results))
@@ -142,7 +179,7 @@ def run_rank(names: list[str], fields: list[Any], steps: int, folder: str) -> No
 def run_job(row: Row, mpi: str, arguments: argparse.Namespace) -> list[tuple[str, dict[str, float]]]:
     with tempfile.TemporaryDirectory() as folder:
         steps = math.ceil(arguments.steps / 3) if row.sleeping_layers else arguments.steps
-        task = json.dumps([arguments.programs, row, steps, folder])
+        task = json.dumps([arguments.programs, row, arguments.classes, steps, folder])
         if row.hosts == 1:
             return list(ranks_of(__file__, row.ranks, task).items())
         with Hosts(row.hosts, row.ranks // row.hosts, row.in_turn) as hosts:
@@ -155,7 +192,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
     parser.add_argument("--mpis", nargs="+", choices=MPIS, default=list(MPIS))
-    parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=list(PROGRAMS))
+    parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=["fit", "custom loop"])
+    parser.add_argument("--classes", type=int, default=0, help="end the model with a layer for so many classes")
     parser.add_argument("--burst", default=BURST, help="how much a link lets pass at once, in tc's notation")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=20, help="how many steps of a program are timed")

@@ -396,7 +396,16 @@ class CollectiveTransport(Transport):
     """A transport with collectives on tensors, which any group has unless its coordinator runs in a worker's process.
 
     All ranks must start the same collectives in the same order, and leave their memory alone until they are ready.
+
+    Attributes:
+        duplicates: Groups of the same ranks, whose collectives need no order against those of any other group.
     """
+
+    duplicates: tuple[CollectiveTransport, ...] = ()
+
+    @abstractmethod
+    def add_duplicate(self) -> None:
+        """Add one of the `duplicates`, which `shrink` passes on. Every rank calls this, right after `split`."""
 
     @property
     def hosts(self) -> int:

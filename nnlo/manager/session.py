@@ -48,7 +48,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import run_role
-from nnlo.roles.peers.route import choose_route
+from nnlo.roles.peers.route import choose_route, describe_missing_overlap
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
 from nnlo.runtime.threads import Placement, binding_warning, has_own_core, name_machine, own_placement, set_threads
@@ -185,7 +185,8 @@ class Session:
                 await self._run_other_rank(transport, job, context, places[transport.rank][0])
                 await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
                 return None
-            self._log_start(job, context, assignment)
+            is_one_host = len({place[0] for place in places}) == 1 and self.job.config.ranks.transport != "mpi"
+            self._log_start(job, context, assignment, describe_missing_overlap(transport, job, context, is_one_host))
             if not context.resuming:
                 check_scheduler(job, context.train_data, scheduler_length)
                 check_optimizer_schedule(job, context.train_data, adapter_of(context.module).find_schedule_length(job))
@@ -326,8 +327,8 @@ class Session:
         await all_gather_object(transport, [waited, context.warnings.redacted()])
         await raise_on_all(transport, None)
 
-    def _log_start(self, job: Job, context: RankContext, assignment: DeviceAssignment) -> None:
-        """Log a summary of the model, the data and the ranks."""
+    def _log_start(self, job: Job, context: RankContext, assignment: DeviceAssignment, overlap: str) -> None:
+        """Log a summary of the model, the data and the ranks. It ends with `overlap`, a remark on the sums."""
         if isinstance(self.world, LocalWorld):
             ranks = "one process (for more: mpirun -np 3 ...)"
         elif self.world.hosts_coordinator:
@@ -347,9 +348,11 @@ class Session:
                 f"fixed micro-batches, so BatchNorm and padding see {job.config.ranks.micro_batch} samples at a time"
             )
         name = adapter_of(context.module).display_name(job.builder.name)
-        summary = "; ".join(filter(None, [f"{name}: {sizes}", ranks, batch, fixed, job.loss_rule.summary, steps]))
+        summary = "; ".join(
+            filter(None, [f"{name}: {sizes}", ranks, batch, fixed, job.loss_rule.summary, steps, overlap])
+        )
         is_notable = job.scheduler or job.loop or job.counts_batches or batch or fixed or job.loss_rule.summary
-        announce(summary, job.config.verbose and bool(is_notable))
+        announce(summary, job.config.verbose and bool(is_notable or overlap))
         if job.explains_mode and not isinstance(self.world, LocalWorld):
             announce(describe_default_mode(job), job.config.verbose)
         LOG.info("exchange: %s", context.plan)

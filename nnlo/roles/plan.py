@@ -162,6 +162,10 @@ class ExchangePlan:
             forces_buckets=algorithm.asks_for_buckets,
         )
 
+    def has_slow_sums(self, shares_memory: bool) -> bool:
+        """Whether sums should overlap with the backward pass. CPUs that share memory do the adding themselves."""
+        return self.forces_buckets or bool(self.route) or not shares_memory
+
     # The predicates are cached, since roles ask them for every update.
 
     @cached_property

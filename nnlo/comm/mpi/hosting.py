@@ -201,6 +201,7 @@ class JointTransport(Transport):
         self.id = workers.id
         self.peers = (COORDINATOR, *workers.peers)
         self.spin = workers.spin
+        self.background = workers.background
         self.is_fault_tolerant = workers.is_fault_tolerant
         self.shares_process = self.id == FIRST_WORKER
 

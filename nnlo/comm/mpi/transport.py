@@ -184,6 +184,11 @@ class MpiTransport(CollectiveTransport):
         self._groups.append(self._make_group(group, peers, name))
         return self._groups[-1]
 
+    def add_duplicate(self) -> None:
+        name = (*self.name, "duplicate", len(self.duplicates))
+        self._groups.append(self._make_group(self.comm.Dup(), self.peers, name))
+        self.duplicates += (self._groups[-1],)
+
     def _make_group(self, comm: MPI.Intracomm, peers: tuple[int, ...], name: tuple[object, ...]) -> MpiTransport:
         return MpiTransport(comm, peers, self.spin, self.engine, name)
 
@@ -211,6 +216,7 @@ class MpiTransport(CollectiveTransport):
         if missing := set(peers).difference(remaining):
             raise PeerLost(min(missing))
         self._groups.append(self._make_group(comm, remaining, (*self.name, "left", *remaining)))
+        self._groups[-1].duplicates = tuple([await duplicate.shrink(peers) for duplicate in self.duplicates])
         return self._groups[-1]
 
     def comms(self) -> list[MPI.Intracomm]:

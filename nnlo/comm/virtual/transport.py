@@ -34,9 +34,10 @@ T = TypeVar("T")
 
 
 class VirtualTransport(CollectiveTransport):
-    """The connection of the simulated rank `process` to `group`."""
+    """The connection of the simulated rank `process` to `group`. Its duplicates share its links, and count from 1."""
 
-    def __init__(self, world: Scheduler, process: VirtualProcess, group: VirtualGroup) -> None:
+    def __init__(self, world: Scheduler, process: VirtualProcess, group: VirtualGroup, number: int = 0) -> None:
+        self._number = number
         self.world = world
         self.process = process
         self.group = group
@@ -122,7 +123,7 @@ class VirtualTransport(CollectiveTransport):
         part = CollectivePart()
         description = f"{kind} of {memory[0].numel()} {memory[0].dtype}"
         collective = VirtualCollective(
-            self.world, (*self.group.key, self._collectives), self.group, description, work, *cost
+            self.world, (*self.group.key, self._number, self._collectives), self.group, description, work, *cost
         )
         self.process.backlog.pay(partial(collective.join, self.process, memory, part))
         return part
@@ -139,6 +140,9 @@ class VirtualTransport(CollectiveTransport):
         group = self.world.group((*self.group.key, turn, color), peers)
         return type(self)(self.world, self.process, group)
 
+    def add_duplicate(self) -> None:
+        self.duplicates += (type(self)(self.world, self.process, self.group, len(self.duplicates) + 1),)
+
     def evict(self, peer: int) -> bool:
         self.world.die(self.world.processes[peer])
         return True
@@ -149,7 +153,10 @@ class VirtualTransport(CollectiveTransport):
         raise AssertionError("a dead rank was resumed")
 
     async def shrink(self, peers: tuple[int, ...]) -> CollectiveTransport:
-        return type(self)(self.world, self.process, self.world.group((*self.group.key, "left", *peers), peers))
+        remaining = type(self)(self.world, self.process, self.world.group((*self.group.key, "left", *peers), peers))
+        for _ in self.duplicates:
+            remaining.add_duplicate()
+        return remaining
 
 
 class VirtualTask(Task[T]):

@@ -100,6 +100,8 @@ class BatchGatherer:
         descriptions = [[entry for entry in answer.value if isinstance(entry, list)] for answer in answers]
         if group is None or len(answers) == 1 or not any(descriptions):
             return answers
+        if driver.allreduce and not driver.allreduce.rendezvous.are_buckets_level:  # as a checkpoint is recomputed
+            return self._collectives.join(GATHER, [*(tensor.detach() for tensor in own), is_padding])
         rows = RowTable(descriptions, driver.device)
         for target, tensor in zip(rows.tensors[driver.worker.rank], on_device, strict=True):
             target.copy_(tensor)

@@ -14,12 +14,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from nnlo.comm.base import Waitable
+from nnlo.comm.base import CollectiveTransport, Waitable
 from nnlo.errors import PeerLost
 from nnlo.loop.roles.step_rendezvous import RECORD, WEIGHT, Call, StepRendezvous
 from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
 from nnlo.roles.peers.buckets import BucketQueue
-from nnlo.roles.peers.device_link import DeviceLink
+from nnlo.roles.peers.device_link import DeviceLink, DirectLink
 from nnlo.roles.peers.encoded.cast_buckets import BucketedCast
 from nnlo.roles.peers.reducers import Exchange, Reducer
 from nnlo.tensors.flat import Layout, make_slots
@@ -42,6 +42,7 @@ class GradientMean(Exchange):
 
     Args:
         rendezvous: Begins each collective of the workers.
+        bucket_group: The workers' group for the buckets.
         link: Runs the all-reduces of gradients on a GPU; None if they are on the CPU and use the transport.
         codec: Averages with the job's codec, if it has one.
         bucket_bytes: The size of the buckets that are sent during the backward pass; 0 for no overlap.
@@ -53,10 +54,16 @@ class GradientMean(Exchange):
     """
 
     def __init__(
-        self, rendezvous: StepRendezvous, link: DeviceLink | None, codec: Reducer | None, bucket_bytes: int
+        self,
+        rendezvous: StepRendezvous,
+        bucket_group: CollectiveTransport,
+        link: DeviceLink | None,
+        codec: Reducer | None,
+        bucket_bytes: int,
     ) -> None:
         self._rendezvous = rendezvous
         self._transport = transport = rendezvous.transport
+        self._bucket_group = bucket_group
         self._link = link
         self._codec = codec
         self._bucket_bytes = bucket_bytes if codec is None or isinstance(codec, BucketedCast) else 0
@@ -108,6 +115,7 @@ class GradientMean(Exchange):
             background = (self._link or self._transport).background
             self._queue = BucketQueue(len(runs), self._start_bucket, background, self._is_done, self._may_start)
         if self._bucket_bytes and len(runs) > 1:
+            self._rendezvous.buckets = self._queue
             self._track(parameters, layout)
 
     def _track(self, parameters: list[nn.Parameter], layout: Layout) -> None:
@@ -124,6 +132,17 @@ class GradientMean(Exchange):
     def during_backward(self) -> AbstractContextManager[None]:
         """Return the context in which to run an overlapped backward pass, between `begin` and `finish`."""
         return self._queue.during_backward()
+
+    def hold(self) -> None:
+        """After `begin`, start no bucket until `release`, since several backward passes add to the gradients."""
+        if self._tracker:
+            self._tracker.hold()
+
+    def release(self, loss: Tensor) -> None:
+        """Say that the backward pass of `loss` is the last one before `finish`."""
+        if self._tracker and self._is_tracking:
+            self._tracker.begin()
+            self._tracker.skip_unused(loss)
 
     def follow_loss_scale(self, scale: Tensor | None) -> None:
         """Record a GradScaler's `scale`, to divide it out before compression, which would clamp or mix scales."""
@@ -153,10 +172,11 @@ class GradientMean(Exchange):
         self.total_weight = weight if rows is None else float(rows[:, RECORD].sum())
         self._weights = [] if rows is None else rows[:, WEIGHT].tolist()
         self._queue.started = 0
-        if self._tracker and loss is not None and self._weights and share:
-            self._tracker.begin()
-            self._tracker.skip_unused(loss)
+        if isinstance(self._codec, BucketedCast):
+            self._codec.weight = share
+        if loss is not None and self._weights and share:
             self._is_tracking = True
+            self.release(loss)
 
     async def finish(self) -> None:
         """Complete the averaging that `begin` has started, and write the mean to `.grad`."""
@@ -181,9 +201,19 @@ class GradientMean(Exchange):
         return [bool(union & bit) for bit in bits]
 
     async def add_up(self, vector: Tensor) -> None:
-        """Sum the contiguous `vector` over the workers in place. All must be known to call this. May raise PeerLost."""
-        self._start_sum(vector)
-        await self._finish_sums()
+        """Sum the contiguous `vector` over the workers in place. All must be known to call this. May raise PeerLost.
+
+        Among buckets, only a GPU uses torch's group, where the sum has the same place on all workers.
+        """
+        link = self._link
+        may_queue = not self._queue.started or (isinstance(link, DirectLink) and not vector.is_cpu)
+        if link and self._rendezvous.are_buckets_level and may_queue:
+            link.all_reduce(vector)
+            await self._finish_sums()
+        else:
+            on_host = vector.cpu()
+            await self._rendezvous.wait([self._transport.all_reduce(on_host)])
+            vector.copy_(on_host)
 
     # The all-reduce of the gradients.
 
@@ -247,7 +277,11 @@ class GradientMean(Exchange):
         bucket.pack()
         if self._queue.is_outdated:
             bucket.vector[:1] = math.nan
-        self._start_sum(multiply_by_samples(bucket.vector, self._weights[self._transport.rank]))
+        multiply_by_samples(bucket.vector, self._weights[self._transport.rank])
+        if self._link:
+            self._link.all_reduce(bucket.vector)
+        else:
+            self._sums.append(self._bucket_group.all_reduce(bucket.vector))
 
     async def _sum_buckets(self) -> bool:
         """All-reduce the remaining buckets. Return False if a gradient grew after its bucket was sent, to resend all.
@@ -268,12 +302,6 @@ class GradientMean(Exchange):
         await self._finish_sums(flags)
         self._present = set(compress(self.parameters, flags.tolist()))
         return not flags[-1]
-
-    def _start_sum(self, vector: Tensor) -> None:
-        if self._link:
-            self._link.all_reduce(vector)
-        else:
-            self._sums.append(self._transport.all_reduce(vector))
 
     async def _finish_sums(self, flags: Tensor | None = None) -> None:
         """Wait for all started all-reduces. Also sum the CPU tensor `flags`, which must start after the GPU's sums."""
@@ -305,6 +333,8 @@ class GradientMean(Exchange):
             codec.submit_empty(vector)
         table = own.repeat(transport.size, 1)
         await self._rendezvous.wait([*codec.started, transport.all_gather(own, table)])
+        with self._rendezvous.waiting():
+            await codec.complete()
         if self._link:
             self._link.finish()
         *are_present, is_non_finite = table.any(0).tolist()

@@ -201,7 +201,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         self.rendezvous = StepRendezvous(
             self._workers, self._engine, self._context.watchdog, record_size, distributed, self._longest_norm_sum
         )
-        self.mean = GradientMean(self.rendezvous, self._link, codec, self._bucket_bytes)
+        self.mean = GradientMean(self.rendezvous, self._bucket_group, self._link, codec, self._bucket_bytes)
         slots = self._context.optimized.layout.parameters
         parameters = [find_parameter(self._context.module, slot.name) for slot in slots]
         if averaged := [parameter for parameter in parameters if parameter not in distributed.parameters]:

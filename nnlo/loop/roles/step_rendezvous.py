@@ -24,6 +24,7 @@ from nnlo.errors import PeerLost, TrainingError
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.roles.deadlock import DeadlockWatch
 from nnlo.loop.roles.engine import LoopEngine
+from nnlo.roles.peers.buckets import BucketQueue
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.tensors.gradients import GradientVector
 
@@ -31,8 +32,9 @@ T = TypeVar("T")
 #: A row for each worker, which the next call overwrites. Read it by columns: there may be thousands of workers.
 Rows = NDArray[np.float64]
 
-#: The columns of a row: the worker's weight, its call, the loader whose batch it has, and what else the call needs.
-WEIGHT, CALL, LOADER, RECORD = range(4)
+#: The columns of a row: the worker's weight, its call, the loader whose batch it has, the buckets that it has started,
+#: and what else the call needs.
+WEIGHT, CALL, LOADER, BUCKETS, RECORD = range(5)
 #: The column after the records: whether the worker has postponed an end, and whether the row has that end's record.
 _NOT_POSTPONED, _HELD_BACK, _ENCLOSED = range(3)
 #: A row ends with room for a short vector, whose sum then needs no further collective. This limits all rows' room.
@@ -100,6 +102,7 @@ class StepRendezvous:
 
     Attributes:
         loader: The `name_loader` of the loader of the script's current batch; 0 without a batch.
+        buckets: The queue of the gradient's buckets.
         short_gradient: A gradient that is short enough to be averaged within `meet`.
         postponed: The end of the last micro-step, if it waits for the next call. All workers postpone the same ends.
         waiting: Gives a context for time that is spent on waiting for other workers.
@@ -134,6 +137,7 @@ class StepRendezvous:
         self._postponed_states = columns[:, -1]
         self.postponed: PostponedEnd | None = None
         self.loader = 0
+        self.buckets: BucketQueue | None = None
         self.short_gradient: GradientVector | None = None
         self.deferred: Callable[[], Awaitable[None]] | None = None
         self.lost: PeerLost | None = None
@@ -142,6 +146,11 @@ class StepRendezvous:
     @property
     def is_aborted(self) -> bool:
         return self.is_cut_short or self.lost is not None
+
+    @property
+    def are_buckets_level(self) -> bool:
+        """Whether all workers had started equally many buckets at the last call, so that it may use their group."""
+        return bool(self._rows[:, BUCKETS].min() == self._rows[:, BUCKETS].max())
 
     async def wait(self, sources: Iterable[Waitable]) -> None:
         """Wait for collectives with other workers. The job times out only if all workers are waiting."""
@@ -183,7 +192,8 @@ class StepRendezvous:
         """
         await self.run_deferred()
         loader = self.loader if Call.FOLLOW < call < Call.NEXT_STEP else 0
-        row = [weight, call, loader, *record, *self._padding[len(record) :]]
+        started = self.buckets.started if self.buckets else 0
+        row = [weight, call, loader, started, *record, *self._padding[len(record) :]]
         while True:
             rows = await self._gather(row)
             calls = rows[:, CALL].tolist()
@@ -237,7 +247,7 @@ class StepRendezvous:
             self.postponed = None
             await postponed.commit(self._postponed_records)
         elif least == _NOT_POSTPONED and self._postponed_states.any():
-            self._rows[self._postponed_states != _NOT_POSTPONED, :RECORD] = (0, Call.END, 0)
+            self._rows[self._postponed_states != _NOT_POSTPONED, :RECORD] = (0, Call.END, 0, 0)
 
     async def attempt(self, work: Callable[[], Awaitable[T]]) -> T | None:
         """Await the collective `work`, and return its result; None if a worker is lost or has left its loop."""

@@ -179,6 +179,7 @@ class _LoopLearner:
         self._held: dict[Tensor, Tensor | None] = {}
         self._unsynced = ExitStack()
         self._has_weights = False
+        self._is_last = False
         self.scores: list[_Score] = []
 
     def run(self, current: MicroBatchPass, named: Any, count: int, most: int, is_first: bool) -> Tensor:
@@ -193,7 +194,8 @@ class _LoopLearner:
         accumulation = Accumulation(current, self, unit=count * most * is_mixed, skips=not distributed.roots)
 
         def differentiate(gradient: Tensor | float = 1.0) -> None:
-            worker = self._driver.allreduce
+            if worker := self._driver.allreduce:
+                worker.mean.hold()
             if is_mixed and worker and worker.mean.is_needed and not current.needs_row_gradients:
                 accumulation.finish(self._driver.worker.world_size, worker.mean.total_weight)
             else:
@@ -247,6 +249,8 @@ class _LoopLearner:
         return self.read_loss(result), self.scores[-1].entries.weight
 
     def add_gradient(self, loss: Tensor, factor: Tensor | float) -> None:
+        if self._is_last and (worker := self._driver.allreduce):
+            worker.mean.release(loss)
         self._stepping.call_backward(loss.backward, torch.ones_like(loss) * factor)
 
     def rescale(self, factor: Tensor | float) -> None:
@@ -261,4 +265,5 @@ class _LoopLearner:
         self._held = {}
 
     def begin_last(self) -> None:
+        self._is_last = True
         self._unsynced.close()

@@ -183,15 +183,17 @@ class AveragedStepping(Stepping):
         if factor is not None:
             keywords = keywords | {"gradient": factor * keywords.get("gradient", torch.ones_like(loss))}
             share = 1.0
-        overlaps = mean.overlaps and self.syncs and not needs_all
+        # DDP and FSDP use torch's group in an order of their own.
+        shares_group = objects.distributed.roots and self._driver.allreduce and self._driver.allreduce.torch_group
+        overlaps = mean.overlaps and self.syncs and not shares_group
         if overlaps:
-            ask(partial(mean.begin, share, weight, loss if weight else None))
-        if needs_all:
-            if not weight and not loss.isfinite().all():
-                stop_nan(loss)
-            self._differentiate_together(differentiate, weight, keywords)
-        elif weight:
-            with mean.during_backward() if overlaps else nullcontext():
+            ask(partial(mean.begin, share, weight, loss if (weight or needs_all) and not untouched else None))
+        with mean.during_backward() if overlaps else nullcontext():
+            if needs_all:
+                if not weight and not loss.isfinite().all():
+                    stop_nan(loss)
+                self._differentiate_together(differentiate, weight, keywords)
+            elif weight:
                 self.call_backward(differentiate, **keywords)
         for parameter in untouched:
             parameter.grad = None

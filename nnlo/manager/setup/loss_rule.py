@@ -265,4 +265,4 @@ def plan_gathers(job: Job, plan: ExchangePlan, module: nn.Module) -> ExchangePla
         return plan
     if fixes := list_fixes_for_pausing(job, plan, module):
         raise OptionsError(f"nnlo.gather() cannot wait for the other workers in this step: {'; '.join(fixes)}")
-    return replace(plan, calls_gather=True, bucket_bytes=0)  # an idle worker cannot order gathers and buckets
+    return replace(plan, calls_gather=True)

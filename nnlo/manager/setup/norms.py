@@ -53,8 +53,7 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
         return plan
     if job.loop:  # `Run.prepare` has already set the layers up
         return plan
-    # No gradient buckets: their all-reduces would interleave with the layers' in an order unknown to an idle worker.
-    return replace(plan, syncs_norms=True, bucket_bytes=0)
+    return replace(plan, syncs_norms=True)
 
 
 def _check_micro_batches(job: Job, module: nn.Module, warns: bool) -> None:

@@ -115,7 +115,7 @@ class Accumulation:
             self._weights[-1] = micro_batch.samples
             self._differentiate(loss, self._scale * factor * share)
             del result, loss
-        for term in current.earlier_terms():
+        for term in current.earlier_terms(self._learner.begin_last):
             self._differentiate(term, 1.0)
 
     def _score(self, micro_batch: MicroBatch, result: StepResult) -> tuple[Tensor, float]:

@@ -245,12 +245,15 @@ class MicroBatchPass:
         with GatherContext(_refuse_late_call), self._numbers:
             yield
 
-    def earlier_terms(self) -> Iterator[Tensor]:
+    def earlier_terms(self, before_last: Callable[[], None]) -> Iterator[Tensor]:
         """After `results`, yield the scalars whose gradients lead those of earlier calls into the model."""
-        for call in reversed(self._list_differentiable()[:-1]):
+        calls = self._list_differentiable()[:-1]
+        for call in reversed(calls):
             call.flow_back([tensor.grad for tensor in call.given])
             for number, leaves in enumerate(call.own):
                 if any(leaf.grad is not None and len(leaf) for leaf in leaves):
+                    if call is calls[0] and leaves is call.own[-1]:
+                        before_last()
                     yield self._run_to(call, number)
 
     def close(self) -> None:

@@ -177,6 +177,10 @@ class GradientEngine:
         assert isinstance(self._step, BatchGradient)
         return self._step
 
+    def get_batch_weight(self) -> float | None:
+        """During a backward pass, the weight of its gradient in means; None if that is its number of samples."""
+        return self.batch_gradient.step.batch_weight
+
     @property
     def has_batches(self) -> bool:
         return bool(self.prefetcher.spans)

@@ -81,6 +81,8 @@ class PausingEngine(GradientEngine):
         self.step_samples = batch.samples
         if batch.samples:
             await super()._compute_batch(batch, before, after)
+        elif self._follows_batches:
+            before(0)
         if self._follows_batches:
             await self._wait(self._end_batch)
 
@@ -129,7 +131,7 @@ class PausingEngine(GradientEngine):
         """
         if self._staging and not is_device_idle:
             self._metric_sums.cpu()  # waits for the kernels that are queued, whose time is its own
-        with self._release_model():  # rank 0 may need the model for its other role
+        with self._transport.background.paused(), self._release_model():  # rank 0 may need the model for its other role
             return self._thread.wait_for(partial(self._wait, operation))
 
     # The weight of a batch.
@@ -154,6 +156,9 @@ class PausingEngine(GradientEngine):
         if not weight:
             stop_nan(loss)
         return loss * (weight and weight / self._shared_weight)
+
+    def get_batch_weight(self) -> float | None:
+        return self._shared_weight if self._follows_batches or self._follows_rounds else super().get_batch_weight()
 
     def _read_weight(self, sums: Tensor) -> float:
         return self._shared_weight if self._follows_batches or self._follows_rounds else super()._read_weight(sums)

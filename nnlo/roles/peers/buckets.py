@@ -3,6 +3,7 @@
 A bucket is a part of the gradient, as a `GradientTracker` cuts it. Collectives are matched by the order in which they
 start, so every worker starts its buckets in the same order, whatever the order of its gradients: a bucket waits for the
 one before it, and those that have not started when the backward pass is over are started then.
+Buckets have a duplicate of the workers' group, so they need no order against gathers or BatchNorm's sums.
 """
 
 from __future__ import annotations
@@ -71,6 +72,8 @@ class BucketQueue:
         """Called when the parameter with this index has got a gradient."""
         assert self.tracker is not None
         self.is_outdated |= self.tracker.part_of[index] < self.started
+        if not self.background.can_run:  # then MPI may forbid calls from the thread of this pass too
+            return
         while self.started < self.count and self.tracker.is_complete(self.started) and self.may_start():
             with self.background.paused():
                 self.start_next()
@@ -79,10 +82,13 @@ class BucketQueue:
         self.started += 1
         self.start(self.started - 1)
 
-    def finish(self) -> bool:
-        """Start the remaining buckets, and prepare for the next pass; returns whether a bucket is outdated."""
+    def start_rest(self) -> None:
         while self.started < self.count:
             self.start_next()
+
+    def finish(self) -> bool:
+        """Start the remaining buckets, and prepare for the next pass; returns whether a bucket is outdated."""
+        self.start_rest()
         is_outdated = self.is_outdated
         self.started = 0
         self.is_outdated = False
@@ -127,8 +133,10 @@ class Buckets:
         self._weight: float = 0
 
     def begin(self, samples: int) -> None:
-        """Prepare for the backward pass of a batch of `samples`."""
+        """Prepare for the backward pass of a batch of `samples`. Without any, all buckets start at once."""
         self._weight = samples
+        if not samples:
+            self._queue.start_rest()
 
     def finish(self, weight: float) -> bool:
         """Start the remaining buckets of a batch of this `weight`; 0 if this worker has no batch.

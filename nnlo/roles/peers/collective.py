@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from nnlo.algos.base import Algorithm, SlicewiseMerge, Update
@@ -33,7 +32,7 @@ from nnlo.roles.peers.device_reducers import (
     CompressedDeviceMean,
     DeviceMean,
 )
-from nnlo.roles.peers.encoded.cast_buckets import BucketedCast
+from nnlo.roles.peers.encoded.cast_buckets import BucketedCast, EarlyMeans
 from nnlo.roles.peers.encoded.reducers import EncodedDeviceReducer, EncodedReducer
 from nnlo.roles.peers.encoded.schemes import GatheredMerge, SlicedMerge, choose_mean, slice_if_cheaper
 from nnlo.roles.peers.reducers import (
@@ -47,6 +46,7 @@ from nnlo.roles.peers.reducers import (
     Sum,
     wait_for,
 )
+from nnlo.roles.peers.route import find_bucket_obstacle
 from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsWithBuffers
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
@@ -67,10 +67,11 @@ class CollectiveWorker(PeerWorker):
     _has_warned_of_batches = False
 
     def _set_group(self, workers: CollectiveTransport) -> None:
+        self._bucket_group = workers.duplicates[0] if workers.duplicates else workers
         if self._context.torch_group:
-            self._link = DirectLink(workers, self.model.staging, self._context.torch_group)
+            self._link = DirectLink(self._bucket_group, self.model.staging, self._context.torch_group)
         elif self._is_on_device:
-            self._link = HostLink(workers, self.model.staging)
+            self._link = HostLink(self._bucket_group, self.model.staging)
         self._engine.connect(workers)
         super()._set_group(workers)
 
@@ -117,25 +118,28 @@ class CollectiveWorker(PeerWorker):
         if self._link:
             return self._make_device_reducer(self._link, compressor)
         if self._has_several_buckets:
-            return BucketedAllReduce(CpuLink(workers, model.staging), layout, self._bucket_source())
+            return BucketedAllReduce(CpuLink(self._bucket_group, model.staging), layout, self._bucket_source())
         if compressor:
             return CompressedAllReduce(workers, compressor, self._add_up)
         if (averaging := workers.averaging) is None:
-            return AllReduceMean(workers, layout)
+            return AllReduceMean(self._bucket_group, layout)
         if averaging.uses_slices(layout.numel * layout.dtype.itemsize):
             return SharedMemoryMean(workers, layout, averaging)
         return FusedStatsMean(workers, layout, averaging)
 
     def _make_encoded_reducer(self, codec: Codec[Any], seed: int) -> Reducer:
-        link = self._link or CpuLink(self._workers, self.model.staging)
+        link = self._link or CpuLink(self._bucket_group, self.model.staging)
         algorithm = self._job.collective
         feedback = self._plan.error_feedback
         self._buffer_sum = BufferSum(link, self.model.arena.buffers) if self._link else None
         if not self._plan.gathers and getattr(algorithm.merge, "__func__", None) is Algorithm.merge:
             if codec.is_cast and not feedback and self._has_several_buckets:
+                if self._link:
+                    return BucketedCast(link, codec, self._bucket_bytes, self._buffer_sum)
                 # Plain memory: that of the transport takes a segment, or whole huge pages, for each bucket.
-                link = self._link or DirectLink(self._workers, self.model.staging, self._workers)
-                return BucketedCast(link, codec, self._bucket_bytes, self._buffer_sum)
+                link = DirectLink(self._bucket_group, self.model.staging, self._bucket_group)
+                means = EarlyMeans(link, self._workers.duplicates[1])
+                return BucketedCast(link, codec, self._bucket_bytes, None, means)
             scheme = choose_mean(link, codec, feedback, seed)
         elif isinstance(algorithm, SlicewiseMerge) and (sliced := slice_if_cheaper(codec, self._workers.size)):
             scheme = SlicedMerge(link, sliced, algorithm, self.model.state)
@@ -155,11 +159,9 @@ class CollectiveWorker(PeerWorker):
         return DeviceMean(link, layout, buffers)
 
     def _bucket_source(self) -> BucketSource:
-        gradient = self._engine.batch_gradient
-        source = BucketSource(gradient.gradients, self.model.arena.buffers, self._bucket_bytes)
-        if self._plan.weight_index is None:
-            return source
-        return source._replace(get_weight=lambda: gradient.step.batch_weight)
+        engine = self._engine
+        get_weight = None if self._plan.weight_index is None else engine.get_batch_weight
+        return BucketSource(engine.batch_gradient.gradients, self.model.arena.buffers, self._bucket_bytes, get_weight)
 
     @property
     def _has_several_buckets(self) -> bool:
@@ -167,14 +169,8 @@ class CollectiveWorker(PeerWorker):
 
     @property
     def _bucket_bytes(self) -> int:
-        """The size of the buckets that are reduced during the backward pass; 0 if none are.
-
-        In fp16, a gradient may have to be computed twice. That of a team arrives here only after the backward
-        pass. CPUs that share memory sum it themselves, so that they gain nothing by doing so early.
-        """
-        if not self._plan.bucket_bytes or self._workers.size == 1:
-            return 0
-        if self._job.amp is torch.float16 or self._job.loss.step.loss_scale or self._context.team:
+        """The size of the buckets that are reduced during the backward pass; 0 if none are."""
+        if not self._plan.bucket_bytes or self._workers.size == 1 or find_bucket_obstacle(self._job, self._plan):
             return 0
         if self._plan.forces_buckets:
             return self._plan.bucket_bytes
@@ -243,6 +239,8 @@ class CollectiveWorker(PeerWorker):
     async def _compute(self) -> ComputeResult:
         result = await self._compute_batches()
         if isinstance(self._engine, PausingEngine):
+            if not result.samples:
+                self._before_batch(0)
             await self._engine.end_round()
         return result
 
@@ -304,6 +302,7 @@ class CollectiveWorker(PeerWorker):
         return is_finite
 
     async def _reduce(self, stats: list[RoundStats]) -> Tensor | None:
+        await self._reducer.complete()
         if self._link:
             self._link.finish()
         samples = [worker.samples for worker in stats]

@@ -84,6 +84,11 @@ class DirectLink(DeviceLink):
         if isinstance(group, TorchGroup):  # which has threads of its own
             self.background = BackgroundProgress()
 
+    @property
+    def latest(self) -> Waitable:
+        """The collective that was added last."""
+        return self._requests[-1]
+
     def all_reduce(self, vector: Tensor) -> None:
         self._requests.append(self._group.all_reduce(vector))
 

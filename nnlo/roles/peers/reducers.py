@@ -37,7 +37,7 @@ class Exchange:
     poisoned_sum = False
 
     def before_batch(self, samples: int) -> None:
-        """Called before the gradient of a batch is computed."""
+        """Called before the gradient of a batch is computed; with 0 before an idle rank follows the others' calls."""
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         """Hand in this rank's update.
@@ -58,6 +58,9 @@ class Exchange:
     def start_stats_exchange(self, gather: StatsAllGather, stats: RoundStats) -> list[Waitable]:
         """Start to exchange the statistics of the round; returns all that the round has to wait for."""
         return [gather.start(stats), *self.started]
+
+    async def complete(self) -> None:
+        """After the wait for `started`, end what else is under way, whether or not the round has a result."""
 
     def may_apply(self, merged: Tensor) -> bool:
         """Whether the round's result may be applied, which by default it may if it is finite."""

@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+import torch
+
 from nnlo.algos import Pattern
+from nnlo.algos.allreduce import Allreduce
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport, World
 from nnlo.comm.torch_group import TorchGroup, create_torch_group, default_backend, find_obstacle, has_place_in_group
@@ -13,6 +16,8 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.roles.context import RankContext
+from nnlo.roles.plan import ExchangePlan, StepKind
+from nnlo.runtime.accelerator import has_streams
 from nnlo.topology import Role
 from nnlo.training.job import Job
 
@@ -64,6 +69,36 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
         slower = f"the workers exchange through the host and MPI, which is slower than {backend}"
         warn_once(f"{obstacle}, so {slower}: if that is meant, give {FLAG} mpi")
     return routed(f"through the host and MPI ({obstacle})")
+
+
+def find_bucket_obstacle(job: Job, plan: ExchangePlan) -> str | None:
+    """Why no part of a gradient is final before its backward pass has ended; None if nothing is in the way."""
+    if job.amp is torch.float16 or job.loss.step.loss_scale:
+        return "a loss scale may repeat that pass: compute in bf16"
+    if job.topology.processes > 1:
+        return "a team adds them up first: drop --n-processes"
+    if plan.step is not StepKind.GRADIENT and not job.loop:
+        return "the step or the optimizer runs that pass itself"
+    return None
+
+
+def describe_missing_overlap(transport: Transport, job: Job, context: RankContext, shares_memory: bool) -> str:
+    """For the first line of the log, why sums that should overlap with the backward pass do not; else empty."""
+    plan = context.plan
+    if not (isinstance(job.algorithm, Allreduce) and job.topology.workers > 1 and plan.has_slow_sums(shares_memory)):
+        return ""
+    if plan.bucket_bytes:
+        cause = find_bucket_obstacle(job, plan)
+    elif plan.forces_buckets or plan.sync_every > 1:  # as the user has asked
+        return ""
+    else:
+        cause = "--compress needs them whole"
+    if not (cause or plan.route.startswith("by ")):  # torch.distributed has threads of its own
+        if not transport.background.can_run:
+            cause = "MPI's thread level allows no second thread: set MPI4PY_RC_THREAD_LEVEL=multiple"
+        elif context.device.type != "cpu" and not has_streams(context.device):
+            cause = f"{context.device.type} has no streams"
+    return f"gradients travel only after the backward pass, since {cause}" if cause else ""
 
 
 def _with_route(context: RankContext, route: str) -> RankContext:

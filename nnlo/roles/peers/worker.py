@@ -46,6 +46,9 @@ async def run_peer(worker_class: type[PeerWorker], transport: Transport, job: Jo
     """Form the group of all workers, and train until all epochs are done or rank 0 says stop."""
     workers = await transport.split(0)
     assert isinstance(workers, CollectiveTransport)
+    if context.plan.bucket_bytes and context.plan.has_slow_sums(workers.has_shared_memory):
+        workers.add_duplicate()  # for the buckets
+        workers.add_duplicate()  # for their means, if they travel as 16 bits
     await worker_class(transport, workers, job, context).run()
 
 
@@ -218,7 +221,8 @@ class PeerWorker(ABC):
         self._commit_round(stats, await self._reduce(stats))
 
     def _before_batch(self, samples: int) -> None:
-        self._job.algorithm.probe(self.model.x, self.model.state)
+        if samples:
+            self._job.algorithm.probe(self.model.x, self.model.state)
         self._reducer.before_batch(samples)
 
     def _after_batch(self, samples: int) -> None:

@@ -3,20 +3,23 @@
 Each bucket has a `Scheme` of its own. A cast treats every element by itself and has no state, so the result is that of
 one scheme for the whole gradient. Buckets are weighted only on arrival, and the gradient stays as it is until then.
 So a gradient that turns out not to be finite is left out, and a bucket that has left too early can leave again.
+Means that have left with other weights than the final ones leave again too.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from nnlo.comm.base import CollectiveTransport, Condition, Waitable
 from nnlo.compress import Codec
 from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.roles.peers.buckets import BucketQueue, BucketSource
-from nnlo.roles.peers.device_link import DeviceLink, HostFlag
+from nnlo.roles.peers.device_link import DeviceLink, DirectLink, HostFlag
 from nnlo.roles.peers.device_reducers import BufferSum, flag_summable
 from nnlo.roles.peers.encoded.schemes import Scheme, SlicedMean, choose_mean
 from nnlo.roles.peers.reducers import Reducer
@@ -27,6 +30,42 @@ from nnlo.tensors.slices import LayoutSlice
 _ALIGNMENT = 64
 
 
+class EarlyMeans:
+    """The second half of the exchange on CPUs: sends a bucket's mean as soon as its slices have arrived by `link`.
+
+    That happens at another point on each worker, so the means have a `group` of their own.
+
+    Attributes:
+        weights: The weights of these means, as the workers have expected them when their first bucket left.
+    """
+
+    def __init__(self, link: DirectLink, group: CollectiveTransport) -> None:
+        self._link = link
+        self._group = group
+        self._waiting = deque[tuple[Waitable, SlicedMean]]()
+        self._requests: list[Waitable] = []
+        self.weights = torch.zeros(group.size, dtype=torch.float64, device="cpu")
+
+    def add(self, scheme: SlicedMean, weight: float) -> None:
+        """Follow the bucket that `scheme` has just sent."""
+        if not self._requests:
+            self._requests.append(self._group.all_gather(self.weights.new_tensor([weight]), self.weights[:, None]))
+        self._waiting.append((self._link.latest, scheme))
+
+    def advance(self) -> bool:
+        """Send the means that can be computed; returns whether all have arrived."""
+        while self._waiting and self._requests[0].ready and self._waiting[0][0].ready:
+            _, scheme = self._waiting.popleft()
+            self._requests.append(self._group.all_gather_in_place(scheme.encode_mean(None, self.weights.tolist())))
+        return not self._waiting and all(request.ready for request in self._requests)
+
+    async def complete(self) -> None:
+        """Wait for all means. The exchange of `link` has to be complete."""
+        while not self.advance():
+            await self._group.wait([request for request in self._requests if not request.ready])
+        self._requests.clear()
+
+
 class BucketedCast(Reducer):
     """The mean by samples of gradients that `codec` casts. Call `follow` or `attach` before the first round.
 
@@ -35,10 +74,24 @@ class BucketedCast(Reducer):
         codec: The cast of the whole gradient.
         nbytes: The size of a bucket before the cast.
         buffers: The sum of the model's buffers, if the link carries it; the device then checks for inf and nan.
+        means: Without them, the means of slices leave only after the backward pass.
+
+    Attributes:
+        weight: The weight that this worker expects its gradient to have.
     """
 
-    def __init__(self, link: DeviceLink, codec: Codec[Any], nbytes: int, buffers: BufferSum | None) -> None:
+    weight: float = 0
+
+    def __init__(
+        self,
+        link: DeviceLink,
+        codec: Codec[Any],
+        nbytes: int,
+        buffers: BufferSum | None,
+        means: EarlyMeans | None = None,
+    ) -> None:
         self._link = link
+        self._means = means
         self._buffer_sum = buffers
         self._source: BucketSource | None = None
         self._outdated = torch.zeros(1, device="cpu")
@@ -62,7 +115,7 @@ class BucketedCast(Reducer):
         """Send `vector`, to which `fill` writes a bucket just before; returns the queue, which needs a tracker."""
         self._vector = vector
         self._fill = fill
-        self._queue = BucketQueue(self._count, self._send, self._link.background, self._link.is_done)
+        self._queue = BucketQueue(self._count, self._send, self._link.background, self._is_done)
         return self._queue
 
     def follow(self, source: BucketSource) -> None:
@@ -71,8 +124,15 @@ class BucketedCast(Reducer):
         queue = self.attach(source.gradients.vector)
         queue.tracker = source.gradients.track(source.nbytes, queue.on_gradient)
         source.gradients.during_backward = queue.during_backward
-        if source.get_weight:  # the gradient of a mean over nothing is replaced after the pass
-            queue.may_start = source.get_weight
+        queue.may_start = self._may_start
+
+    def _may_start(self) -> bool:
+        if self._source and self._source.get_weight:
+            self.weight = self._source.get_weight() or 0
+        return self.weight > 0  # the gradient of a mean over nothing is replaced after the pass
+
+    def _is_done(self) -> bool:
+        return (self._means is None or self._means.advance()) and self._link.is_done()
 
     def _send(self, number: int) -> None:
         self._fill(number)
@@ -80,8 +140,16 @@ class BucketedCast(Reducer):
             part, scheme = self._buckets[number]
             scheme.codec.encode(part.view(self._vector), scheme.message, {})
             scheme.send()
+            if self._means and isinstance(scheme, SlicedMean):
+                self._means.add(scheme, self.weight)
+
+    def before_batch(self, samples: int) -> None:
+        self.weight = samples
+        if not samples:
+            self._queue.start_rest()
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        self.weight = samples
         self._send_rest()
         if not self._buffer_sum:
             self._start(None)
@@ -94,6 +162,7 @@ class BucketedCast(Reducer):
 
     def submit_empty(self, vector: Tensor) -> None:
         """Take part with whatever the vector holds, which nobody reads."""
+        self.weight = 0
         self._send_rest()
         self._start(None)
 
@@ -107,20 +176,30 @@ class BucketedCast(Reducer):
     def _start(self, is_finite: Tensor | None) -> None:
         if self._buffer_sum:
             self._buffer_sum.add(is_finite)
-        self.started = [*self._link.start(), self._link.transport.all_reduce(self._outdated)]
+        self.started = started = [*self._link.start(), self._link.transport.all_reduce(self._outdated)]
+        if means := self._means:  # which go on leaving during the wait
+            self.started = [*started, Condition(lambda: means.advance() or all(source.ready for source in started))]
+
+    async def complete(self) -> None:
+        if self._means:
+            await self._means.complete()
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         if self._outdated:
             self._queue.finish()
             await self._link.complete()
+            await self.complete()
+        has_means = self._means is not None and self._means.weights.tolist() == list(samples)
         sliced = []
         for part, scheme in self._buckets.values():
-            if isinstance(scheme, SlicedMean):
+            if not isinstance(scheme, SlicedMean):
+                await scheme.merge(part.view(vector), samples, version)
+            elif has_means:
+                scheme.decode_results(part.view(vector))
+            else:
                 scheme.send_mean(part.view(vector), samples)
                 sliced.append((part, scheme))
                 self._link.transport.progress()
-            else:
-                await scheme.merge(part.view(vector), samples, version)
         if sliced:
             await self._link.complete()
         for part, scheme in sliced:

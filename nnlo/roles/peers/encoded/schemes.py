@@ -156,7 +156,12 @@ class SlicedMean(_Sliced):
 
     def send_mean(self, vector: Tensor, samples: Sequence[int]) -> None:
         """Add the mean of this worker's slice to the link's exchange; overwrites that slice of `vector`."""
-        mean = self._result_codec.split(vector)[self._rank].zero_()
+        self.link.all_gather_in_place(self.encode_mean(self._result_codec.split(vector)[self._rank], samples))
+
+    def encode_mean(self, room: Tensor | None, samples: Sequence[float]) -> Tensor:
+        """Encode the mean of this worker's slice, computed in `room` or in new memory; returns the table to gather."""
+        mean = self._slice_codec.room(self.message.device) if room is None else room
+        mean.zero_()
         total = sum(samples)
         for row, count in zip(self._slices, samples, strict=True):
             if count:
@@ -165,7 +170,7 @@ class SlicedMean(_Sliced):
             self.slice_compressor.encode_if(flag_finite(mean), mean, self._own_result)
         elif not self.slice_compressor.encode(mean, self._own_result):  # it overflows with the residual
             self.slice_compressor.encode(mean.zero_(), self._own_result)
-        self.link.all_gather_in_place(self._results)
+        return self._results
 
 
 class SlicedMerge(_Sliced):
