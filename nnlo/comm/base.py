@@ -278,6 +278,11 @@ class Transport(ABC):
         return len(self.peers)
 
     @property
+    def hosts(self) -> int:
+        """The number of the group's hosts. A rank that shares no memory with others counts as one."""
+        return self.size
+
+    @property
     def job_ranks(self) -> list[int]:
         """The launcher's ranks of the whole group, in its order."""
         return [self.rank_in_job(peer) for peer in self.peers]
@@ -406,11 +411,6 @@ class CollectiveTransport(Transport):
     @abstractmethod
     def add_duplicate(self) -> None:
         """Add one of the `duplicates`, which `shrink` passes on. Every rank calls this, right after `split`."""
-
-    @property
-    def hosts(self) -> int:
-        """The number of the group's hosts. A rank that shares no memory with others counts as one."""
-        return self.size
 
     @abstractmethod
     def all_reduce(self, memory: Tensor) -> Waitable:

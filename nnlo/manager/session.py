@@ -185,8 +185,7 @@ class Session:
                 await self._run_other_rank(transport, job, context, places[transport.rank][0])
                 await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
                 return None
-            is_one_host = len({place[0] for place in places}) == 1 and self.job.config.ranks.transport != "mpi"
-            self._log_start(job, context, assignment, describe_missing_overlap(transport, job, context, is_one_host))
+            self._log_start(job, context, assignment, describe_missing_overlap(transport, job, context))
             if not context.resuming:
                 check_scheduler(job, context.train_data, scheduler_length)
                 check_optimizer_schedule(job, context.train_data, adapter_of(context.module).find_schedule_length(job))

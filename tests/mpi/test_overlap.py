@@ -12,7 +12,7 @@ from tests.mpi.launch import launch
 
 RANKS = 3
 
-test_two_hosts = bodies_test("bodies_overlap.py", ranks=(4,), sampled=True)
+test_two_hosts = bodies_test("bodies_overlap.py", ranks=(4,), seconds=60, sampled=True)
 
 
 def run(mpi, *arguments, **how):

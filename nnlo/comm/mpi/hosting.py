@@ -205,6 +205,10 @@ class JointTransport(Transport):
         self.is_fault_tolerant = workers.is_fault_tolerant
         self.shares_process = self.id == FIRST_WORKER
 
+    @property
+    def hosts(self) -> int:
+        return self.workers.hosts
+
     def rank_in_job(self, peer: int) -> int:
         return self.workers.rank_in_job(peer)
 

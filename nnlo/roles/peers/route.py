@@ -82,9 +82,10 @@ def find_bucket_obstacle(job: Job, plan: ExchangePlan) -> str | None:
     return None
 
 
-def describe_missing_overlap(transport: Transport, job: Job, context: RankContext, shares_memory: bool) -> str:
+def describe_missing_overlap(transport: Transport, job: Job, context: RankContext) -> str:
     """For the first line of the log, why sums that should overlap with the backward pass do not; else empty."""
     plan = context.plan
+    shares_memory = transport.hosts == 1 or transport.has_shared_memory
     if not (isinstance(job.algorithm, Allreduce) and job.topology.workers > 1 and plan.has_slow_sums(shares_memory)):
         return ""
     if plan.bucket_bytes:
