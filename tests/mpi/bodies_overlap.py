@@ -17,7 +17,7 @@ from nnlo.model.backward.gradient_tracker import GradientTracker
 from tests.support.placed_ranks import place
 
 WIDTH = 128
-#: The parts of a batch are unequal, and in the last batch one is empty.
+#: The parts of a batch are unequal, and in the last batch some are empty.
 BATCH = 10
 SAMPLES = 3 * BATCH + 3
 STEPS = 4
@@ -61,7 +61,7 @@ def compute_loss(model, batch):
     x, y = batch
     if model.case == "weights":
         count = int((y > 0).sum())
-        return {"loss": F.cross_entropy(model(x), y, ignore_index=0, reduction="sum") / max(count, 1), "weight": count}
+        return {"loss": F.cross_entropy(model(x), y, ignore_index=0, reduction="sum") / max(count, 1), "samples": count}
     output, y = nnlo.gather((model(x), y))
     return {"loss": F.cross_entropy(output - output.mean(0), y)}
 
@@ -70,7 +70,7 @@ def build(case, halfway=None):
     model = Network(case, halfway)
     data = TensorDataset(torch.randn(SAMPLES, 5, dtype=torch.float64), 1 + torch.arange(SAMPLES) % 2)
     if case == "weights":
-        data.tensors[1][1:30:5] = 0
+        data.tensors[1][9:14] = 0  # also the whole part of one worker
     return model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9, weight_decay=0.1), DataLoader(data, BATCH)
 
 
@@ -148,5 +148,6 @@ def body_buckets_arrive_within_a_backward_pass_that_communicates(comm, case, way
         weights = train(way, case, halfway, comm=place(comm, [0, 0, 1, 1]))
     tolerance = 2e-3 if case == "fp16" else 1e-11
     torch.testing.assert_close(weights, train_by_torch(case), rtol=0, atol=tolerance)
-    lacks_last = way == "fit" and (comm.rank == 3 or case == "fp16")
-    assert len(arrivals) == STEPS - 1 - lacks_last
+    counts = comm.allgather(len(arrivals))
+    assert min(counts) == STEPS - 1 - (way == "fit")  # where an empty part has no backward pass
+    assert max(counts) == STEPS - 1 - (way == "fit" and case == "fp16")

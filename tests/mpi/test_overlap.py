@@ -35,6 +35,8 @@ def test_sums_end_within_one_long_operation(mpi, device):
 def test_a_lower_thread_level_trains_without_the_thread(level):
     result = run("mpich", "cpu", "train_without_thread", env={"MPI4PY_RC_THREAD_LEVEL": level})
     assert result.code == 0, result
+    first_lines = [line for line in result.stderr.splitlines() if " parameters" in line]
+    assert len(first_lines) == 2 and all("set MPI4PY_RC_THREAD_LEVEL=multiple" in line for line in first_lines), result
 
 
 def test_a_stall_within_a_sum_ends_the_job():

@@ -129,7 +129,7 @@ def overlap():
 
 def train_without_thread():
     for way in ("fit", "loop"):
-        torch.testing.assert_close(train(way), train_by_torch())
+        torch.testing.assert_close(train(way, verbose=True), train_by_torch())
         assert not polls
 
 
