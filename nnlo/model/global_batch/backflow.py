@@ -115,7 +115,7 @@ class _VectorSum(torch.autograd.Function):
 
 def _find_leaves(node: Any) -> Iterator[Any]:
     """Yield the nodes of the leaves to which the running autograd call takes a gradient from `node`."""
-    reached = _walk([node], lambda earlier: not will_get_gradient(earlier))
+    reached = _walk([node], lambda earlier: earlier is not node and not will_get_gradient(earlier))
     return (earlier for earlier in reached if hasattr(earlier, "variable"))
 
 
