@@ -278,6 +278,11 @@ class Transport(ABC):
         return len(self.peers)
 
     @property
+    def hosts(self) -> int:
+        """The number of the group's hosts. A rank that shares no memory with others counts as one."""
+        return self.size
+
+    @property
     def job_ranks(self) -> list[int]:
         """The launcher's ranks of the whole group, in its order."""
         return [self.rank_in_job(peer) for peer in self.peers]
@@ -396,12 +401,16 @@ class CollectiveTransport(Transport):
     """A transport with collectives on tensors, which any group has unless its coordinator runs in a worker's process.
 
     All ranks must start the same collectives in the same order, and leave their memory alone until they are ready.
+
+    Attributes:
+        duplicates: Groups of the same ranks, whose collectives need no order against those of any other group.
     """
 
-    @property
-    def hosts(self) -> int:
-        """The number of the group's hosts. A rank that shares no memory with others counts as one."""
-        return self.size
+    duplicates: tuple[CollectiveTransport, ...] = ()
+
+    @abstractmethod
+    def add_duplicate(self) -> None:
+        """Add one of the `duplicates`, which `shrink` passes on. Every rank calls this, right after `split`."""
 
     @abstractmethod
     def all_reduce(self, memory: Tensor) -> Waitable:

@@ -201,8 +201,13 @@ class JointTransport(Transport):
         self.id = workers.id
         self.peers = (COORDINATOR, *workers.peers)
         self.spin = workers.spin
+        self.background = workers.background
         self.is_fault_tolerant = workers.is_fault_tolerant
         self.shares_process = self.id == FIRST_WORKER
+
+    @property
+    def hosts(self) -> int:
+        return self.workers.hosts
 
     def rank_in_job(self, peer: int) -> int:
         return self.workers.rank_in_job(peer)
