@@ -58,6 +58,12 @@ def body_a_buffer_that_follows_the_samples_is_named_and_the_same_on_any_ranks(co
     assert [text.count("'layers.1.scale'") for text in texts if "nnlo.gather()" in text] == [1]
 
 
+@pytest.mark.parametrize("way", WAYS)
+def body_such_a_buffer_is_named_once_if_only_one_worker_has_several_micro_batches(comm, way):
+    texts = train(comm, way, Network(RunningScale()), micro_batch=4, fixed_micro_batches=True)
+    assert sum("'layers.1.scale'" in text for text in comm.allreduce(texts)) == 1
+
+
 def body_a_constant_buffer_is_not_written(comm):
     model = Network(Caches())
     model.register_buffer("expanded", torch.ones(1).expand(4), persistent=False)

@@ -47,12 +47,14 @@ class Accumulator:
         self._stepping = stepping
         self._iterators = collectives.state.iterators
         self._objects = objects = collectives.state.objects
-        self._warn = collectives.progress.warnings.warn
+        self._warn = partial(collectives.progress.warnings.warn, everywhere=True)
         self._most: int = collectives.options.get("micro_batch") or 0
         self._is_fixed: bool = collectives.options.get("fixed_micro_batches", False)
-        self._cutter = BatchCutter(self._iterators, self._most, warns=not collectives.driver.worker.rank)
+        worker = collectives.driver.worker
+        self._cutter = BatchCutter(self._iterators, self._most, warns=not worker.rank)
+        warns = worker.rank == (worker.world_size - 1 if self._is_fixed else 0)  # the one with the most micro-batches
         names = list_buffer_names if objects.distributed.is_sharded else None  # FSDP itself writes to its parameters
-        self._state = ModelState(lambda: objects.modules, names, self._warn)
+        self._state = ModelState(lambda: objects.modules, names, self._warn if warns else None)
         self._batches = 0
         self._gathered = Gathered.NOTHING
 
@@ -124,8 +126,7 @@ class Accumulator:
         if not is_proportional and self._gathered < Gathered.OUTPUTS:
             self._warn(
                 "run.accumulate(): the batches of two loaders do not divide alike among the workers and micro-batches, "
-                "so their losses are weighted only roughly: give each loader's loss its own run.accumulate()",
-                everywhere=True,
+                "so their losses are weighted only roughly: give each loader's loss its own run.accumulate()"
             )
         return loss, scores
 

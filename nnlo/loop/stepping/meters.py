@@ -77,6 +77,6 @@ def _merge(name: str, parts: Sequence[Entries], gathered: Gathered) -> Any:
     if gathered:
         raise OptionsError(
             f"the function of run.accumulate() gathers, so nnlo cannot tell whether to add up the count '{name}': "
-            "return a mean, or a tensor with a row for each sample"
+            "return a float, which is averaged, or a tensor with a row for each sample"
         )
     return sum(values)

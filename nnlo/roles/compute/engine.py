@@ -82,12 +82,15 @@ def _plan_accumulation(job: Job, context: RankContext) -> AccumulationPlan | Non
     module = context.module
     layout = context.layout
     changing = {slot.name for slot in (*layout.buffers, *layout.counters, *layout.mutated)}
+    is_fixed = job.config.ranks.fixed_micro_batches
+    # The worker with the most micro-batches warns.
+    warns = context.train_data.locator.worker == job.topology.workers - 1 if is_fixed else context.local_state.warns
     return AccumulationPlan(
-        ModelState(lambda: [module], lambda _: changing, LOG.warning if context.local_state.warns else None),
+        ModelState(lambda: [module], lambda _: changing, LOG.warning if warns else None),
         joins_outputs=job.loss_rule.gathers,
         calls_gather=job.loss_rule.calls_gather,
         is_weighted=job.weight_index is not None,
-        is_fixed=job.config.ranks.fixed_micro_batches,
+        is_fixed=is_fixed,
     )
 
 
