@@ -1,5 +1,7 @@
 """What micro-batches change in a model, and their precision and random numbers, in `fit` and in loops alike."""
 
+import copy
+
 import pytest
 import torch
 import torch.nn.functional as F
@@ -184,3 +186,38 @@ def body_a_random_loss_draws_anew_for_each_micro_batch(comm):
     options = {"micro_batch": 4, "gather_loss": False, "epochs": 1, "verbose": False}
     nnlo.fit(Network(), data, loss=loss, comm=comm.Split(comm.rank), **options)
     assert len(set(drawn[-4:])) == 4
+
+
+@pytest.mark.parametrize("name", ["mean", "gathered"])
+def body_drawn_batches_do_not_depend_on_the_noise_of_a_workers_part(comm, name):
+    def draw(ranks):
+        model = Network()
+        drawn = []
+        with running(ranks, split_batches=True, micro_batch=2, seed=1) as run:
+            model, optimizer = run.prepare(model, make_optimizer(model))
+            for _ in run.steps(3):
+                rows = torch.randint(35, (12,))
+                drawn.append(run.broadcast(rows).tolist())
+                x, *others = batches().dataset[run.split(rows)]
+                run.accumulate(lambda part: STEPS[name](model, part), [x + torch.randn_like(x), *others])
+                optimizer.step()
+        return drawn
+
+    drawn = draw(comm)
+    assert drawn == draw(comm.Split(comm.rank))
+    assert drawn[0] != drawn[1] != drawn[2]
+
+
+@pytest.mark.parametrize("name", ["mean", "gathered"])
+def body_a_batch_after_the_end_of_the_training_has_its_dict_and_changes_nothing(comm, name):
+    model = Network(nn.BatchNorm1d(8))
+    states = []
+    with running(comm.Split(comm.rank), micro_batch=4, epochs=1, sync_batchnorm=False) as run:
+        model, optimizer, loader = run.prepare(model, make_optimizer(model), batches())
+        for _ in range(3):
+            for batch in loader:
+                result = run.accumulate(lambda part: STEPS[name](model, part), batch, return_dict=True)
+                assert result.keys() == {"loss", "size"}
+                optimizer.step()
+            states.append(copy.deepcopy(model.state_dict()))
+    assert_exact(states[2], states[1])

@@ -428,7 +428,8 @@ class Iterators:
 
     def list_held(self, reading: LoaderIterator | None) -> list[FetchedBatch]:
         """Return the batches that the script may be working on, beginning with that of `reading`."""
-        iterators = [*filter(None, [reading]), *self.list_advanced(), *self.of_last_loss]
+        iterators = [*filter(None, [reading]), *self.list_advanced()]
+        iterators += [iterator for iterator in self.of_last_loss if iterator.is_active]
         iterators += [iterator for iterator in self._advanced if iterator.state is IteratorState.CLOSED]
         held = [iterator.current for iterator in iterators] + [self.drawn.find_current(0), *self.drawn.waiting]
         return [batch for batch in dict.fromkeys(held) if batch.size]

@@ -23,6 +23,7 @@ from nnlo.model.micro_batches.accumulation import Accumulation, average
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, is_checked
 from nnlo.model.micro_batches.state import ModelState, list_buffer_names
 from nnlo.observer import Observer
+from nnlo.runtime.rng import RngState
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import count_samples, list_arrays, map_tensors
 
@@ -123,6 +124,8 @@ class Accumulator:
                 with closing(current):
                     loss = learner.run(current, named, len(micro_batches), self._most, self._batches == 1)
                 scores = learner.scores
+                if restore := self._collectives.progress.final_buffers:  # of a training that has stopped
+                    restore()
         if not is_proportional and self._gathered < Gathered.OUTPUTS:
             self._warn(
                 "run.accumulate(): the batches of two loaders do not divide alike among the workers and micro-batches, "
@@ -223,6 +226,9 @@ class _LoopLearner:
                 self._stepping.backward(loss, weight, named, "mean", {}, differentiate)
             finally:
                 self.rescale(1.0)
+            with RngState():
+                for micro_batch, result in () if self.scores else current.results():  # no backward pass was due
+                    self.score(micro_batch, result)
         return loss.detach()
 
     def _check(self, current: MicroBatchPass) -> None:

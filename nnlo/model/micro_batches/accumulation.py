@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Any, Protocol
 
 import torch
@@ -11,6 +12,7 @@ from torch import Tensor
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass
+from nnlo.runtime.rng import RngState
 
 
 class Learner(Protocol):
@@ -71,10 +73,14 @@ class Accumulation:
         A gathered loss is differentiated by its rows. Of a mean, all micro-batches but the last are differentiated:
         weights such as tokens are known only after that one's forward pass, so `unit` stands for their sum until then.
         """
+        with RngState():
+            if not self._pass.needs_row_gradients:
+                return self._begin_mean()
+            loss, self.weight = self._pass.differentiate_rows(self._learner.read_loss, self._scale)
+        return loss.clone().requires_grad_()
+
+    def _begin_mean(self) -> Tensor:
         current = self._pass
-        if current.needs_row_gradients:
-            loss, self.weight = current.differentiate_rows(self._learner.read_loss, self._scale)
-            return loss.clone().requires_grad_()
         for micro_batch, result in current.results(self._learner.begin_last):
             loss, weight = self._score(micro_batch, result)
             if weight and not self._unit:
@@ -92,11 +98,14 @@ class Accumulation:
         """Complete the gradient of `factor` times the loss. `weight` replaces the attribute, as the divisor."""
         if isinstance(factor, Tensor) and factor.is_cpu:
             factor = float(factor)
-        if self._pass.needs_row_gradients:
-            self._add_gathered(0.0 if self.weight == 0 else factor)
-            return
+        with RngState(), closing(self._pass):
+            if self._pass.needs_row_gradients:
+                self._add_gathered(0.0 if self.weight == 0 else factor)
+            else:
+                self._finish_mean(factor, weight or sum(self._weights))
+
+    def _finish_mean(self, factor: Tensor | float, weight: float) -> None:
         assert self._last is not None
-        weight = weight or sum(self._weights)
         self._learner.rescale(factor * (self._unit / weight) if weight else 1.0)
         if self._weights[-1] or not self._skips:
             self._differentiate(self._last, self._weights[-1] and factor * (self._scale * self._weights[-1] / weight))

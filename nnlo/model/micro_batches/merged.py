@@ -15,6 +15,7 @@ from nnlo.model.batch_step import StepResult
 from nnlo.model.micro_batches.accumulation import average
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass
 from nnlo.model.micro_batches.state import ModelState, list_buffer_names
+from nnlo.runtime.rng import RngState
 from nnlo.tensors.rows import digest_rows, list_rows, replace_rows
 from nnlo.tensors.structure import map_tensors
 
@@ -26,7 +27,7 @@ def run_merged(
     micro_batches = number_micro_batches([((x, y), samples) for x, y, samples in parts], 0)
     state = ModelState(lambda: [module] if module.training else [], list_buffer_names)
     results: list[StepResult] = []
-    with closing(MicroBatchPass(lambda sides: step(*sides), micro_batches, state, trains=False)) as current:
+    with RngState(), closing(MicroBatchPass(lambda sides: step(*sides), micro_batches, state, trains=False)) as current:
         current.start()
         for micro_batch, result in current.results():
             results.append(result if micro_batch is current.last else map_tensors(result, Tensor.detach))

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -80,7 +81,8 @@ class _Pause(BaseException):
 class MicroBatchPass:
     """The runs of the step on one batch. Call `start`, take the `results`, and `close` it after the last backward pass.
 
-    If it `needs_row_gradients`, call `differentiate_rows` and `send_row_gradients` before `results`.
+    If it `needs_row_gradients`, call `differentiate_rows` and `send_row_gradients` before `results`. What follows
+    `start` seeds the global generators, which the caller restores.
 
     Args:
         step: Computes a result from a micro-batch.
@@ -111,7 +113,7 @@ class MicroBatchPass:
         self._trains = trains
         self._gather = find_gather()
         self._numbers = RepeatedNumbers(is_fixed)
-        self._random = RngState()
+        self._row = 0  # the first row of the micro-batch that `results` has yielded
         self._calls: list[_Call] = []
         self._is_local = False  # whether the next call joins only this worker's micro-batches
         self._is_complete = False  # whether all calls are known
@@ -142,17 +144,24 @@ class MicroBatchPass:
 
     def start(self) -> StepResult:
         """Find the results of all calls of `gather`. Returns the step's result for one micro-batch."""
-        while not self._is_complete:
-            call = _Call()
-            for number in range(len(self._micro_batches)):
-                with suppress(_Pause):
-                    result = self._run(number, lambda own, call=call: self._collect(call, own))  # type: ignore[misc]
-                    if call.own and call not in self._calls:
-                        _refuse_unequal_calls()
-                    self._is_complete = True
-                    break
+        with RngState():
+            result = None
+            while result is None:
+                result = self._find_next_call()
+        self._is_complete = True
         self._first = [result] if self.needs_row_gradients or not self._calls else []
         return result
+
+    def _find_next_call(self) -> StepResult | None:
+        """Run the micro-batches up to the first unknown call. Returns a result if the step makes no further one."""
+        call = _Call()
+        for number in range(len(self._micro_batches)):
+            with suppress(_Pause):
+                result = self._run(number, partial(self._collect, call))
+                if call.own and call not in self._calls:
+                    _refuse_unequal_calls()
+                return result
+        return None
 
     def forget_first(self) -> None:
         """Have `results` run the first micro-batch again."""
@@ -235,13 +244,13 @@ class MicroBatchPass:
                 before_last()
             results = [self._first.pop() if self._first else self._run(number, _refuse_unequal_calls)]
             self._state.note(micro_batch.samples)
+            self._row = micro_batch.first_row
             yield micro_batch, results.pop()
 
     @contextmanager
     def differentiating(self) -> Iterator[None]:
         """A context for what follows the step: its loss, and autograd. A gathered loss draws the same each time."""
-        if self._calls:
-            self._reseed(len(self._calls) + 1, 0)
+        self._reseed(len(self._calls) + 1, 0 if self._calls else self._row + 1)
         with GatherContext(_refuse_late_call), self._numbers:
             yield
 
@@ -257,10 +266,9 @@ class MicroBatchPass:
                     yield self._run_to(call, number)
 
     def close(self) -> None:
-        """Give the model the mean of the micro-batches' changes, and the caller its random numbers back."""
+        """Give the model the mean of the micro-batches' changes. Further calls do nothing more."""
         self._state.apply()
         self._numbers.close()
-        self._random.restore()
 
     def _run_to(self, call: _Call, number: int) -> Tensor:
         """Run a micro-batch up to a call; returns a scalar whose gradient is that of its rows."""
