@@ -571,12 +571,13 @@ def body_buffers_take_one_collective_in_a_step(comm):
     with running(comm, transport="mpi") as run:
         model = network(nn.BatchNorm1d(8))
         model, optimizer = run.prepare(model, loops.plain_sgd(model))
-        sums = None
+        sums = {}
         for _ in run.steps(3):
             transport = run._driver.allreduce.rendezvous.transport
-            sums = transport.all_reduce = sums or mock.Mock(wraps=transport.all_reduce)
+            for group in (transport, *transport.duplicates):
+                group.all_reduce = sums.setdefault(group, mock.Mock(wraps=group.all_reduce))
             take_step(run, model, optimizer, draw_batch())
-    assert sums.call_count == 3 * 2
+    assert [spy.call_count for spy in sums.values()] == [3, 3, 0]  # the buffers, the gradient, and 16-bit means
 
 
 def body_a_buffer_that_changes_after_the_step_is_averaged(comm):
