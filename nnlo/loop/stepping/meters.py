@@ -7,7 +7,6 @@ from enum import IntEnum
 from numbers import Integral, Real
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
@@ -72,7 +71,7 @@ def _merge(name: str, parts: Sequence[Entries], gathered: Gathered) -> Any:
         return join_rows(values, [part.samples for part in parts], bool(gathered))
     if name == "samples":
         return last if gathered is Gathered.OUTPUTS else sum(values)
-    if isinstance(last, float) or torch.is_floating_point(torch.as_tensor(last)):
+    if isinstance(last, float) or (isinstance(last, Tensor) and last.is_floating_point()):
         return average(values, [part.weight for part in parts])
     if gathered:
         raise OptionsError(

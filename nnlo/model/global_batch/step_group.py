@@ -136,7 +136,7 @@ def list_rows_to_gather(value: Any) -> list[Tensor]:
 
 def check_untransformed(tensors: Sequence[Tensor]) -> None:
     """Raise OptionsError for tensors of `torch.func` or with a tangent, of which a gather would send only values."""
-    if any(is_in_func_transform(tensor) or unpack_dual(tensor).tangent is not None for tensor in tensors):
+    if any(is_in_func_transform(tensor) or unpack_dual(tensor).tangent is not None for tensor in tensors):  # type: ignore[no-untyped-call]
         raise OptionsError(
             "torch.func or a forward-mode derivative leads through a gather: apply it before the gather, or take the "
             "derivative with torch.autograd.grad()"

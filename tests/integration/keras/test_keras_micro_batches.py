@@ -63,8 +63,9 @@ def test_fixed_micro_batches_give_dropout_the_same_masks_on_any_ranks():
     options = {"epochs": 1, "split_batches": True, "micro_batch": 3, "fixed_micro_batches": True, "verbose": False}
     for model, ranks in zip(models, (3, 2), strict=True):
         nnlo.fit(model, DataLoader(list(zip(X, Y, strict=True)), 9), comm=VirtualWorld(ranks), **options)
-    masks = [str((hidden != 0).tolist()) for hidden in seen[-6:]]
-    assert masks[:3] == masks[3:]
+    masks = [str((hidden != 0).tolist()) for hidden in seen[-7:]]
+    assert masks[:3] == masks[4:]
+    assert masks[3] == masks[1]  # the run that verifies the gradient of the gathered rows
     assert len(set(masks)) == 3
     for several, one in zip(*(model.get_weights() for model in models), strict=True):
         np.testing.assert_allclose(several, one, atol=1e-6)
