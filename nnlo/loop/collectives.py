@@ -217,11 +217,9 @@ class Collectives:
 
     def run_together(self, call: str, work: Callable[[], None]) -> None:
         """Call `work` once all workers have arrived. If it raises an NnloError on any worker, raise on all of them."""
-        objects = self.state.objects
         self.exchange(call)
-        objects.is_internal = True
-        _, error = try_call(work)
-        objects.is_internal = False
+        with self.state.objects.internal_call():
+            _, error = try_call(work)
         if error is not None and not isinstance(error, NnloError):
             raise error
         faults = [answer.value for answer in self.exchange(call, error and str(error)) if answer.value]

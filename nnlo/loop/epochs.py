@@ -13,7 +13,7 @@ from nnlo.compatibility import ENDED, RANGE_RESUME, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.generators import STEPS
-from nnlo.loop.handover import OPEN_END, CheckpointStatus, Stage
+from nnlo.loop.handover import OPEN_END, Stage
 from nnlo.loop.logs import Means
 from nnlo.loop.objects import OUTSIDE_LOOP
 from nnlo.loop.progress import EpochPolicy, Progress
@@ -35,9 +35,6 @@ class PlainLoop(EpochPolicy):
         super().__init__(progress)
         self._epochs = epochs
         self._before_pass: dict[int, tuple[Means, Callable[[], None]]] = {}  # the logs and buffers, by the epoch
-
-    def is_inner_loop(self, iterator: LoaderIterator) -> bool:
-        return True
 
     def begin_pass(self) -> None:
         progress = self._progress
@@ -183,13 +180,28 @@ class EpochLoop(CountedLoop):
     def epoch(self) -> int:
         return self._state.data_epoch
 
-    def is_inner_loop(self, iterator: LoaderIterator) -> bool:
-        return iterator.epoch is not None
+    @property
+    def can_resume(self) -> bool:
+        return self._state.passes.can_resume(self._state.iterators.trained)
 
-    def end_step(self, has_optimizer: bool) -> None:
-        if self._handover.checkpoint is CheckpointStatus.WANTED and not self._state.iterators.of_last_loss:
-            text = "the checkpoint waits for the end of the epoch: run.steps() saves after any step"
-            self._progress.warnings.warn(text)
+    def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
+        super().begin_micro_step(iterator)
+        if iterator is not None and not iterator.is_threaded:
+            return
+        passes = self._state.passes
+        if not any(other.is_active and not other.is_threaded for other in passes.current):
+            if passes.has_other_steps and self._progress.warnings.has_checkpoints:  # one may be a regularisation
+                self._progress.warnings.warn(
+                    "a checkpoint waits for the end of the epoch, also on a preemption, since the steps do not take "
+                    "their batches from a pass over a prepared loader: run.steps() saves after any step"
+                )
+            passes.has_other_steps = True
+
+    def end_pass(self, lead: LoaderIterator) -> bool:
+        if self._state.passes.to_skip:
+            self._state.iterators.lead = None
+            return False
+        return super().end_pass(lead)
 
     def _iterate(self) -> Iterator[int]:
         progress = self._progress
@@ -198,10 +210,10 @@ class EpochLoop(CountedLoop):
         stop = state.first_epoch + self._count
         if not state.is_within_epoch:
             progress.reload()
-        elif state.epoch_random and not all(saved[0]["spans_epochs"] for saved in iterators.resumed.values()):
+        elif state.epoch_random and iterators.resumed:
             state.generators.load_state_dict(state.epoch_random)
         while self._handover.stage is not Stage.DONE and state.epoch < stop:
-            state.generators.release_others(iterators.trained)
+            state.generators.release_others(iterator for iterator in iterators.trained if iterator.queue.waiting)
             state.epoch_random = state.generators.state_dict()
             iterators.forget_reading(keeps_training_loaders=False)
             iterators.reads.clear()
@@ -210,12 +222,27 @@ class EpochLoop(CountedLoop):
             for source in list(iterators.sources.values()):
                 if source.trains:
                     source.set_epoch(self.epoch)
+            state.passes.begins_at_step = False
             yield self._start + state.epoch - state.first_epoch
+            if state.passes.to_skip:
+                raise OptionsError("restore: the saved run had more passes in this epoch: resume with the same loop")
             if not (state.is_within_epoch or progress.is_halted):
                 progress.warnings.warn("an epoch has trained nothing: call run.backward(loss) in it")
             state.is_within_epoch = True
-            progress.end_epoch(END_PHASE if state.epoch + 1 == stop else END_EPOCH, self._finishes)
+            if state.epoch + 1 == stop:
+                progress.end_epoch(END_PHASE, self._finishes)
+            else:
+                progress.end_epoch(END_EPOCH, is_resumable=not self._should_await_next_step())
         state.generators.release_others(iterators.trained)
+
+    def _should_await_next_step(self) -> bool:
+        """Return whether a checkpoint should follow the next step, which shows whether an open pass goes on."""
+        state = self._state
+        if state.epoch > state.first_epoch or self._progress.is_halted:
+            return False
+        unfinished = (other for other in state.iterators.trained if other.shard.position != other.shard.steps)
+        is_unknown = any(other.is_open and other.spans_epochs is None for other in unfinished)
+        return is_unknown and (state.passes.begins_at_step or any(other.is_exhausted for other in state.passes.current))
 
 
 class StepLoop(CountedLoop):
@@ -227,9 +254,6 @@ class StepLoop(CountedLoop):
     @property
     def moment(self) -> str:
         return f"step {self._state.step}"
-
-    def is_inner_loop(self, iterator: LoaderIterator) -> bool:
-        return False
 
     def end_pass(self, lead: LoaderIterator) -> bool:
         lead.source.set_epoch(lead.source.passes)

@@ -252,10 +252,12 @@ class Fetcher:
         iterator.is_threaded = threading.current_thread() is not self._thread
         if not (iterator.is_threaded or partners):
             progress.end_pass_if_over()
+            progress.count_skipped_pass()
             progress.policy.begin_pass()
         if progress.policy.epoch is not None:
             iterator.earlier_reads = 0 if iterator.epoch is None else self._iterators.reads[source.key] - partners
-            self._iterators.reads[source.key] += 1
+            if partners or self._iterators.lead is None:  # a resumed script does not repeat a read within a pass
+                self._iterators.reads[source.key] += 1
             if not (progress.micro_steps or iterator.is_threaded):
                 self._state.values.note("epoch")
         if saved := self._find_saved(iterator, partners):
@@ -267,6 +269,7 @@ class Fetcher:
         gather = self._gather_states if can_meet else lambda own: [own]
         number = max(source.passes, iterator.epoch or 0) + partners
         iterator.seeds = source.seed_pass(iterator, progress.seeding.seeds.training, number, evaluates, gather)
+        iterator.sampler_epoch = source.read_epoch()
         self._warnings.check_new_pass(iterator)
         self._open_shard(iterator)
 
@@ -291,7 +294,7 @@ class Fetcher:
 
     def _find_saved(self, iterator: LoaderIterator, partners: int) -> Tree | None:
         """Return the checkpointed position from which `iterator` should resume; None if it starts anew."""
-        states = self._iterators.resumed.get(iterator.source.key, [])
+        states = [] if self._state.passes.to_skip else self._iterators.resumed.get(iterator.source.key, [])
         if partners >= len(states) or iterator not in self._resuming.get(iterator.source, [iterator]):
             return None
         saved = states[partners]
@@ -308,7 +311,9 @@ class Fetcher:
         index = saved["index"]
         if self._progress.policy.epoch is None:
             source.set_epoch(saved["number"])
-        self._open_shard(iterator)
+        iterator.sampler_epoch = saved.get("sampler_epoch")
+        with source.use_sampler_epoch(iterator.sampler_epoch):
+            self._open_shard(iterator)
         shard = iterator.shard
         old_size = saved.get("batch_size")
         if old_size and source.batch_size not in (0, old_size):
@@ -322,7 +327,7 @@ class Fetcher:
         if saved["own"] is None and type(shard) is RoundRobinShard:
             index = shard.fit_rest(source.drops_last_step)
         iterator.queue.renumber(index)
-        if iterator.epoch is not None and not saved["spans_epochs"]:
+        if self._progress.policy.epoch is not None:
             self._progress.reload()
         iterator.note_contents()
         self._warnings.check_resumed_pass(iterator, saved)
@@ -357,7 +362,8 @@ class Fetcher:
         """Return `[batch]`, or `[]` at the end of the pass. The caller pops it, so that no variable keeps it alive."""
         workers = 1 if iterator.shard.is_split else iterator.shard.worker.world_size
         step_batches = workers if self._rendezvous.is_lockstep or workers == 1 else None
-        while True:
+        self._progress.count_skipped_pass()
+        while iterator.is_open:
             if not iterator.is_threaded:
                 self._state.generators.hold(iterator)
                 self._leave_batch(iterator)
@@ -383,8 +389,8 @@ class Fetcher:
                 if iterator.use is Use.READING and iterator.shard.ends_within(iterator.queue.fetched):
                     iterator.source.count_whole_pass(iterator.seeds)
                 return [batch]
-            if not self._end(iterator):
-                return []
+            self._end(iterator)
+        return []
 
     def _upload(self, batch: Any, iterator: LoaderIterator) -> Any:
         if self._staging is None:
@@ -402,6 +408,8 @@ class Fetcher:
         iterators = self._iterators
         queue = iterator.queue
         iterators.draining = None
+        if iterator.is_trained and progress.policy.epoch not in (None, iterator.epoch):
+            iterator.source.spans_epochs = True
         if handover.stage is Stage.TRAINING:
             engine = self._driver.engine
             if iterator.source.trains or engine.activity is Activity.TRAINING:
@@ -416,8 +424,7 @@ class Fetcher:
         self._has_trained = False
         self._state.count_step()
         self._rendezvous.end_micro_step()
-        has_more = iterator.shard.position != iterator.shard.steps
-        if iterator is iterators.lead and has_more:
+        if iterator is iterators.lead and iterator.shard.position != iterator.shard.steps:
             progress.leave_sync_point()
         iterators.forget_reading(keeps_training_loaders=not is_next)
         if skips:
@@ -429,10 +436,12 @@ class Fetcher:
             if handover.stage is Stage.TRAINING and not progress.is_halted:
                 handover.micro_step = MicroStep(batch.samples)
                 self._rendezvous.end_micro_step()
-        if is_next and not skips and iterator in progress.inner_loop and has_more:
+        passes = self._state.passes
+        begins_step = is_next and not skips and iterator.is_trained and iterator.source.key in passes.keys
+        if begins_step and not progress.is_halted and passes.has_more:
+            if self._warnings.has_checkpoints and not progress.policy.can_resume:
+                self._warnings.warn_of_waiting_checkpoint()
             progress.pause_if_wanted()
-        if iterator.epoch not in (None, self._state.data_epoch):
-            iterator.source.spans_epochs = True
 
     def _take_padding(self, iterator: LoaderIterator) -> tuple[Any, BatchMetadata] | None:
         """Return a dummy batch if this worker has run out while others still need it for collectives; else None."""
@@ -448,8 +457,8 @@ class Fetcher:
         iterator.padding = Padding.ALWAYS
         return shard.take_padding()
 
-    def _end(self, iterator: LoaderIterator) -> bool:
-        """Handle the end of this worker's batches. Return True if it takes over batches of a lost worker instead."""
+    def _end(self, iterator: LoaderIterator) -> None:
+        """Handle the end of this worker's batches. The iterator stays open if it takes over those of a lost worker."""
         source = iterator.source
         queue = iterator.queue
         source.count_whole_pass(iterator.seeds)
@@ -459,13 +468,13 @@ class Fetcher:
         goes_on = self._progress.policy.counts_steps and torch.is_grad_enabled()  # a step may reach into the next pass
         if iterator.use is Use.RESUMING and (goes_on or not (queue.samples or queue.waiting)):
             self._iterators.begin_training(iterator)
-            self._progress.inner_loop.append(iterator)
+            self._state.passes.note_resumed_end(iterator)
             for other in (*self._open, *self._unbegun):  # zip() drops these, and their positions with them
                 self._resuming.setdefault(other.source, WeakSet()).add(other)
         if iterator is self._iterators.lead and not (queue.waiting or iterator.is_threaded):
             self._rendezvous.reduce_gradients()
             if self._progress.policy.end_pass(iterator):
-                return True
+                return
         elif iterator.is_trained and self._progress.policy.epoch is None:
             source.set_epoch(source.passes)
         elif not (iterator.is_trained or queue.waiting) and iterator.shard.worker.world_size > 1:
@@ -474,7 +483,6 @@ class Fetcher:
                 self._iterators.unjoined = iterator
         iterator.note_caches()
         iterator.state = IteratorState.EXHAUSTED
-        return False
 
     # Training.
 
@@ -488,6 +496,8 @@ class Fetcher:
                 iterator.source.prefetch_depth = iterator.queue.fetched - 1 - batches.new[iterator].index
                 self._warnings.note_guess(iterator)
         fresh = [iterator for iterator in new if iterator.use is Use.READING]
+        if not self._progress.policy.counts_steps:
+            self._state.passes.note_loss(list(batches.new))
         self._iterators.take(batches)
         for iterator in fresh:
             if iterator.shard.worker.world_size > 1 or self._warnings.has_checkpoints:
@@ -516,8 +526,6 @@ class Fetcher:
         progress = self._progress
         iterators = self._iterators
         roles = self._driver.roles
-        if progress.micro_steps == 1 and progress.policy.is_inner_loop(iterator):
-            progress.inner_loop.append(iterator)
         if progress.micro_steps == 1 and iterators.resumed.keys() - iterators.sources.keys():
             self._warnings.warn("restore: the checkpoint is from within another loader, so this loader starts over")
         if self._rendezvous.is_lockstep:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -53,6 +54,15 @@ class LoopObjects:
 
     def __contains__(self, item: object) -> bool:
         return any(item is other for other in (*self.modules, *self.optimizers, *self.others))
+
+    @contextmanager
+    def internal_call(self) -> Iterator[None]:
+        """Set `is_internal` within this context."""
+        self.is_internal = True
+        try:
+            yield
+        finally:
+            self.is_internal = False
 
     def add(self, item: Any, moment: str) -> None:
         """Register a prepared object. `moment`, such as "epoch 3", matches it with its saved state after a resume."""
@@ -188,11 +198,10 @@ class LoopObjects:
 
         The keys are part of the file format.
         """
-        self.is_internal = True
         state: Tree = {"initial_settings": self._initial_settings}
         for kind, objects in self._at_start.items():
             state[kind] = [[type(item).__name__, self._save(item)] for item in objects]
-        state["meters"] = [[type(item).__name__, item.state_dict()] for item in self._list_meters()]
+        state["meters"] = [[type(item).__name__, self._save(item)] for item in self._list_meters()]
         state["late"] = {name: self._describe_late(moments) for name, moments in self._late.items()}
         state["attached"] = self.list_attached()
         state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
@@ -201,11 +210,11 @@ class LoopObjects:
             [[names.get(parameter) for parameter in group["params"]] for group in optimizer.param_groups]
             for optimizer in self._at_start["optimizers"]
         ]
-        self.is_internal = False
         return state
 
     def _save(self, item: Any) -> Tree:
-        return self._optimizer_states[item].read() if isinstance(item, Optimizer) else item.state_dict()
+        with self.internal_call():
+            return self._optimizer_states[item].read() if isinstance(item, Optimizer) else item.state_dict()
 
     def _describe_late(self, moments: dict[str, list[Any]]) -> Tree:
         """Return the states of one class's objects that were prepared during training, by epoch or step.
@@ -293,14 +302,13 @@ class LoopObjects:
         return warnings
 
     def _load(self, item: Any, saved: Tree) -> None:
-        self.is_internal = True
-        if isinstance(item, Optimizer):
-            self._optimizer_states[item].load(saved)
-        elif isinstance(item, nn.Module):
-            item.load_state_dict(saved)
-        else:
-            load_object_state(item, saved)
-        self.is_internal = False
+        with self.internal_call():
+            if isinstance(item, Optimizer):
+                self._optimizer_states[item].load(saved)
+            elif isinstance(item, nn.Module):
+                item.load_state_dict(saved)
+            else:
+                load_object_state(item, saved)
 
 
 def list_parameters(*optimizers: Optimizer) -> list[nn.Parameter]:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
-from nnlo.loop.data.iterators import LoaderIterator
+from nnlo.loop.data.iterators import IteratorState, LoaderIterator
 from nnlo.loop.data.shards import RoundRobinShard
 from nnlo.loop.diagnostics.comparison import Comparison
 from nnlo.loop.handover import CheckpointStatus, MicroStep, Report, Stage
@@ -62,9 +62,10 @@ class EpochPolicy(ABC):
         """End the pass over the main training loader. Return True if it continues with lost workers' batches."""
         return self._progress.await_end_of_pass(lead)
 
-    @abstractmethod
-    def is_inner_loop(self, iterator: LoaderIterator) -> bool:
-        """Return whether a checkpoint may be saved between the batches of `iterator`, the epoch's first to train on."""
+    @property
+    def can_resume(self) -> bool:
+        """Whether the script could resume between the batches of its current pass."""
+        return True
 
 
 class Progress:
@@ -84,7 +85,6 @@ class Progress:
         at_finish: Clean-ups that run when the script or an error ends the training.
         micro_steps: The number of batches that the script has trained on in this epoch.
         ended_passes: The number of passes over the main training loader that have ended in this epoch.
-        inner_loop: The iterators of this epoch within which the script can resume.
         restoring: After a resume, closing this stack loads the checkpoint again; see `reload`.
         trained_sums: A checksum of the weights when the script left its loop; None while it trains.
         final_buffers: Restores the final buffers, if the script runs further batches after the training has ended.
@@ -102,6 +102,7 @@ class Progress:
         self.comparison = Comparison(self.state.objects, self.warnings)
         self._handover = self.driver.handover
         self._deferred_batches = 0
+        self._load_positions: Callable[[], None] = lambda: None
         self.policy = make_policy(self)
         self.phase_policy: EpochPolicy | None = None
         self.phases = 0
@@ -110,7 +111,6 @@ class Progress:
         self.at_finish = self.driver.at_close.enter_context(ExitStack())
         self.micro_steps = 0
         self.ended_passes = 0
-        self.inner_loop: list[LoaderIterator] = []
         self.restoring: ExitStack | None = None
         self.trained_sums: list[list[float]] | None = None
         self.final_buffers: Callable[[], None] | None = None
@@ -118,10 +118,11 @@ class Progress:
 
     @property
     def is_halted(self) -> bool:
-        """Whether further batches of this epoch are ignored, because training is over or a worker has left its loop."""
+        """Whether batches are ignored: training is over, a worker has left its loop, or a resume skips their pass."""
         worker = self.driver.allreduce
         is_cut_short = worker is not None and worker.rendezvous.is_cut_short
-        return self._handover.stage is Stage.DONE or self._handover.is_over or is_cut_short
+        is_over = self._handover.stage is Stage.DONE or self._handover.is_over
+        return is_over or is_cut_short or self.state.passes.to_skip > 0
 
     def start(self, length: Length | None, iterator: LoaderIterator | None = None) -> None:
         """Set up the training on all ranks, and load any checkpoint. If `length` is None, end without training."""
@@ -156,6 +157,9 @@ class Progress:
         if self._handover.stage is Stage.DONE:
             self.state.logs.clear()
         elif saved is not None:
+            positions = (saved["position"], saved["all_passes"], saved["is_own"])
+            self._load_positions = partial(self.state.iterators.load_state_dict, *positions)
+            self.state.passes.to_skip = saved.get("epoch_passes", {}).get("skipped", 0)
             self.restoring = ExitStack()
             self.restoring.enter_context(RngState())
             self.restoring.callback(objects.load_late_objects)
@@ -176,6 +180,21 @@ class Progress:
             with self.state.generators.use_workers():
                 self.restoring.close()
             self.restoring = None
+
+    def count_skipped_pass(self) -> None:
+        """Count a finished pass once a resumed script has left it. After the last, load the saved positions again."""
+        passes = self.state.passes
+        if not passes.to_skip or all(iterator.is_active for iterator in passes.current):
+            return
+        passes.current = []
+        passes.to_skip -= 1
+        if not passes.to_skip:
+            iterators = self.state.iterators
+            for iterator in iterators.open:
+                if iterator.source.trains:
+                    iterator.state = IteratorState.CLOSED
+            iterators.lead = None
+            self._load_positions()
 
     # Micro-steps.
 
@@ -225,7 +244,9 @@ class Progress:
             return
         if not self.driver.engine.update.count:
             self._deferred_batches = 0
-            self.rendezvous.meet(PAUSE, is_resumable=True)
+            answers = self.rendezvous.meet(PAUSE, is_resumable=self.policy.can_resume)
+            if any(answer.call == PAUSE and not answer.is_resumable for answer in answers):  # another worker's script
+                self.warnings.warn_of_waiting_checkpoint()
 
     # Passes and epochs.
 
@@ -242,7 +263,7 @@ class Progress:
     def await_end_of_pass(self, lead: LoaderIterator) -> bool:
         """Wait until all workers have ended their pass. Return True if it continues with lost workers' batches."""
         may_hold_batches = lead.source.groups.fetches > 0  # on which it has yet to train
-        is_resumable = lead.is_open and lead in self.inner_loop and not may_hold_batches
+        is_resumable = lead.is_open and self.policy.can_resume and not may_hold_batches
         answers = self.rendezvous.meet(END_PASS, lead.is_open, is_resumable)
         if answers and all(answer.call == END_PASS and answer.value for answer in answers) and self._take_over(lead):
             return True
@@ -314,7 +335,7 @@ class Progress:
             state.iterators.end_epoch()
         self.ended_passes = 0
         self.micro_steps = 0
-        self.inner_loop = []
+        state.passes.end_epoch()
 
     # The end.
 

@@ -265,6 +265,9 @@ class Run:
         Within `steps`, each run of the loop's body is a step. Otherwise, this counts the batches after which this
         worker has called `optimizer.step()`, and goes up when the loop fetches the next batch.
         """
+        passes = self._state.passes
+        passes.reads_position = True
+        passes.begins_at_step |= not (self._progress.micro_steps or self._fetcher.find_training())
         return self._state.step
 
     @property
@@ -273,6 +276,7 @@ class Run:
 
         It counts from 0. Without a prepared loader, it counts the steps of the epoch.
         """
+        self._state.passes.reads_position = True
         if iterator := self._fetcher.find_training() or self._fetcher.find_reading():
             self._progress.warnings.check_guess(iterator)
             return iterator.ask_current().index

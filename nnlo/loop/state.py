@@ -8,6 +8,7 @@ from enum import Enum, auto
 
 from nnlo.loop.data.contents import Contents
 from nnlo.loop.data.iterators import Iterators
+from nnlo.loop.data.passes import EpochPasses
 from nnlo.loop.diagnostics.rates import RateWatch
 from nnlo.loop.generators import Generators
 from nnlo.loop.logs import VALIDATION_PREFIX, Means
@@ -33,6 +34,7 @@ class LoopState:
     Attributes:
         objects: The prepared models, optimizers and other objects.
         iterators: The prepared loaders and their iterators.
+        passes: The passes over them within this epoch.
         values: See `Run.state`.
         generators: The RNG states of the script and of the worker.
         contents: A fingerprint of the first loader's dataset when the run began.
@@ -57,6 +59,7 @@ class LoopState:
 
     objects: LoopObjects = field(default_factory=LoopObjects)
     iterators: Iterators = field(default_factory=Iterators)
+    passes: EpochPasses = field(default_factory=EpochPasses)
     values: ScriptValues = field(default_factory=ScriptValues)
     generators: Generators = field(default_factory=Generators)
     contents: Contents = field(default_factory=dict)
@@ -108,6 +111,7 @@ class LoopState:
         self.start = start
         self.first_epoch = self.epoch
         self.first_step = self.step
+        self.passes = EpochPasses()
 
     def state_dict(self) -> Tree:
         """Return this worker's loop state for a checkpoint. The keys are part of the file format."""
@@ -120,6 +124,7 @@ class LoopState:
             "recent_logs": self.recent_logs.read(),
             "epoch_random": self.epoch_random,
             "script_random": self.generators.save_script(),
+            "epoch_passes": self.passes.state_dict(),
             "position": {name: getattr(self, name) for name in _POSITION} | self.iterators.state_dict(),
         }
         if self.has_pending_gradients:
@@ -133,6 +138,7 @@ class LoopState:
         self.rates.load_state_dict(state.get("rates", ()), self.objects.first_optimizers, state["epoch"])
         self.values.load_state_dict(state)
         self.iterators.load_draws(state["position"])
+        self.passes.load_state_dict(state.get("epoch_passes", {}))
         self.logs = Means(copy.deepcopy(state["logs"]))
         self.recent_logs = Means(copy.deepcopy(state.get("recent_logs", {})))
         self.epoch_random = state.get("epoch_random")

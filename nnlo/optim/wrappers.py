@@ -27,6 +27,8 @@ def _collect_optimizers(path: str, value: object, found: dict[str, Optimizer]) -
     elif isinstance(value, list | tuple):
         for index, item in enumerate(value):
             _collect_optimizers(f"{path}.{index}", item, found)
+    elif isinstance(value, dict):
+        _collect_optimizers(path, [item for item in value.values() if isinstance(item, Optimizer)], found)
 
 
 def join_path(path: str, name: str) -> str:

@@ -29,7 +29,7 @@ from nnlo.tensors.sharded import has_shards
 from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings
 
 #: Options of TrainingDriver that name a model or data, or that make it do something other than train.
-DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")
+DRIVER_OPTIONS = ("model_params", "data", "dataset", "evaluate", "predict", "dry_run", "check_data")
 #: Options for which `Algo` and `MPIManager` take objects too.
 _ALGO_OBJECTS = ("loss", "metrics")
 _MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split")

@@ -88,7 +88,31 @@ def body_one_of_two_loaders_may_have_a_padding_batch(comm, way):
                 optimizer.step()
         return model.state_dict()
 
-    compare(comm, script, warning="sharded unequally")
+    compare(comm, script)
+
+
+def body_one_of_two_loaders_may_give_each_worker_one_sample(comm):
+    def script(run):
+        model = network()
+        model, optimizer, *loaders = run.prepare(model, loops.plain_sgd(model), batches(16), batches(6, size=3))
+        for (x, y), (other, _) in zip(*loaders, strict=True):
+            output, y, scores = nnlo.gather((model(x), y, model(other).sum(1)))
+            run.backward(F.cross_entropy(output, y) + scores.square().mean())
+            optimizer.step()
+        return model.state_dict()
+
+    compare(comm, script)
+
+
+def body_one_loss_of_unequal_parts_of_two_loaders_gets_a_warning_unless_it_is_gathered(comm):
+    with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+        model = network()
+        model, optimizer, *loaders = run.prepare(model, loops.plain_sgd(model), batches(16), batches(18, size=9))
+        for gathers, pair in zip((True, False), zip(*loaders, strict=True), strict=True):
+            assert not texts
+            run.backward(sum((loss_of if gathers else F.cross_entropy)(model(x), y) for x, y in pair))
+            optimizer.step()
+    assert ["sharded unequally" in text for text in texts] == [True]
 
 
 def body_a_tensor_of_both_kinds_of_batch_is_warned_of(comm):

@@ -17,6 +17,7 @@ test_steps = bodies_test("bodies_loop_steps.py", ranks=(3,), seconds=60.0, sampl
 test_basics = bodies_test("bodies_loop_basics.py", ranks=(2,), seconds=60.0, others=())
 test_gather = bodies_test("bodies_loop_gather.py", ranks=(3,), seconds=60.0, others=())
 test_held_batches = bodies_test("bodies_loop_held.py", ranks=(3,), seconds=60.0, others=())
+test_passes = bodies_test("bodies_loop_passes.py", ranks=(3,), seconds=60.0, others=())
 test_accumulate = bodies_test("bodies_loop_accumulate.py", ranks=(3,), seconds=90.0, others=())
 test_cutting = bodies_test("bodies_loop_cutting.py", ranks=(3,), seconds=90.0, others=())
 test_micro_batch_state = bodies_test("bodies_micro_batch_state.py", ranks=(3,), seconds=90.0, others=())

@@ -78,6 +78,10 @@ class WithTable(Lookahead):
         return {"fast": self.inner.state_dict(), "slow": self.slow}
 
 
+class WithInnerInDict(Lookahead):
+    inner = property(lambda self: self.parts["inner"], lambda self, inner: setattr(self, "parts", {"inner": inner}))
+
+
 class Stateless(WithList):
     """Has no `state` at all."""
 
@@ -100,7 +104,7 @@ class WithOwnFormat(Uninitialized):
         self.log = list(state["log"])
 
 
-WRAPPERS = (Lookahead, Uninitialized, Delegating, WithList, WithTable)
+WRAPPERS = (Lookahead, Uninitialized, Delegating, WithList, WithTable, WithInnerInDict)
 
 
 class Phases(lr_scheduler.LRScheduler):

@@ -109,7 +109,9 @@ class BatchLayout:
     def _check_fields(self, batch: Any, place: str, items: Any, rows: int) -> None:
         """A list with two readings is cut as one of fields: refuse that unless fields usually have this form."""
         are_arrays = all(is_array(item) and _count_rows(item) == rows for item in items)
-        is_usual = place == _TOP and (type(items) is tuple or (are_arrays and len(items) <= 2))
+        if place == _TOP and type(items) is tuple and len(items) <= _FEW:  # a collate_fn gets its samples as a list
+            return
+        is_usual = place == _TOP and are_arrays and len(items) <= 2
         has_more_rows = are_arrays and rows > len(items)
         way = self.way if self.way == BY_INDICES or rows != len(items) else f"choose another batch size, or {self.way}"
         shape = tuple(list_arrays(items)[0].shape)
@@ -117,7 +119,7 @@ class BatchLayout:
         if len(items) > _FEW or not (is_usual or has_more_rows):
             refuse(TWO_READINGS, doubt=doubt, way=way)
         if self.warns and not (is_usual and has_more_rows and rows > _FEW):
-            warn_once(f"--split-batches: {doubt}; nnlo cuts rows: if that is right, put them in a dict; else {way}")
+            warn_once(f"{doubt}; nnlo cuts rows: if that is right, put them in a dict; else {way}")
 
 
 def list_entries(batch: Any) -> list[Any]:

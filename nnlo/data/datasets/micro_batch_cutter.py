@@ -13,7 +13,7 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.loader import adopt_batch, join_sides
 from nnlo.tensors.structure import count_samples
 
-_WAY = "give a map-style dataset without --collate-whole, whose micro-batches nnlo can collate one by one"
+_WAY = "let nnlo collate each micro-batch, which takes single samples by their indices, and no --collate-whole"
 
 
 @dataclass(frozen=True)

@@ -64,7 +64,8 @@ class LoaderIterator:
         queue: The batches that the script has fetched.
         is_threaded: Whether another thread than the script's fetches.
         evaluates: Whether the pass has begun without gradients, or on a loader that is not known to be trained on.
-        earlier_reads: The passes over the same loader that have begun before this pass in its epoch.
+        earlier_reads: The previews and evaluations of the same loader before this pass in its epoch.
+        sampler_epoch: The sampler's `epoch` when the pass began; None if it has none.
         settled_depth: The prefetch depth when the script first asked about a batch; None before that.
         is_joined: Whether the script has logged a result, or combined one across workers, within the pass.
         stepped: The shard's position after the batches of the last optimizer step.
@@ -82,6 +83,7 @@ class LoaderIterator:
     is_threaded: bool = False
     evaluates: bool = False
     earlier_reads: int = 0
+    sampler_epoch: int | None = None
     settled_depth: int | None = None
     is_joined: bool = False
     stepped: int = 0
@@ -103,6 +105,11 @@ class LoaderIterator:
     def is_active(self) -> bool:
         """Whether the script may still use a batch of this iterator: it is open, or prefetched batches remain."""
         return self.is_open or (self.is_exhausted and bool(self.queue.waiting))
+
+    @property
+    def spans_epochs(self) -> bool | None:
+        """Whether the script goes on with this pass in a new epoch; None until that is known."""
+        return self.epoch is None or self.source.spans_epochs
 
     @property
     def is_grouped(self) -> bool:
@@ -186,7 +193,8 @@ class LoaderIterator:
             "earlier_reads": self.earlier_reads,
             "batch_size": self.source.batch_size,
             "contents": self.list_steady_contents(),
-            "spans_epochs": self.epoch is None or self.source.spans_epochs,
+            "spans_epochs": self.spans_epochs,
+            "sampler_epoch": self.sampler_epoch,
             **self.seeds.state_dict(),
             **self.shard.state_dict(max(0, self.shard.position - waiting)),
         }
@@ -233,7 +241,7 @@ class Iterators:
         of_last_loss: The iterators of the last backward pass.
         drawn: The queue of the batch slices that `Run.split` has returned for training.
         drawn_size: The size of the largest global batch that `Run.split` has got for training.
-        reads: How many passes over each loader have begun in this epoch.
+        reads: How often each loader has been read in this epoch, without training and outside the training passes.
         resumed: For each loader, the saved positions from which passes go on.
         padding_tracker: Runs while the script holds both a padding (dummy) batch and a real batch; else None.
     """
@@ -493,8 +501,10 @@ class Iterators:
         source.trains = True
         source.count_training(iterator.seeds)
         self.resumed.pop(source.key, None)
+        self.reads[source.key] = min(self.reads[source.key], iterator.earlier_reads)
         for other in list(self.trained):
-            if other.source is source and other.is_open and other.epoch != iterator.epoch:
+            is_dropped = other.is_open or source.spans_epochs is None
+            if other.source is source and other.epoch != iterator.epoch and is_dropped:
                 source.spans_epochs = False
             if not other.is_active or (other.source is source and other not in partners):
                 self.trained.remove(other)
@@ -556,6 +566,7 @@ class Iterators:
         self._saved_sources = dict(state["loaders"])
         self._saved_groups = dict(state.get("groups", {}))
         self.drawn_size = state.get("drawn_size", 0)
+        self.resumed = {}
         for source in list(self.sources.values()):
             self.add_source(source)
         for saved in state["passes"]:

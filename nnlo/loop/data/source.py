@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any
@@ -310,9 +311,23 @@ class LoaderSource:
 
     def set_epoch(self, epoch: int) -> None:
         """Call `set_epoch` of the sampler and the dataset. A later call by the script overrides that."""
+        self._set_sampler_epoch(epoch)
+        set_dataset_epoch(self.loader.dataset, epoch)
+
+    def _set_sampler_epoch(self, epoch: int) -> None:
         loader = self.loader
         set_sampler_epoch(loader.sampler if loader.batch_sampler is None else loader.batch_sampler, epoch)
-        set_dataset_epoch(loader.dataset, epoch)
+
+    @contextmanager
+    def use_sampler_epoch(self, epoch: int | None) -> Iterator[None]:
+        """Give the sampler, within this context, the result of an earlier `read_epoch`."""
+        current = self.read_epoch()
+        if epoch is None or current is None or epoch == current:
+            yield
+            return
+        self._set_sampler_epoch(epoch)
+        yield
+        self._set_sampler_epoch(current)
 
     def end_processes(self) -> None:
         """Shut down the loader's persistent worker processes; a later pass starts new processes."""

@@ -18,6 +18,7 @@ class BatchWarnings:
 
     Attributes:
         has_read: Whether this worker has read a loader to its end since the last collective call, without training.
+        has_gathered_outputs: Whether a gather has joined rows with gradients since the last loss.
         measured: The keys of the loaders whose `len` the script has taken before their sharding was known.
     """
 
@@ -30,6 +31,7 @@ class BatchWarnings:
         self._resumed: set[str] = set()
         self._ended: list[LoaderIterator] | None = None  # at the first loss without a batch
         self.has_read = False
+        self.has_gathered_outputs = False
         self.measured: set[str] = set()
 
     def warn(self, text: str, everywhere: bool = False) -> None:
@@ -37,6 +39,13 @@ class BatchWarnings:
         if text not in self._given and self._driver.group and (everywhere or self._driver.worker.rank == 0):
             self._given.add(text)
             LOG.warning(text)
+
+    def warn_of_waiting_checkpoint(self) -> None:
+        self.warn(
+            "in this pass, a checkpoint waits for the end of the epoch, also on a preemption, since a resumed loop "
+            "might repeat steps: if an epoch has n steps, write `for _ in range(run.step, (epoch + 1) * n)` on all "
+            "workers; or count by run.steps(), which saves after any step"
+        )
 
     def check_new_pass(self, iterator: LoaderIterator) -> None:
         source = iterator.source
@@ -124,8 +133,10 @@ class BatchWarnings:
 
         `has_weight` says whether the script has passed `samples` or `batch` to `Run.backward`.
         """
+        is_global = self.has_gathered_outputs  # so that the loss is the same on all workers, whatever their weights
+        self.has_gathered_outputs = False
         shares = [batch.share for batch in batches.new.values()]
-        if not has_weight and any(abs(share - shares[0]) > 1e-9 for share in shares):
+        if not (has_weight or is_global) and any(abs(share - shares[0]) > 1e-9 for share in shares):
             self.warn(
                 "the batches of two loaders are sharded unequally among the workers, and the loss is weighted by the "
                 "first loader's batch: give each loss its own run.backward(loss, batch=batch)",

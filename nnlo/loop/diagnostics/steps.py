@@ -124,7 +124,7 @@ class StepWarnings:
                 "training has ended, and the rest of the loop trains nothing: run.epochs() and run.steps() end with it",
                 everywhere=True,
             )
-        elif handover.stage is not Stage.DONE and not handover.is_over:
+        elif handover.stage is not Stage.DONE and not (handover.is_over or self._state.passes.to_skip):
             self._warn(
                 "another worker has no more batches, so this worker's further batches are not trained on: in "
                 "mode='allreduce', call run.backward() equally often on all workers",

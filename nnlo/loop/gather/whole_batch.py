@@ -69,7 +69,8 @@ class BatchGatherer:
             return value
         own = list_rows_to_gather(value)
         warn = self._collectives.progress.warnings.warn
-        if text := describe_single_value(own, self._fetcher.count_samples()):
+        text = describe_single_value(own, self._fetcher.count_samples())
+        if text and all(batch.size > 1 for batch in self._state.iterators.list_held(None)):  # of other loaders too
             warn(text)
         exchanged = self.exchange(own, held.is_padding(own, after_step=True))
         is_certain = held.evaluation or (held.has_training_batch and held.is_trained_on)
@@ -127,7 +128,9 @@ class BatchGatherer:
             return own
         joined = [part.join(tensor, self._name_cure()) for part, tensor in zip(parts, own, strict=True)]
         # A reentrant checkpoint gathers without gradients now, and with them in the backward pass.
-        self._state.has_gathered |= is_in_autograd_function() or any(tensor.requires_grad for tensor in joined)
+        if is_in_autograd_function() or any(tensor.requires_grad for tensor in joined):
+            self._state.has_gathered = True
+            self._collectives.progress.warnings.has_gathered_outputs = True
         joined = with_summed_gradients(joined, self._make_backflow(parts[0].counts[parts[0].worker]))
         if keeps_padding:
             joined = [part.insert_padding(rows) for part, rows in zip(parts, joined, strict=True)]

@@ -362,9 +362,9 @@ def _require_rows(job: Job, data: Data, sample: ProbeBatch) -> None:
     layout = BatchLayout(stacks=data.stacks_samples, warns=False)
     if size and samples > size and not has_rows(join_sides(sample.x, sample.y), samples, layout):
         raise OptionsError(
-            "--micro-batch cannot cut the batches of a stream or a generator unless each array has a row for each "
-            "sample: give a dataset with __len__ and __getitem__, whose micro-batches are collated one by one, or "
-            "drop --micro-batch and accumulate smaller batches with --sync-every"
+            "--micro-batch cannot cut batches that come ready-made unless each array has a row for each sample: let "
+            "nnlo collate each micro-batch, from a dataset that gives single samples by their indices and at most a "
+            "plain DataLoader; or drop --micro-batch and accumulate smaller batches with --sync-every"
         )
 
 

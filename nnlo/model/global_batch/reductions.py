@@ -35,14 +35,15 @@ _KERAS_BATCH_LOSSES = ("circle", "dice", "tversky")
 
 def find_reduction(function: Callable[..., Any]) -> LossReduction:
     """Return how a torch or Keras loss reduces over samples: MEAN, SUM or UNKNOWN. A custom loss is never MEAN."""
-    reduction = getattr(function, "reduction", "mean")
+    keywords: dict[str, Any] = {}
     if isinstance(function, partial):
-        keywords = dict(function.keywords)
-        if keywords.pop("reduction", "mean") not in _MEANS or keywords.keys() - {"beta", "delta", "pos_weight"}:
-            return LossReduction.UNKNOWN
+        keywords = function.keywords
         function = function.func
+    reduction = keywords.get("reduction", getattr(function, "reduction", "mean"))
     if reduction == "sum":
         return LossReduction.SUM
+    if keywords.keys() - {"reduction", "beta", "delta", "pos_weight"}:
+        return LossReduction.UNKNOWN
     is_mean = any(function is known or type(function) is known for known in _TORCH_MEANS) or _is_keras_mean(function)
     return LossReduction.MEAN if is_mean and reduction in _MEANS else LossReduction.UNKNOWN
 

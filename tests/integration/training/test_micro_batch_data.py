@@ -189,5 +189,34 @@ def test_graphs_train_and_validate_as_in_plain_torch(ranks, processes, options):
 
 def test_a_stream_of_graphs_is_refused():
     loader = DataLoader(Stream(list(Graphs())), BATCH, collate_fn=lambda graphs: join_graphs(list(map(dict, graphs))))
-    with pytest.raises(OptionsError, match="cannot cut the batches of a stream"):
+    with pytest.raises(OptionsError, match="cannot cut batches that come ready-made"):
         nnlo.fit(build_model(), loader, step=graph_loss, micro_batch=MICRO_BATCH, **TRAINING)
+
+
+@pytest.mark.parametrize("form", ["ready batches", "collated whole"])
+def test_a_map_style_dataset_of_graphs_is_told_what_it_lacks(form):
+    loader = DataLoader(Graphs(), BATCH, collate_fn=join_graphs)
+    data = DataLoader(list(loader), batch_size=None) if form == "ready batches" else loader
+    options = {"split_batches": True, "collate_whole": True} if form == "collated whole" else {}
+    with pytest.raises(OptionsError, match="single samples" if form == "ready batches" else "collate_whole") as error:
+        nnlo.fit(build_model(), data, step=graph_loss, micro_batch=MICRO_BATCH, **TRAINING | options)
+    assert not any(advice in str(error.value) for advice in ("map-style", "__getitem__", "stream"))
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("form", ["fit", "fit with ready batches", "loop"])
+def test_a_pair_of_like_tensors_is_cut_into_single_samples_in_silence(form, size):
+    pairs = list(zip(X[:6], X[:6].tanh(), strict=True))
+    loader = DataLoader(pairs, size, collate_fn=lambda samples: tuple(default_collate(samples)))
+    model = nn.Linear(X.shape[1], X.shape[1]).to(X.dtype)
+    if form == "loop":
+        with loops.running(micro_batch=1) as run:
+            model, optimizer = run.prepare(model, loops.plain_sgd(model))
+            for batch in loader:
+                run.accumulate(lambda pair: F.mse_loss(model(pair[0]), pair[1]), batch)
+                optimizer.step()
+            history = run.finish()
+    else:
+        data = loader if form == "fit" else DataLoader(list(loader), batch_size=None)
+        history = nnlo.fit(model, data, loss="mse", micro_batch=1, **TRAINING)
+    assert not history.get("warnings")

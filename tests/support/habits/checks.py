@@ -14,11 +14,14 @@ from nnlo.errors import NnloError, OptionsError, Preempted
 from tests.support.habits.cases import ASYNCHRONOUS, SPLIT_RANKS
 from tests.support.habits.plain import PlainRun
 from tests.support.habits.script import Drawn
-from tests.support.loops import running
+from tests.support.loops import running, warnings_of_nnlo
 from tests.support.rank_files import shared_folder
 
 LEARNED = 0.9
 """A loop has learned if its error has fallen below this part of the first."""
+STOP_WARNINGS = ("goes on from there",)
+RESUME_WARNINGS = ("restore: the epoch goes on with batch", "nothing is trained")
+"""Parts of the warnings that any loop may get when it is stopped or resumed. Others are listed by their habits."""
 
 
 @dataclass
@@ -148,7 +151,7 @@ def _check_resuming(comm, case, folder, unbroken):
 
 def _start(comm, case, folder, stop_at=None, may_be_refused=False, **options):
     """Run the script under nnlo; returns the outcome of each worker."""
-    with running(comm, **case.options, **options) as run:
+    with warnings_of_nnlo() as warnings, running(comm, **case.options, **options) as run:
         script = case.script(run, case, folder, stop_at)
         own = Outcome(script.figures, script.rows, script.drawn)
         try:  # an exception that left the run would end the job
@@ -166,6 +169,13 @@ def _start(comm, case, folder, stop_at=None, may_be_refused=False, **options):
     outcomes = _allgather(comm, own)
     for rank, outcome in enumerate(outcomes):
         assert outcome.failure is None, f"rank {rank}: {outcome.failure}"
+    allowed = [text for habit in case.habits for text in habit.warnings]
+    if "restore" in options:
+        allowed += STOP_WARNINGS if stop_at else RESUME_WARNINGS
+    if not any(outcome.refusal for outcome in outcomes):
+        given = {text for texts in _allgather(comm, warnings) for text in texts}
+        unlisted = sorted(text for text in given if not any(part in text for part in allowed))
+        assert not unlisted, f"a right loop gets the warnings {unlisted}"
     return outcomes[-case.workers :]
 
 

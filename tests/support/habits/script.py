@@ -106,6 +106,8 @@ class Script:
     #: The options `micro_batch` and `fixed_micro_batches`.
     micro_batch = None
     is_fixed = False
+    #: A part of each warning that a habit may get, although the loop is right.
+    warnings = ()
     tolerance = 1e-9
     #: What `run.backward` gets as `batch` and as `reduction`.
     named_batch = None

@@ -171,7 +171,7 @@ def test_a_list_with_two_readings_is_refused(batch):
 def test_a_few_like_arrays_are_fields_with_a_warning_if_they_could_be_images(kind, fields, rows, warnings):
     batch = kind(make_images(fields, channels=rows))
     part, texts = cut_unknown(batch)
-    assert (part, len(texts)) == (describe(kind(array[:1] for array in batch)), warnings)
+    assert (part, len(texts)) == (describe(kind(array[:1] for array in batch)), warnings if kind is list else 0)
 
 
 @pytest.mark.parametrize("samples", [2, 3, 4])

@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch.testing import assert_close
 
+from nnlo.loop.objects import OUTSIDE_LOOP, LoopObjects
 from nnlo.loop.optimizer_state import OptimizerState
 from tests.support.loops import Alone, running
 from tests.support.script_objects import train_wrapped
@@ -50,3 +51,17 @@ def test_only_numbers_that_have_changed_are_restored():
     saved.step()
     OptimizerState(wrapper).load(state.read())
     assert (wrapper.rank, wrapper.steps) == (1, 1)
+
+
+class Faulty(Lookahead):
+    def state_dict(self):
+        raise RuntimeError("no state")
+
+
+def test_a_state_dict_that_raises_ends_the_internal_call():
+    objects = LoopObjects()
+    objects.add(make_wrapper(Faulty), OUTSIDE_LOOP)
+    objects.begin_training()
+    with pytest.raises(RuntimeError, match="no state"):
+        objects.state_dict()
+    assert not objects.is_internal
