@@ -4,7 +4,8 @@ python benchmarks/shares.py                      # all rows; the row with hosts 
 python benchmarks/shares.py --rows busy equal    # one host with two free cores
 
 The model and the timing are those of `split.py`, once the shares have had some steps to settle. A batch either sleeps
-in proportion to its samples, or really computes, on samples of many rows and with each rank bound to a core.
+in proportion to its samples, or really computes, on samples of many rows and with each rank bound to a core. Its
+outputs are as large as its inputs, so they are not gathered.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ def run_rank(key: str, settling: int, steps: int, folder: str) -> None:
         dist.init_process_group("gloo", f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
         results = {"DDP": measure(row, "DDP", None, UNTIMED_STEPS, steps)}
         dist.destroy_process_group()
-        for name in PROGRAMS:
+        for name in ("fit, no gather", "custom loop, no gather"):
             results[f"{name}, auto"] = measure(row, name, "auto", settling, steps)
             if row.are_equal:
                 results[f"{name}, equal shares"] = measure(row, name, None, UNTIMED_STEPS, steps)

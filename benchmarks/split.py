@@ -9,8 +9,8 @@ A perceptron of 4 MB trains on 32 samples for each rank, and each batch sleeps, 
 rows of layers, one of 96 MB trains with SGD on 2 samples for each rank, and the time lies in its layers: together they
 sleep for 1.44 s forwards and 2.88 s backwards. These rows time a third of the steps.
 
-As in the README's loop, `nnlo.gather` joins the outputs and labels before the loss, also in `fit`. They are as wide as
-the layers, unless `--classes` makes the model a classifier. `--programs` also has both without the gather.
+As in the README's loop, `nnlo.gather` joins the outputs and labels before the loss, also in `fit`. The perceptron is a
+classifier too, unless `--classes 0` leaves its outputs as wide as its layers. Both programs also run without a gather.
 
 The programs take turns within one job. A figure is the median step on the slowest rank, without the first steps, and
 then the median of the rounds. The hosts are network namespaces (`hosts.py`). One host uses the environment's own MPI.
@@ -131,10 +131,7 @@ class SleepingLayer(nn.Linear):
         return Sleep.apply(super().forward(x), self.seconds).tanh()
 
 
-def make_workload(row: Row, samples: int) -> Workload:
-    if not row.sleeping_layers:
-        model, data, _ = make_perceptron(LAYERS, samples)
-        return model, data, TimedLoss(F.mse_loss, row.sleep)
+def make_sleeping_layers(row: Row, samples: int) -> Workload:
     torch.manual_seed(0)
     width = math.isqrt(SLEEPING_PARAMETERS // row.sleeping_layers)
     model = nn.Sequential()
@@ -146,12 +143,15 @@ def make_workload(row: Row, samples: int) -> Workload:
     return model, TensorDataset(*torch.randn(2, samples, width)), TimedLoss(F.mse_loss)
 
 
-def make_classifier(row: Row, samples: int, classes: int) -> Workload:
-    model, data, _ = make_workload(row, samples)
+def make_workload(row: Row, samples: int, classes: int) -> Workload:
+    if row.sleeping_layers:
+        return make_sleeping_layers(row, samples)
+    model, data, _ = make_perceptron(LAYERS, samples)
+    if not classes:
+        return model, data, TimedLoss(F.mse_loss, row.sleep)
     x = data.tensors[0]
     model.append(nn.Linear(x.shape[1], classes))
-    loss = TimedLoss(F.cross_entropy, 0.0 if row.sleeping_layers else row.sleep)
-    return model, TensorDataset(x, torch.randint(classes, (samples,))), loss
+    return model, TensorDataset(x, torch.randint(classes, (samples,))), TimedLoss(F.cross_entropy, row.sleep)
 
 
 def run_rank(names: list[str], fields: list[Any], classes: int, steps: int, folder: str) -> None:
@@ -161,10 +161,9 @@ def run_rank(names: list[str], fields: list[Any], classes: int, steps: int, fold
     row = Row(*fields)
     batch = row.part * comm.size
     options = ({"compress": "fp16"} if row.fp16 else {}) | ({"sync_batchnorm": True} if row.norms else {})
-    make = partial(make_classifier, classes=classes) if classes else make_workload
     results = {}
     for name in ("DDP", *names):
-        model, data, loss = make(row, (UNTIMED_STEPS + steps + 1) * batch)
+        model, data, loss = make_workload(row, (UNTIMED_STEPS + steps + 1) * batch, classes)
         if name == "DDP":
             dist.init_process_group("gloo", f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
             train_by_ddp(model, data, row.part, loss, fp16_compress_hook if row.fp16 else None)
@@ -192,8 +191,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
     parser.add_argument("--mpis", nargs="+", choices=MPIS, default=list(MPIS))
-    parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=["fit", "custom loop"])
-    parser.add_argument("--classes", type=int, default=0, help="end the model with a layer for so many classes")
+    parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=list(PROGRAMS))
+    parser.add_argument("--classes", type=int, default=10, help="the outputs of the perceptron")
     parser.add_argument("--burst", default=BURST, help="how much a link lets pass at once, in tc's notation")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=20, help="how many steps of a program are timed")

@@ -48,25 +48,19 @@ def test_every_link_leads_to_a_file():
 
 
 def read_benchmark(row_start):
-    """The figure in the cell that follows these first cells of a row in the benchmarks."""
+    """The custom loop's figure, which follows that of `fit`, in a row of the benchmarks."""
     benchmarks = (ROOT / "docs" / "benchmarks.md").read_text()
-    (figure,) = re.findall(rf"^\| {re.escape(row_start)} \| ([\d.]+)", benchmarks, re.MULTILINE)
+    (figure,) = re.findall(rf"^\| {re.escape(row_start)} \| [\d.]+ \| ([\d.]+)", benchmarks, re.MULTILINE)
     return float(figure)
 
 
 def test_the_speeds_are_those_of_the_benchmarks():
-    slow_host = "8 hosts at 1 Gbit/s, one host 3 times as slow | 256 | sleep, 0.4 s for 32 samples on a fast host"
     expected = [
-        read_benchmark("2 equal ranks on one host | 64 | compute | equal"),
-        read_benchmark("4 ranks of one host"),
-        read_benchmark("`fit`"),
-        read_benchmark("4 hosts at 500 Mbit/s, 96 MB in 24 layers that sleep"),
+        read_benchmark("2 ranks of one host"),
         read_benchmark("3 hosts at 100 Mbit/s"),
         read_benchmark("3 hosts with 2 ranks each at 100 Mbit/s"),
-        read_benchmark("8 hosts at 1 Gbit/s, sleep of 0.4 s"),
         read_benchmark("8 hosts at 100 Mbit/s, fp16"),
-        read_benchmark("2 on one host, one rank on a busy core | 64 | compute | automatic"),
-        read_benchmark(f"{slow_host} | automatic"),
+        read_benchmark("24 layers that sleep"),
     ]
     speeds = re.findall(r"\| ([\d.]+) \|$", read_section("Performance"), re.MULTILINE)
     assert speeds == [f"{speed:.2f}" for speed in expected]
