@@ -5,13 +5,15 @@ view of the vector, zeroed before each pass. For a large one it is None, and a h
 vector. That takes one pass over the memory instead of two, since nothing is zeroed first and read back. The gradient of
 a huge linear layer is not even copied, where it can be computed in the vector (linear_grad.py). A parameter with a
 user's post-accumulate hook counts as large, since that hook may assign another tensor to `grad`.
+
+Outside that pass, `grad` is torch's, so a step may call `backward()` and `zero_grad()` for a gradient of its own.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 
 import torch
@@ -57,6 +59,9 @@ class FlatGradients:
         self._small_parameters: list[Tensor] = []
         self._versions: list[int] = []
         self._large_views: list[Tensor] = []
+        self._large_parameters: list[Tensor] = []
+        self._is_collecting = False
+        self._is_next_last = False  # whether the next backward pass is the last one of its batch
         self._written: set[int] = set()
         self._small_offsets: list[int] = []
         self._large_offsets: list[int] = []
@@ -69,6 +74,7 @@ class FlatGradients:
         allows_direct = vector.is_cpu and os.environ.get(DIRECT_LINEAR_GRAD) != "0"
         for parameter, slot in zip(self._parameters, layout.parameters, strict=True):
             view = slot.view(vector)
+            parameter.grad = None
             if any(map(is_users_hook, (accumulation_hooks(parameter) or {}).values())):
                 self._hooked[len(self._large_views)] = (slot.name, parameter)
                 is_small = False
@@ -76,17 +82,16 @@ class FlatGradients:
                 is_small = slot.size < LARGE
             if is_small and parameter.dtype == vector.dtype and parameter.is_contiguous():
                 view = view.data  # with a version counter of its own, which tells whether torch has added to it
-                parameter.grad = view
                 self._small_views.append(view)
                 self._small_offsets.append(slot.offset)
                 self._small_parameters.append(parameter)
             else:
-                parameter.grad = None
                 hook = partial(self._store_gradient, len(self._large_views))
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
                 if slot.size >= HUGE and parameter.dim() == 2 and allows_direct and parameter.dtype == vector.dtype:
                     self._direct_candidates[len(self._large_views)] = parameter
                 self._large_views.append(view)
+                self._large_parameters.append(parameter)
                 self._large_offsets.append(slot.offset)
 
     def track(self, nbytes: int, on_gradient: Callable[[int], None]) -> GradientTracker:
@@ -104,9 +109,8 @@ class FlatGradients:
 
     def begin(self) -> None:
         """Prepare for a backward pass."""
-        if self._tracker:
-            self._tracker.begin()
-            self._unused.clear()
+        self._is_next_last = True
+        self._unused.clear()
         if self._small_views:
             zero_all(self._small_views)
         self._versions = list(map(tensor_version, self._small_views))
@@ -114,13 +118,11 @@ class FlatGradients:
 
     def hold(self) -> None:
         """Count no part as complete until `release`, since several backward passes add to the vector."""
-        if self._tracker:
-            self._tracker.hold()
+        self._is_next_last = False
 
     def release(self) -> None:
         """Say that the next backward pass is the last one of this batch."""
-        if self._tracker:
-            self._tracker.begin()
+        self._is_next_last = True
 
     def _list_written(self) -> set[int]:
         """The offsets of the parameters that have got a gradient since `begin`."""
@@ -130,20 +132,43 @@ class FlatGradients:
 
     def backward(self, loss: Tensor) -> None:
         """As `loss.backward()`, but huge linear layers write their gradients straight into the vector."""
-        for parameter, view in zip(self._small_parameters, self._small_views, strict=True):
-            if parameter.grad is not view:  # the user's step has called zero_grad()
+        for index, (_, hooked) in self._hooked.items():
+            self._hooked_versions[index] = tensor_version(hooked)
+        with self._collecting():
+            self._follow_pass(loss)
+            leaves = self._register_direct_hooks(AutogradGraph(loss)) if self._direct_candidates else None
+            with self.during_backward():
+                torch.autograd.backward(loss, inputs=leaves)
+
+    @contextmanager
+    def _collecting(self) -> Iterator[None]:
+        """A context in which gradients go into the vector, beginning with those that the step has left."""
+        self._is_collecting = True
+        try:
+            for parameter, view in zip(self._small_parameters, self._small_views, strict=True):
+                if parameter.grad is not None:
+                    view.add_(parameter.grad)
                 parameter.grad = view
+            for index, parameter in enumerate(self._large_parameters):
+                if parameter.grad is not None:
+                    self._store_gradient(index, parameter)
+            yield
+        finally:
+            self._is_collecting = False
+            for parameter in self._small_parameters:
+                parameter.grad = None
+
+    def _follow_pass(self, loss: Tensor) -> None:
+        """Have the tracker follow the last backward pass, and mark the gradients that it will not give."""
+        if self._tracker and self._is_next_last:
+            self._tracker.begin()
+        self._is_next_last = False
         if self._tracker and (unused := self._tracker.skip_unused(loss)):
             written = self._list_written()  # by earlier micro-batches
             for slot in (self.layout.parameters[index] for index in unused):
                 if slot.offset not in written:
                     mark_missing(slot.view(self.vector))
                     self._unused.add(slot.offset)
-        for index, (_, hooked) in self._hooked.items():
-            self._hooked_versions[index] = tensor_version(hooked)
-        leaves = self._register_direct_hooks(AutogradGraph(loss)) if self._direct_candidates else None
-        with self.during_backward():
-            torch.autograd.backward(loss, inputs=leaves)
 
     def end(self) -> None:
         """Finish a backward pass: mark the gradients of the parameters that got none."""
@@ -214,6 +239,8 @@ class FlatGradients:
 
         A user's own autograd function may return None, which is no gradient.
         """
+        if not self._is_collecting:
+            return
         gradient = parameter.grad
         view = self._large_views[index]
         parameter.grad = None

@@ -56,7 +56,7 @@ def test_gradients_are_torchs_pass_after_pass(twice: bool) -> None:
     for uses_all in (True, False, True):
         module.uses_all, module.twice = uses_all, twice
         gradients.begin()
-        module(x).square().sum().backward()
+        gradients.backward(module(x).square().sum())
         gradients.end()
         torch.testing.assert_close(gradients.vector, expected(module, x))
 
@@ -89,7 +89,7 @@ def test_a_none_gradient_is_zeroed_during_the_backward_pass() -> None:
     gradients.begin()
     seen = []
     module.weight.register_post_accumulate_grad_hook(lambda _: seen.append(gradients.vector.count_nonzero()))
-    Silent.apply(module.weight, torch.ones(1, requires_grad=True)).sum().backward()
+    gradients.backward(Silent.apply(module.weight, torch.ones(1, requires_grad=True)).sum())
     assert seen == [0] or (not seen and torch.__version__ < "2.13")  # there, its turn is the end of the pass
     gradients.end()
     assert not gradients.vector.any()
@@ -98,8 +98,25 @@ def test_a_none_gradient_is_zeroed_during_the_backward_pass() -> None:
 def test_copied_gradients_are_freed_and_close_removes_the_hooks() -> None:
     module = nn.Linear(LARGE, 1)
     gradients = FlatGradients(module, Layout.of(module), torch.zeros(LARGE + 1))
-    module(torch.ones(1, LARGE)).sum().backward()
-    assert module.weight.grad is None and module.bias.grad is not None
+    gradients.backward(module(torch.ones(1, LARGE)).sum())
+    assert module.weight.grad is None and module.bias.grad is None
+    assert gradients.vector.eq(1).all()
     gradients.close()
     module(torch.ones(1, LARGE)).sum().backward()
     assert module.weight.grad is not None and module.bias.grad == 1.0
+
+
+@pytest.mark.parametrize("passes", [1, 2], ids=["a batch", "micro-batches"])
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_a_steps_own_backward_and_zero_grad_act_as_in_torch(set_to_none: bool, passes: int) -> None:
+    module, x = Branches(), torch.tensor([1, 2, 2, LARGE - 1])
+    layout = Layout.of(module)
+    gradients = FlatGradients(module, layout, torch.full((layout.numel,), torch.nan))
+    gradients.begin()
+    for _ in range(passes):
+        module(x).sum().backward()
+        assert module.large.weight.grad.any() and module.small.weight.grad.any()
+        module.zero_grad(set_to_none)
+        gradients.backward(module(x).square().sum())
+    gradients.end()
+    torch.testing.assert_close(gradients.vector, passes * expected(module, x))

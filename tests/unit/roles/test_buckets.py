@@ -232,9 +232,11 @@ def test_frozen_parameters_are_left_out() -> None:
 
 
 def twice(output: Tensor) -> Tensor:
-    """A loss whose first half has been taken backwards already."""
-    output[:1].sum().backward(retain_graph=True)  # type: ignore[no-untyped-call]
-    return output[1:].sum()
+    """A loss whose first half goes backwards in a pass of its own, as that of a reentrant checkpoint does."""
+    first = output[:1].sum()
+    rest = output[1:].sum()
+    rest.register_hook(lambda _: first.backward(retain_graph=True))
+    return rest
 
 
 def test_gradients_that_come_in_several_steps_are_reduced_when_all_are_there() -> None:

@@ -27,9 +27,7 @@ def flat(module: nn.Module) -> tuple[FlatModel, Arena, Arena]:
     """The module with its weights in the first arena, gradients and buffers in the second."""
     layout = Layout.of(module)
     down, up = arena(layout), arena(layout)
-    whole = FlatModel(module, layout, down.vector, up.buffers)
-    FlatGradients(module, layout, up.vector)
-    return whole, down, up
+    return FlatModel(module, layout, down.vector, up.buffers), down, up
 
 
 class Tied(nn.Module):
@@ -164,17 +162,16 @@ def test_values_are_kept_and_share_the_memory() -> None:
 def test_gradients_accumulate_in_the_arena() -> None:
     module = Tied()
     _, _, up = flat(module)
+    gradients = FlatGradients(module, Layout.of(module), up.vector)
     x = torch.randn(5, 4)
     expected = torch.cat(
         [g.flatten() for g in torch.autograd.grad(module(x).sum(), [module.first.weight, module.first.bias])]
     )
-    module(x).sum().backward()
+    gradients.backward(module(x).sum())
     torch.testing.assert_close(up.vector, expected)
-    module(x).sum().backward()
+    gradients.backward(module(x).sum())
     torch.testing.assert_close(up.vector, 2 * expected)
     assert module.frozen.weight.grad is None
-    up.vector.zero_()
-    assert module.first.weight.grad is not None and not module.first.weight.grad.any()
 
 
 def test_batch_norm_writes_its_statistics_into_the_arena() -> None:
