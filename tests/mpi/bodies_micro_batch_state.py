@@ -44,8 +44,6 @@ def accumulate(run, model, step, loader=None):
 def body_a_change_that_holds_for_the_batch_is_made_once(comm, name, way):
     plain, model = (Network(build_layer(EXACT_LAYERS[name])) for _ in range(2))
     train_plainly(plain, STEPS["mean"])
-    if name == "now and then" and way == "fit":  # there, a worker with an empty part counts no forward pass
-        comm = comm.Split(comm.rank)
     texts = train(comm, way, model)
     assert_exact(model.state_dict(), plain.state_dict())
     assert not [text for text in texts if "micro" in text]
@@ -64,6 +62,22 @@ def body_a_buffer_that_follows_the_samples_is_named_and_the_same_on_any_ranks(co
 def body_such_a_buffer_is_named_once_if_only_one_worker_has_several_micro_batches(comm, way):
     texts = train(comm, way, Network(RunningScale()), micro_batch=4, fixed_micro_batches=True)
     assert sum("'layers.1.scale'" in text for text in comm.allreduce(texts)) == 1
+
+
+def adversarial(model, batch):
+    x = batch[0].clone().requires_grad_()
+    F.cross_entropy(model(x), batch[1]).backward()
+    model.zero_grad()
+    return F.cross_entropy(model(x.detach() + 0.1 * x.grad.sign()), batch[1])
+
+
+@pytest.mark.parametrize("micro_batch", [None, 2])
+def body_a_gradient_that_a_step_has_cleared_is_not_trained_on(comm, micro_batch):
+    plain, model = Network(), Network()
+    train_plainly(plain, adversarial)
+    options = {"step": adversarial, "optimizer": make_optimizer, "epochs": 2, "micro_batch": micro_batch}
+    nnlo.fit(model, batches(), comm=comm, split_batches=True, verbose=False, **options)
+    assert_exact(model.state_dict(), plain.state_dict())
 
 
 def body_a_constant_buffer_is_not_written(comm):

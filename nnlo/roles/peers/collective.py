@@ -317,7 +317,18 @@ class CollectiveWorker(PeerWorker):
             else:
                 await self._add_up(multiply_by_samples(buffers, samples[self._workers.rank]))
             divide_by_samples(buffers, sum(samples))
+        if self._cut and not self._job.loop and not all(samples) and self.model.arena.counters.numel():
+            await self._share_counters(samples)
         return await self._combine(stats)
+
+    async def _share_counters(self, samples: list[int]) -> None:
+        """Give workers whose part was empty, and which have not run the model, the counters of one that has."""
+        counters = self.model.arena.counters
+        shared = counters.to("cpu", copy=True)
+        root = next(rank for rank, count in enumerate(samples) if count)
+        await self._workers.wait([self._workers.broadcast(shared, root)])
+        if not samples[self._workers.rank]:
+            self._engine.flat.write_counters(counters.copy_(shared))
 
     async def _combine(self, stats: list[RoundStats]) -> Tensor:
         assert isinstance(self._reducer, Reducer)
