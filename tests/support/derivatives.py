@@ -22,6 +22,11 @@ def by_half(x, function):
     return grad(function(half).sum(), half)[0].repeat(1, 3)[:, : x.shape[1]]
 
 
+def after_the_gather(model, x):
+    noise = torch.zeros_like(x, requires_grad=True)
+    return by_backward((centre(model(x.detach())).sum(1, keepdim=True) + noise).sin().sum(), noise)
+
+
 def gather_twice(rows):
     return nnlo.gather(rows.sin()) * nnlo.gather(rows.cos())
 
@@ -47,6 +52,7 @@ OWN_ROWS = {
     "zeros": lambda model, x: grad(0 * (x * gather_twice(x).mean(0)).sum(), x)[0],
     "second": second,
     "backward": lambda model, x: by_backward(model(x).sin().sum(), x),
+    "after the gather": after_the_gather,
 }
 REFUSED = {
     "generator": lambda model, x: grad(nnlo.gather(model(x)).sum(), model.parameters(), create_graph=True),

@@ -141,7 +141,8 @@ def _check_call(gather: Any) -> bool:
     if is_backward and all(are_weights):
         raise OptionsError(
             "loss.backward() leads through a gather: to train, write run.backward(loss), or return the loss from the "
-            "step; take any other derivative before the gather, from this worker's own rows"
+            "step; take any other derivative before the gather, from this worker's own rows, or give inputs= if it is "
+            "by a tensor after the gather"
         )
     if not is_backward and any(are_weights):
         raise OptionsError(_WRONG_DERIVATIVE)
