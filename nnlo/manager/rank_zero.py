@@ -268,7 +268,8 @@ async def _write_results(
         earlier = history["restored"][-1]["seconds"] if history.get("restored") else 0.0
         announce_server_wait(coordinator.job, waits, history["seconds"] - earlier)
     try:
-        callbacks.on_train_end(history["epochs"][-1] if history["epochs"] else {})
+        with callbacks.lend(coordinator.validation.model.module, trains_on=False):
+            callbacks.on_train_end(history["epochs"][-1] if history["epochs"] else {})
     finally:
         history.update(warnings.recorded())
         other_errors = []

@@ -297,10 +297,13 @@ def eval_mode(module: nn.Module) -> AbstractContextManager[None]:
 @contextmanager
 def _in_mode(module: nn.Module, training: bool) -> Iterator[None]:
     modes = [(submodule, submodule.training) for submodule in module.modules()]
+    own_mode = module.training
     module.train(training)
     try:
         yield
     finally:
+        if module.training != own_mode:
+            module.train(own_mode)  # an override may do more than set the flags, such as unmerge an adapter
         for submodule, was_training in modes:
             submodule.training = was_training
 

@@ -9,22 +9,20 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any, NamedTuple
-from weakref import WeakValueDictionary
 
 import numpy as np
-import torch
-from torch import Tensor, nn
-from torch.nn.modules.module import register_module_forward_pre_hook
+from torch import Tensor
 
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model import Loss
 from nnlo.model.inspect.settings import HOOK, assign_setting, find_setting, is_plain, list_settings
+from nnlo.model.inspect.uses import record_assignments, record_calls
 from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, count_items, iterate_items, walk
 from nnlo.model.manual.trial import TrialStep
 from nnlo.options import to_python_number
@@ -152,11 +150,7 @@ class AttributeWatcher:
         before = _list_values(self._roots)
         if self._last is not None:
             self._volatile.update(path for path, value in before.items() if value.differs_from(self._last.get(path)))
-        called: set[type] = set()
-        with (
-            register_module_forward_pre_hook(lambda module, inputs: called.add(type(module))),
-            _record_assignments() as assigned,
-        ):
+        with record_calls() as called, record_assignments() as assigned:
             yield
         self._last = _list_values(self._roots)
         for path, new in (self._last | _list_removed(before, self._last)).items():
@@ -213,24 +207,6 @@ class AttributeWatcher:
             LOG.warning("a callback has changed '%s' on rank 0 alone. If training depends on it: %s", path, obstacle)
         self._logs.add(log)
         self._unsent = tuple({*self._unsent, f"{path}."})
-
-
-@contextmanager
-def _record_assignments() -> Iterator[Container[tuple[int, str]]]:
-    """Yields the module's id and the name for each attribute that the body assigns, even its present value."""
-    assigned: WeakValueDictionary[tuple[int, str], nn.Module] = WeakValueDictionary()
-    assign = nn.Module.__setattr__
-
-    def record(module: nn.Module, name: str, value: Any) -> None:
-        if not torch.compiler.is_compiling():
-            assigned[id(module), name] = module
-        assign(module, name, value)
-
-    nn.Module.__setattr__ = record  # type: ignore[method-assign, assignment]
-    try:
-        yield assigned
-    finally:
-        nn.Module.__setattr__ = assign  # type: ignore[method-assign]
 
 
 def _json_of(change: str) -> str:

@@ -8,6 +8,8 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
+from torch import nn
+
 from nnlo.comm import inside_job
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost, StrandedError, TrainingError
 from nnlo.logs import LOG
@@ -15,6 +17,7 @@ from nnlo.model.user_code import user_code
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.watchdog import Watchdog, watched
 from nnlo.runtime.worker_info import WorkerContext
+from nnlo.training.hook_modes import HookModes
 
 Logs = dict[str, Any]
 
@@ -29,7 +32,8 @@ class Callback:
 
     All hooks run on rank 0. `self.manager` is set before `check` is called. `self.manager.stop_training = True` stops
     training at the next validation point. In `on_epoch_end` and `on_test_end`, `self.manager.model` has the
-    weights that were just validated. An exception in a hook ends the job; its message names callback and hook.
+    weights that were just validated. It is in eval mode, except in `on_train_batch_end` and `on_steps_logged`. An
+    exception in a hook ends the job; its message names callback and hook.
 
     A hook may set `self.manager.lr`, change the `param_groups` of `self.manager.optimizer`, freeze or unfreeze
     parameters of `self.manager.model`, and set numbers and strings in the model, the loss and the step: all ranks
@@ -118,6 +122,7 @@ class CallbackList:
     def __init__(self, callbacks: Iterable[Callback] = ()) -> None:
         self.callbacks = list(callbacks)
         check_callbacks(self.callbacks)
+        self._modes = HookModes()
         self.on_train_begin: Callable[[Logs], None] = self._chain("on_train_begin")
         self.on_train_end: Callable[[Logs], None] = self._chain("on_train_end")
         self.on_epoch_begin: Callable[[int, Logs], None] = self._chain("on_epoch_begin")
@@ -131,13 +136,19 @@ class CallbackList:
 
     def _chain(self, name: str) -> Callable[..., None]:
         """A function that calls the hook `name` of each callback that overrides it, in order."""
-        hooks = [_wrap_hook(callback, name) for callback in self.callbacks if _has_hook(callback, name)]
+        hooks = [(callback, _wrap_hook(callback, name)) for callback in self.callbacks if _has_hook(callback, name)]
+        follow_hook = self._modes.follow_hook
 
         def call_hooks(*args: Any) -> None:
-            for hook in hooks:
-                hook(*args)
+            for callback, hook in hooks:
+                with follow_hook(_may_change_training(callback)) if _is_users(callback) else nullcontext():
+                    hook(*args)
 
         return call_hooks
+
+    def lend(self, model: nn.Module, trains_on: bool = True) -> AbstractContextManager[None]:
+        """A context in which the user's hooks find `model` in eval mode; see `HookModes.lend`."""
+        return self._modes.lend(model, trains_on) if any(map(_is_users, self.callbacks)) else nullcontext()
 
     @property
     def may_change_training(self) -> bool:
@@ -190,10 +201,12 @@ def _has_hook(callback: Callback, hook: str) -> bool:
     return getattr(getattr(callback, hook), "__func__", None) is not getattr(Callback, hook)
 
 
+def _is_users(callback: Callback) -> bool:
+    return not type(callback).__module__.startswith("nnlo.")
+
+
 def _may_change_training(callback: Callback) -> bool:
-    if callback.changes_training is None:
-        return not type(callback).__module__.startswith("nnlo.")
-    return callback.changes_training
+    return _is_users(callback) if callback.changes_training is None else callback.changes_training
 
 
 def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:

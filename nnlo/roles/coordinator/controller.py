@@ -102,6 +102,7 @@ class TrainingController:
         self._epoch_samples = context.train_data.samples
         self._parameters = dict(context.module.named_parameters())
         self._initial: list[dict[str, Any]] = []  # the settings of each group, once there is an optimizer
+        self._lend_model = partial(callbacks.lend, context.module)
         self._watches_callbacks = callbacks.may_change_training
         self._fingerprint: ModelFingerprint | None = None
         self.attributes = AttributeWatcher(job, context)
@@ -277,20 +278,26 @@ class TrainingController:
 
     @contextmanager
     def follow_callbacks(self) -> Iterator[None]:
-        """Take over what the callbacks in the body change. Raises TrainingError for what cannot take effect."""
+        """Give the callbacks in the body the model in eval mode, and take over what they change.
+
+        Raises TrainingError for what cannot take effect.
+        """
         if not self._watches_callbacks:
-            yield
+            with self._lend_model():
+                yield
             return
         state = self.optimizer.state  # which builds it, for the model as it is before any callback has run
         if self._fingerprint is not None:
             self._check_published()
-        self._fingerprint = ModelFingerprint(self._context.module)
         step_hooks = list_step_hooks(self.optimizer)
-        with self.attributes.watch():
-            yield
-        if self.optimizer.state is not state or list_step_hooks(self.optimizer) != step_hooks:
-            _AbsentState().refuse()
-        self._check_model()
+        with self._lend_model():
+            self._fingerprint = ModelFingerprint(self._context.module)
+            with self.attributes.watch():
+                yield
+            if self.optimizer.state is not state or list_step_hooks(self.optimizer) != step_hooks:
+                _AbsentState().refuse()
+            self._check_model()
+        self._fingerprint = ModelFingerprint(self._context.module)  # a model's own train() may change its weights
         self.publish()
 
     def check_callbacks(self) -> None:
