@@ -226,6 +226,7 @@ class EpochLoop(CountedLoop):
             yield self._start + state.epoch - state.first_epoch
             if state.passes.to_skip:
                 raise OptionsError("restore: the saved run had more passes in this epoch: resume with the same loop")
+            iterators.skip_dropped_batches()
             if not (state.is_within_epoch or progress.is_halted):
                 progress.warnings.warn("an epoch has trained nothing: call run.backward(loss) in it")
             state.is_within_epoch = True
@@ -240,8 +241,8 @@ class EpochLoop(CountedLoop):
         state = self._state
         if state.epoch > state.first_epoch or self._progress.is_halted:
             return False
-        unfinished = (other for other in state.iterators.trained if other.shard.position != other.shard.steps)
-        is_unknown = any(other.is_open and other.spans_epochs is None for other in unfinished)
+        unfinished = (other for other in list(state.iterators.open) if other.shard.position != other.shard.steps)
+        is_unknown = any(other.source.trains and other.spans_epochs is None for other in unfinished)
         return is_unknown and (state.passes.begins_at_step or any(other.is_exhausted for other in state.passes.current))
 
 

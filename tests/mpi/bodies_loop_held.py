@@ -101,7 +101,7 @@ def body_one_of_two_loaders_may_give_each_worker_one_sample(comm):
             optimizer.step()
         return model.state_dict()
 
-    compare(comm, script)
+    compare(comm, script, sync_batchnorm=False)
 
 
 def body_one_loss_of_unequal_parts_of_two_loaders_gets_a_warning_unless_it_is_gathered(comm):

@@ -155,7 +155,7 @@ STOPPING = {
     "left_by_break": (1, 4),
     "second_cycled": (2, 4, 5, 9),
     "second_renewed": (2, 6),
-    "first_cycled": (2, 4, 6),
+    "first_cycled": (2, 4, 6, 8),
     "two_loaders_in_turn": (4, 11),
     "three_passes": (17, 21),
     "passes_with_evaluations": (17, 21),

@@ -515,6 +515,15 @@ class Iterators:
 
     # Epochs and checkpoints.
 
+    def skip_dropped_batches(self) -> None:
+        """At an epoch's end, count as done the batch of a cycled loader that `zip` drops when a later loader ends."""
+        for iterator in list(self.open):
+            is_cycled = iterator.is_trained or (iterator.source.spans_epochs and not iterator.evaluates)
+            if is_cycled and not (iterator.is_threaded or iterator.is_grouped):
+                iterator.queue.keep_last(iterator.prefetch_depth)
+                if not iterator.is_trained:
+                    self.begin_training(iterator)
+
     def end_epoch(self) -> None:
         self.stop_tracking()
         self.lead = None

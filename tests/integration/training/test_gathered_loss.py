@@ -409,7 +409,7 @@ def local_step(model, batch):
         ),
         (build, {"loss": LOSSES["sum"], "gather_loss": False}, "is a sum"),
         (build, {"loss": LOSSES["sum"], "sync_every": 2}, "is a sum"),
-        (build, {"loss": partial(F.mse_loss, reduction="sum"), "sync_every": 2}, "is a sum"),
+        (build, {"loss": partial(F.multi_margin_loss, reduction="sum"), "sync_every": 2}, "is a sum"),
         (lambda: build(Centred), {"optimizer": "lbfgs"}, "choose an optimizer that needs no closure"),
         (lambda: build(Centred), {"split_batches": False, "n_processes": 3}, "cannot join the parts of `n_processes`"),
     ],

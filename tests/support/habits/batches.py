@@ -72,6 +72,7 @@ class StreamWithPosition(Stream):
 
 class _WithoutLoader(Script):
     replaces = ("loader",)
+    warnings = ("the steps do not take their batches from a pass",)
 
     def make_loader(self):
         return None
