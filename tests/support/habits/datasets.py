@@ -177,6 +177,7 @@ class PreparedDistributedSampler(SetEpoch):
 
 class UnpreparedDistributedSampler(Script):
     replaces = ("loader", "size")
+    warnings = ("the steps do not take their batches from a pass",)
     can_split = False
     needs = ("epochs",)
 

@@ -151,6 +151,7 @@ class MicroBatchesThatChangeTheModel(MicroBatches):
 
 
 class FixedMicroBatches(MicroBatches):
+    warnings = ("longer than an even split of the batch",)
     is_fixed = True
     must_split = True
 
