@@ -13,11 +13,11 @@ from torch import nn
 from nnlo.comm import inside_job
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost, StrandedError, TrainingError
 from nnlo.logs import LOG
+from nnlo.model.inspect.hook_modes import HookModes
 from nnlo.model.user_code import user_code
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.watchdog import Watchdog, watched
 from nnlo.runtime.worker_info import WorkerContext
-from nnlo.training.hook_modes import HookModes
 
 Logs = dict[str, Any]
 
