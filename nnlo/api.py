@@ -235,7 +235,7 @@ def predict(
 
     async def run(transport: Transport) -> Tensor | dict[str, Any]:
         if not isinstance(world, VirtualWorld):
-            await broadcast_model(transport, model, model)
+            await broadcast_model(transport, model)
         inputs = await align_batches(transport, data)
         predictor = await run_on_all(transport, partial(_make_predictor, model, inputs, step, values, verbose))
         async with noise.draw(transport):

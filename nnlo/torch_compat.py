@@ -78,6 +78,8 @@ non_persistent_buffers = _getter(nn.Module(), "_non_persistent_buffers_set")
 MODULE_INTERNALS = frozenset(vars(nn.Module()))
 #: The attribute in which the result of `torch.compile` has the original module.
 COMPILED_MODULE = "_orig_mod"
+#: The class of that result, by which checkpoints of version 0.5.0 and earlier name it.
+COMPILED_CLASS = "OptimizedModule"
 BATCH_NORMS = _find(
     "torch.nn.modules.batchnorm:_BatchNorm", (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 )

@@ -21,7 +21,8 @@ from nnlo.landscape.comparison import draw_comparison
 from nnlo.landscape.options import LandscapeOptions
 from nnlo.landscape.plots import Results, draw
 from nnlo.manager import MPIManager
-from nnlo.manager.sharing import all_gather_tensors, get_model_state
+from nnlo.manager.sharing import all_gather_tensors
+from nnlo.model.module_state import ModuleState, copy_state
 from nnlo.options import build_options, option
 from nnlo.training.config.core import DataArguments
 from nnlo.training.config.devices import DeviceArguments
@@ -53,13 +54,13 @@ class _SnapshotsInMemory(SnapshotKeeper):
 
     def __init__(self, per_epoch: int) -> None:
         super().__init__(per_epoch)
-        self.states: dict[float, dict[str, Any]] = {}
+        self.states: dict[float, ModuleState] = {}
 
     def check(self, measured: Collection[str]) -> None:
         """Check nothing: snapshots in memory need no folder."""
 
     def keep(self, epoch: float) -> None:
-        self.states[epoch] = get_model_state(self.manager.model)
+        self.states[epoch] = copy_state(self.manager.model)
 
 
 class MinimumProbe:
@@ -88,7 +89,7 @@ class MinimumProbe:
         async def measure(transport: Transport) -> dict[str, Any]:
             own = None
             if model is not None and result is not None and result.is_complete:
-                own = (get_model_state(model), self._snapshots.states)
+                own = (copy_state(model), self._snapshots.states)
             shared = (await all_gather_tensors(transport, own))[0]
             if shared is None:
                 return {}

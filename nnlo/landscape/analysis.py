@@ -30,22 +30,22 @@ from nnlo.manager import MPIManager
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import assign_devices
 from nnlo.manager.setup.own_model import build_model
-from nnlo.manager.sharing import all_gather_tensors, get_model_state, set_model_state
-from nnlo.model import check_fit, load_weights
+from nnlo.manager.sharing import all_gather_tensors
+from nnlo.model import check_fit, load_weights, module_state, user_code
 from nnlo.model.replica import batch_on_device, place_model, place_objective, try_on_device
 from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
 from nnlo.tensors.default_device import redirect_default_device
-from nnlo.tensors.named import compute_checksum
+from nnlo.tensors.named import compute_checksum, saved_name
 from nnlo.tensors.placement import HOST, on_host
 from nnlo.tensors.structure import list_arrays
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.job import Job
 
-#: A file that --weights takes, a state_dict, or a model.
-Weights: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | nn.Module
+#: A file that --weights takes, a state_dict, a model, or a copy of its state.
+Weights: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | nn.Module | module_state.ModuleState
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -176,8 +176,15 @@ class Analysis:
 def _load_point(module: nn.Module, weights: Weights, like: Point | None) -> Point:
     if isinstance(weights, str | os.PathLike):
         load_weights(module, Path(weights))
+    elif isinstance(weights, Mapping):
+        names = module_state.read_state_dict(module).keys()
+        with user_code("the weights do not fit the model"):
+            module_state.load_state_dict(module, {name: weights[name] for name in weights if saved_name(name) in names})
     else:
-        set_model_state(module, get_model_state(weights) if isinstance(weights, nn.Module) else dict(weights))
+        tensors, extra = module_state.copy_state(weights) if isinstance(weights, nn.Module) else weights
+        module_state.check_parameters(module, tensors, "the model that has the weights")
+        module_state.write_tensors(module, tensors)
+        module_state.write_extra(module, extra)
     return read_point(module, like)
 
 

@@ -298,7 +298,7 @@ class RoleDriver:
         session = await run_on_all(transport, partial(self._open_session, length, seeds))
         module = self._objects.module
         if not self._world.hosts_coordinator:
-            await broadcast_model(transport, module, module, root=self._topology.leads[0])
+            await broadcast_model(transport, module, root=self._topology.leads[0])
         try:
             result = await session.train(transport)
         except Finished as finished:
@@ -308,7 +308,7 @@ class RoleDriver:
             return
         self._objects.distributed.reshard()
         if not transport.is_one_process:
-            await broadcast_model(transport, module, module)
+            await broadcast_model(transport, module)
         self.last_checks.close()
         await session.add_late_warnings(transport, result)
         self.history = (await all_gather_tensors(transport, result and result.history))[0]

@@ -23,6 +23,21 @@ from nnlo.loop.roles.step_rendezvous import RECORD, Call
 from nnlo.runtime.rng import RngState
 
 
+def _start_at_loss(progress: Progress, length: Length, iterator: LoaderIterator | None) -> None:
+    """Start the training at the first loss, keeping the gradients and the random state that the script has."""
+    gradients = {parameter: parameter.grad for parameter in progress.state.objects.list_optimized()}
+    for parameter in gradients:
+        parameter.grad = None
+    progress.seeding.begin_stream()
+    with RngState():
+        progress.start(length, iterator)
+        if progress.restoring:
+            refuse(RANGE_RESUME)
+    if progress.driver.handover.stage is not Stage.DONE:
+        for parameter, gradient in gradients.items():
+            parameter.grad = gradient
+
+
 class PlainLoop(EpochPolicy):
     """The policy for a loop without `Run.epochs` or `Run.steps`, such as `for epoch in range(n)`.
 
@@ -55,27 +70,13 @@ class PlainLoop(EpochPolicy):
             self._state.begin_phase(progress.phases)
             progress.phases += 1
         if stage is Stage.SETUP:
-            progress.keep_buffers(partial(self._start, iterator))
+            progress.keep_buffers(partial(_start_at_loss, progress, Length(self._epochs or OPEN_END), iterator))
         elif stage is Stage.DONE:
             self._return_to_pass()
         elif stage is Stage.SYNC_POINT and (self._handover.is_over or (iterator and progress.ended_passes)):
             progress.keep_buffers(partial(self._end_epoch, iterator))
         else:
             super().begin_micro_step(iterator)
-
-    def _start(self, iterator: LoaderIterator | None) -> None:
-        """Start the training at the first loss, keeping the gradients and the random state that the script has."""
-        gradients = {parameter: parameter.grad for parameter in self._state.objects.list_optimized()}
-        for parameter in gradients:
-            parameter.grad = None
-        self._progress.seeding.begin_stream()
-        with RngState():
-            self._progress.start(Length(self._epochs or OPEN_END), iterator)
-            if self._progress.restoring:
-                refuse(RANGE_RESUME)
-        if self._handover.stage is not Stage.DONE:
-            for parameter, gradient in gradients.items():
-                parameter.grad = gradient
 
     def _return_to_pass(self) -> Means:
         """Restore the model's buffers from before the current pass over the loader, and return that time's logs."""
@@ -117,6 +118,17 @@ class CountedLoop(EpochPolicy):
         self._start = int(start)
         self._count = OPEN_END if stop == OPEN_END else len(range(start, stop))
         self._finishes = finishes
+        length = self._count if finishes else OPEN_END
+        self._length = Length(steps=length) if self.counts_steps else Length(length)
+
+    def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
+        self._start_if_postponed(iterator)
+        super().begin_micro_step(iterator)
+
+    def _start_if_postponed(self, iterator: LoaderIterator | None = None) -> None:
+        """Start a training that has waited for the first forward pass of lazy layers."""
+        if self._handover.stage is Stage.SETUP:
+            self._progress.keep_buffers(partial(_start_at_loss, self._progress, self._length, iterator))
 
     def run(self) -> Generator[int, None, None]:
         """Yield the remaining epoch or step numbers. Closing the generator counts as a `break` from the loop."""
@@ -130,7 +142,9 @@ class CountedLoop(EpochPolicy):
         try:
             self._begin_phase()
             if progress.phases == self._state.phase:  # else the checkpoint is from a later phase
-                yield from self._iterate()
+                for number in self._iterate():
+                    yield number
+                    self._start_if_postponed()
             progress.driver.repeat_swallowed_error()
             if self._finishes:
                 progress.finish()
@@ -153,8 +167,10 @@ class CountedLoop(EpochPolicy):
             state.start = self._start
         if self._handover.stage is Stage.SETUP and self._count:
             progress.seeding.end_stream()
-            length = self._count if self._finishes else OPEN_END
-            progress.start(Length(steps=length) if self.counts_steps else Length(length))
+            if progress.awaits_first_loss():
+                progress.seeding.begin_stream()
+            else:
+                progress.start(self._length)
         if progress.phases > state.phase:
             if state.is_within_epoch:  # after a `break`, or a plain range
                 progress.end_epoch(END_PHASE, is_resumable=False)

@@ -7,22 +7,27 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from nnlo.compatibility import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
+from nnlo.model import module_state
 from nnlo.optim.wrappers import list_states
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, spell_value
-from nnlo.tensors.named import as_real, find_parameter, list_places
+from nnlo.tensors.named import as_real, find_owner, find_parameter, list_places, named_tensors, uncompiled
 from nnlo.tensors.sharded import has_shards, is_sharded, local_part
+from nnlo.torch_compat import COMPILED_CLASS, non_persistent_buffers
 
 #: The `EpochPolicy.moment` of objects that are prepared outside `Run.epochs` and `Run.steps`.
 OUTSIDE_LOOP = "no epoch"
 #: The entries of `LoopObjects.state_dict` that may be as large as a model.
 LARGE_ENTRIES = ("modules", "optimizers", "late", "attached")
+#: The only key in the saved state of a module, unless that is its `state_dict`.
+_MODULE_KEY = "nnlo.module"
 
 
 class LoopObjects:
@@ -31,6 +36,7 @@ class LoopObjects:
     Attributes:
         module: One module that holds all trained parameters; set when training starts.
         parts: The other objects and their attributes, as a GradScaler or a scheduler in a wrapper.
+        lazy_tensors: The tensors that were lazy when their models were prepared.
         distributed: The submodules that use DDP or FSDP.
         is_internal: Whether nnlo itself, and not the script, is saving or loading a state.
     """
@@ -42,6 +48,7 @@ class LoopObjects:
         self.optimizers: list[Optimizer] = []
         self.others: list[Any] = []
         self.parts: list[Any] = []
+        self.lazy_tensors: list[Any] = []
         self.distributed = DistributedModels()
         self.is_internal = False
         self._sharded_parameters: dict[nn.Module, list[nn.Parameter]] = {}  # a forward pass swaps those of the module
@@ -58,6 +65,7 @@ class LoopObjects:
         """Register a prepared object. `moment`, such as "epoch 3", matches it with its saved state after a resume."""
         if isinstance(item, nn.Module):
             self.modules.append(item)
+            self.lazy_tensors += filter(is_lazy, named_tensors(item).values())
             if has_shards(item):
                 self._sharded_parameters[item] = list(item.parameters())
         elif isinstance(item, Optimizer):
@@ -68,7 +76,7 @@ class LoopObjects:
             self.others.append(item)
             self.parts += [item, *getattr(item, "__dict__", {}).values()]
         if self._at_start:
-            self._late.setdefault(type(item).__name__, {}).setdefault(moment, []).append(item)
+            self._late.setdefault(_name_class(item), {}).setdefault(moment, []).append(item)
 
     def _note_settings(self, optimizer: Optimizer) -> None:
         first = sum(len(known.param_groups) for known in self.optimizers)
@@ -142,7 +150,7 @@ class LoopObjects:
             refuse(PLAIN_TENSOR)
         if loose:
             trained.append(nn.ParameterList(loose))
-        self.module = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
+        self.module = trained[0] if len(trained) == 1 else module_state.ModelList(trained)
 
     def sum_weights(self) -> list[list[float]]:
         """Return the sum and the L1 norm of each trained, unsharded parameter, as a cheap checksum of the weights."""
@@ -173,7 +181,7 @@ class LoopObjects:
         saved: dict[tuple[nn.Module, str], Tensor] = {}
         for place, tensor in list_places(nn.ModuleList(self.list_trained())):
             is_wanted = with_parameters or not isinstance(tensor, nn.Parameter)
-            if is_wanted and tensor.layout is torch.strided and 0 not in tensor.stride():
+            if is_wanted and not is_lazy(tensor) and tensor.layout is torch.strided and 0 not in tensor.stride():
                 saved[place] = local_part(tensor).clone()
 
         def restore() -> None:
@@ -191,8 +199,8 @@ class LoopObjects:
         self.is_internal = True
         state: Tree = {"initial_settings": self._initial_settings}
         for kind, objects in self._at_start.items():
-            state[kind] = [[type(item).__name__, self._save(item)] for item in objects]
-        state["meters"] = [[type(item).__name__, item.state_dict()] for item in self._list_meters()]
+            state[kind] = [[_name_class(item), self._save(item)] for item in objects]
+        state["meters"] = [[_name_class(item), self._save(item)] for item in self._list_meters()]
         state["late"] = {name: self._describe_late(moments) for name, moments in self._late.items()}
         state["attached"] = self.list_attached()
         state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
@@ -205,6 +213,8 @@ class LoopObjects:
         return state
 
     def _save(self, item: Any) -> Tree:
+        if isinstance(item, nn.Module):
+            return _save_module(item)
         return self._optimizer_states[item].read() if isinstance(item, Optimizer) else item.state_dict()
 
     def _describe_late(self, moments: dict[str, list[Any]]) -> Tree:
@@ -228,10 +238,10 @@ class LoopObjects:
         for kind, objects in self._at_start.items():
             if kind == "modules" and "meters" not in state:  # such a checkpoint has no module that overloads ==
                 objects = [item for item in objects if isinstance(item == self.module, bool)]
-            saved_names = ", ".join(name for name, _ in state[kind]) or "nothing"
-            names = ", ".join(type(item).__name__ for item in objects) or "nothing"
-            if names != saved_names:
-                refuse(OTHER_OBJECTS, saved=saved_names, prepared=names)
+            before = [name for name, _ in state[kind]]
+            names = list(map(_name_class, objects))
+            if len(before) != len(names) or any(before[k] not in (name, COMPILED_CLASS) for k, name in enumerate(names)):
+                refuse(OTHER_OBJECTS, saved=", ".join(before) or "nothing", prepared=", ".join(names) or "nothing")
             for item, (_, saved) in zip(objects, state[kind], strict=True):
                 self._load(item, saved)
         for item, (_, saved) in zip(self._list_meters(), state.get("meters", ()), strict=False):
@@ -256,6 +266,10 @@ class LoopObjects:
 
     def load_late_objects(self) -> None:
         """Load the saved states of objects that were prepared during training, if they have been prepared again."""
+        for item in self.modules:
+            name = _name_class(item)
+            if COMPILED_CLASS in self._saved_late and name in self._late and name not in self._saved_late:
+                self._saved_late[name] = self._saved_late.pop(COMPILED_CLASS)
         for name, (saved, _) in self._saved_late.items():
             moments = self._match_moments(name)
             for moment, states in saved.items():
@@ -297,10 +311,36 @@ class LoopObjects:
         if isinstance(item, Optimizer):
             self._optimizer_states[item].load(saved)
         elif isinstance(item, nn.Module):
-            item.load_state_dict(saved)
+            _load_module(item, saved)
         else:
             load_object_state(item, saved)
         self.is_internal = False
+
+
+def _name_class(item: object) -> str:
+    return type(uncompiled(item) if isinstance(item, nn.Module) else item).__name__
+
+
+def _save_module(module: nn.Module) -> Tree:
+    """Return the state of a module that is not trained, without the buffers that are not persistent."""
+    if has_shards(module):
+        return module_state.read_state_dict(module)
+    tensors = module_state.list_tensors(module)
+    for name in list(tensors):
+        owner, leaf = find_owner(module, name)
+        if leaf in non_persistent_buffers(owner):
+            del tensors[name]
+    return {_MODULE_KEY: [tensors, module_state.encode_extra(module_state.read_extra(module))]}
+
+
+def _load_module(module: nn.Module, saved: Tree) -> None:
+    if _MODULE_KEY not in saved:
+        module_state.load_state_dict(module, saved)
+        return
+    tensors, extra = saved[_MODULE_KEY]
+    module_state.check_parameters(module, tensors, "that of the checkpoint")
+    module_state.write_tensors(module, tensors)
+    module_state.write_encoded_extra(module, extra)
 
 
 def list_parameters(*optimizers: Optimizer) -> list[nn.Parameter]:

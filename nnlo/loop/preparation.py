@@ -15,12 +15,14 @@ from torch.utils.data import DataLoader
 from nnlo import compatibility as terms
 from nnlo.adapter import is_keras
 from nnlo.compatibility import refuse
+from nnlo.data.loader import mix_seed
 from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.distributed.adoption import Adoption
 from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.gather.norms import synchronize_norms
 from nnlo.loop.handover import Stage
+from nnlo.loop.lazy import awaits_first_loss, check_shapes, seed_lazy_layers
 from nnlo.loop.loaders import PreparedLoader
 from nnlo.loop.optimizer_state import OptimizerState
 from nnlo.loop.rendezvous import PREPARE, START
@@ -45,7 +47,8 @@ class Preparation:
         self._objects = collectives.state.objects
         self._fetcher = collectives.fetcher
         self._adoption = Adoption(self._driver, self._objects, collectives, collectives.options)
-        self._progress.before_start.append(self._adoption.check_at_start)
+        self._progress.before_start += [partial(check_shapes, self._objects), self._adoption.check_at_start]
+        self._progress.awaits_first_loss = partial(awaits_first_loss, collectives)
         self._fetcher.on_part = self._follow_late_part
         self._moved: dict[Tensor, Tensor] = {}
 
@@ -109,10 +112,11 @@ class Preparation:
         group = self._driver.group
         if group is None:
             return
+        seeding = self._progress.seeding
         if len(group.peers) > 1:
-            seeding = self._progress.seeding
             seeding.agree(self._collectives.exchange("prepares a model", seeding.seeds.base)[0].value)
-            self._driver.ask(partial(broadcast_model, group.transport, model, model))
+            self._driver.ask(partial(broadcast_model, group.transport, model))
+        seed_lazy_layers(model, mix_seed(seeding.seeds.training, len(self._objects.modules)))
         if not self._progress.is_finished:
             self._progress.at_finish.enter_context(synchronize_norms(self._collectives, model))
 

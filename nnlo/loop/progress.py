@@ -79,6 +79,7 @@ class Progress:
         policy: The policy of the loop that the script is in.
         phase_policy: The policy of the latest phase: a `Run.epochs` or `Run.steps` loop, or training outside them.
         phases: The number of phases that the script has left.
+        awaits_first_loss: Tells whether lazy layers need a forward pass before the training is set up.
         before_start: Called before the training is set up.
         on_start: Called once the training is set up, with its length.
         at_finish: Clean-ups that run when the script or an error ends the training.
@@ -90,6 +91,8 @@ class Progress:
         final_buffers: Restores the final buffers, if the script runs further batches after the training has ended.
         is_finished: Whether the script has ended the training.
     """
+
+    awaits_first_loss: Callable[[], bool]
 
     def __init__(
         self, rendezvous: Rendezvous, seeding: Seeding, make_policy: Callable[[Progress], EpochPolicy]

@@ -141,7 +141,7 @@ def _fill(own: Any, saved: Any) -> Any:
     """Copy `saved` into the array `own` and return `own`; return `saved` if `own` differs in form or is read-only."""
     if not (isinstance(own, type(saved)) and own.shape == saved.shape and own.dtype == saved.dtype):
         return saved
-    is_writable = 0 not in own.stride() if isinstance(own, Tensor) else own.flags.writeable
+    is_writable = own.layout is torch.strided and all(own.stride()) if isinstance(own, Tensor) else own.flags.writeable
     if not is_writable:
         return saved
     with torch.inference_mode():

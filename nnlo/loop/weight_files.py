@@ -16,12 +16,12 @@ from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import ENDED_GROUP, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.distributed.models import unwrap
+from nnlo.model.module_state import read_state_dict
 from nnlo.model.weight_files import load_weights
 from nnlo.storage.checkpoint.serialize import encode_header, iterate_bytes, read_header
 from nnlo.storage.checkpoint.shards import copy_overlap
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.weights import copy_state_dict, drop_tied_tensors, safetensors_metadata, write_pt
-from nnlo.tensors.named import saved_name
 from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.torch_compat import own_modules
 
@@ -98,7 +98,7 @@ def _read_shards(model: nn.Module, path: Path) -> None:
             f"{path}: a sharded model reads its parts from a {_SAFETENSORS} file: save the weights in that format"
         )
     stored, _ = read_header(path)
-    state = {saved_name(name): value for name, value in model.state_dict(keep_vars=True).items()}
+    state = read_state_dict(model)
     found = {id(value) for name, value in state.items() if name in stored}  # tied weights are stored once
     _check_names(path, "the file has no", (name for name, value in state.items() if id(value) not in found))
     _check_names(path, "the model has no", (name for name in stored if name not in state))

@@ -396,13 +396,13 @@ class MPIManager:
 
         async def run(session: Session, transport: Transport) -> TrainingResult | None:
             with announce_if_slow("sending the model to all ranks", transport.rank, self.job.config.verbose):
-                await broadcast_model(transport, model, model)
+                await broadcast_model(transport, model)
                 for optimizer in instances.optimizers if instances else ():
                     await broadcast_optimizer(transport, optimizer)
             result = None
             with self._accept_finished(transport.rank):
                 result = await session.train(transport)
-            await broadcast_model(transport, model, model)
+            await broadcast_model(transport, model)
             await share_trained_state(transport, self.job)
             history = result.history if result else self.history
             own_history = history if transport.rank == 0 else None

@@ -240,6 +240,7 @@ async def build_rank(
     if plan.is_in_place:
         await run_on_all(transport, partial(check_facts, job, {SHARED_MEMORY: not group or group.has_shared_memory}))
     local_state = LocalState(module, layout, warns=node.worker == 1, watches=node.worker > 0)
+    local_state.warns_of_resized = job.topology.workers > 1 or not transport.shares_process
     context = RankContext(plan, module, layout, model, train_data, val_data, group, team, local_state, device=device)
     if transport.shares_process and transport.rank == 0:
         context = replace(context, turn=ModelTurn(module, layout))

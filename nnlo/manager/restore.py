@@ -102,7 +102,8 @@ def load_checkpoint(
         Finished: If there is nothing left to train.
         OptionsError: If the checkpoint is that of another job, or the output files are those of another run.
     """
-    restored = RestoredCheckpoint.load(source, context.fingerprint(job), fresh=job.config.checkpoints.is_auto_restore)
+    fingerprint = context.fingerprint(job, as_earlier=True)
+    restored = RestoredCheckpoint.load(source, fingerprint, fresh=job.config.checkpoints.is_auto_restore)
     if restored is None:
         LOG.info("--restore auto: no checkpoint in %s yet, training begins", source)
         return None

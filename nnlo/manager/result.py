@@ -49,12 +49,15 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout)
         weights["vector"] = average
     ValidationModel(module, layout).load_state_dict(weights)
     adapter_of(module).enforce_constraints()
+    local_state = watch_all_tensors(module, layout, watches=False)
+    if number := next(filter(restored.has_worker, range(1, restored.history["ranks"])), None):
+        local_state.load_state_dict(restored.read_worker(number).get("computing", {}).get("local", {}))
     path = restored.checkpoint.folder / RESULT_FILE
     if not is_file(path):
         outcome = "stopped" if restored.record["stopping"] else "done"
         ending = {"seconds": restored.master["seconds"], "outcome": outcome, "stop_reason": restored.record["stop"]}
         return {**restored.history, **ending}
     result = deserialize(read_file(path), str(path))
-    watch_all_tensors(module, layout, watches=False).load_state_dict(result["changes"])
+    local_state.load_state_dict(result["changes"])
     history: History = result["history"]
     return history

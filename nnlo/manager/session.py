@@ -291,7 +291,7 @@ class Session:
         device_options = self.job.config.devices.recorded()
         header = flatten_settings({name: value for name, value in self.settings.items() if name not in device_options})
         header |= {"ranks": transport.size, "threads": threads, "checkpoints": str(context.checkpointing)}
-        header |= context.fingerprint(job)
+        header |= context.fingerprint(job, as_earlier=True)
         order = await run_on_rank_zero(transport, partial(open_message_order, job, header))
         if order:
             return replace(context, message_order=order)
@@ -408,6 +408,8 @@ async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack
     earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
+    if earlier:
+        job = replace(job, earlier_digest=earlier.get("digest"))
     if earlier and (job.splits_batches or job.data.is_full_batch):
         # Releases before 0.4.0 stored neither key, and gathered no loss.
         decision = earlier.get("loss_gets", "unrecorded") if "may_gather_loss" in earlier else "part"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator
-from functools import partial
 from pickle import PicklingError
 from typing import Any, TypeGuard
 
@@ -17,14 +16,14 @@ from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.errors import OptionsError
-from nnlo.model import user_code
+from nnlo.model.module_state import check_parameters, list_tensors, read_extra, write_extra, write_tensors
 from nnlo.optim.saved_state import load_optimizer, save_optimizer
 from nnlo.optim.wrappers import is_wrapper, keep_containers, list_states
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.tensors.named import view_bytes
 from nnlo.tensors.sharded import is_sharded
 from nnlo.tensors.structure import map_leaves
-from nnlo.torch_compat import is_initialized, own_buffers
+from nnlo.torch_compat import is_initialized
 
 #: A model travels in messages of about this size.
 PIECE_BYTES = 1 << 22
@@ -36,27 +35,32 @@ async def all_gather_tensors(transport: Transport, value: Any) -> list[Any]:
     return [torch.load(io.BytesIO(part), map_location="cpu", weights_only=False) for part in parts]
 
 
-async def broadcast_model(transport: Transport, source: nn.Module | None, target: nn.Module, root: int = 0) -> None:
-    """Load the state of rank `root`'s `source` into every rank's `target`; all ranks that are not lost call this.
+async def broadcast_model(transport: Transport, model: nn.Module, root: int = 0) -> None:
+    """Give each rank's model the tensors and the extra state of rank `root`'s; all ranks that are not lost call this.
 
-    Dense tensors arrive piece by piece in the target's own memory, so no rank holds a second copy of the model.
+    Dense tensors arrive piece by piece in the model's own memory, so no rank holds a second copy of the model. An
+    extra entry that cannot be pickled, as with a lambda in it, is left out: each rank keeps its own.
 
     Raises:
-        OptionsError: On every rank, if a target does not fit the source.
+        OptionsError: On every rank, if the models have other parameters.
     """
-    state: dict[str, Any] = {}
-    outline = None
-    if source is not None and transport.rank == root:
-        state = _view_model_state(source)
-        outline = _outline_state(state)
-    names, outline = (await all_gather_tensors(transport, outline))[root]
-    if transport.rank != root:
-        own = _view_model_state(target)
-        memory = {name: _find_room(outline[name], own.get(name)) for name in dict.fromkeys(names.values())}
-        extra = {name: value for name, value in own.items() if not isinstance(value, Tensor)}
-        state = extra | outline | {name: memory[first] for name, first in names.items()}
-    await broadcast_tensors(transport, [state[name] for name in dict.fromkeys(names.values())], root)
-    await run_on_all(transport, partial(set_model_state, target, state))
+    is_root = transport.rank == root
+    extra = {name: value for name, value in read_extra(model).items() if can_pickle(value)} if is_root else {}
+    tensors = list_tensors(model)
+    message = (*_outline_tensors(tensors), extra) if is_root else None
+    names, outline, extra = (await all_gather_tensors(transport, message))[root]
+    if not is_root:
+        memory = {name: _find_room(outline[name], tensors.get(name)) for name in dict.fromkeys(names.values())}
+        tensors = outline | {name: memory[first] for name, first in names.items()}
+    await broadcast_tensors(transport, [tensors[name] for name in dict.fromkeys(names.values())], root)
+
+    def adopt() -> None:
+        if not is_root:
+            check_parameters(model, tensors, "the model of rank 0")
+            write_tensors(model, tensors)
+            write_extra(model, extra)
+
+    await run_on_all(transport, adopt)
 
 
 async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> None:
@@ -66,7 +70,7 @@ async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> Non
     several ranks have in an optimizer that is not torch's, which may keep only a rank's part.
     """
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    shapes = [tuple(parameter.shape) for parameter in parameters]
+    shapes = [None if is_lazy(parameter) else tuple(parameter.shape) for parameter in parameters]
     has_state = any(list_states(optimizer))
     all_shapes, have_state = zip(*await all_gather_tensors(transport, (shapes, has_state)), strict=True)
     may_divide = count_group_ranks() and type(optimizer) not in vars(torch.optim).values() and any(have_state[1:])
@@ -106,19 +110,15 @@ def _list_numbers(optimizer_state: dict[str, Any]) -> list[Any]:
     return [value for group in groups for value in group.values() if isinstance(value, int | float)]
 
 
-def _outline_state(state: dict[str, Any]) -> tuple[dict[str, str], dict[str, Any]]:
-    """For each dense tensor, the first name that it has; and the state with these tensors on the meta device.
-
-    An entry that cannot be pickled, as with a lambda in it, is left out: each rank keeps its own.
-    """
+def _outline_tensors(tensors: dict[str, Tensor]) -> tuple[dict[str, str], dict[str, Tensor]]:
+    """For each dense tensor, the first name that it has; and all tensors, with the dense ones on the meta device."""
     first_names: dict[tuple[object, ...], str] = {}
     names = {}
-    for name, value in state.items():
+    for name, value in tensors.items():
         if _is_dense(value):
             identity = (value.device, value.data_ptr(), value.dtype, value.shape, value.stride())
             names[name] = first_names.setdefault(identity, name)
-    sent = {name: value for name, value in state.items() if isinstance(value, Tensor) or can_pickle(value)}
-    return names, sent | {name: torch.empty_like(state[name], device="meta") for name in names}
+    return names, tensors | {name: torch.empty_like(tensors[name], device="meta") for name in names}
 
 
 def can_pickle(value: object) -> bool:
@@ -171,47 +171,3 @@ def _cut_into_messages(tensors: list[Tensor]) -> Iterator[list[Tensor]]:
                 nbytes = 0
     if pieces:
         yield pieces
-
-
-def _view_model_state(model: nn.Module) -> dict[str, Any]:
-    """The state_dict and the buffers that are not persistent, without tensors that have no shape yet."""
-    state = dict(model.named_buffers(remove_duplicate=False)) | model.state_dict()
-    return {
-        name: value.detach() if isinstance(value, Tensor) else value
-        for name, value in state.items()
-        if not (is_lazy(value) or is_sharded(value))
-    }
-
-
-def get_model_state(model: nn.Module) -> dict[str, Any]:
-    """A copy of the state_dict and of the buffers that are not persistent, without tensors that have no shape yet."""
-    return {
-        name: value.to("cpu", copy=True) if isinstance(value, Tensor) else value
-        for name, value in _view_model_state(model).items()
-    }
-
-
-def set_model_state(model: nn.Module, state: dict[str, Any]) -> None:
-    """Load what `get_model_state` returns; parameters stay the same objects, on their devices. Raises OptionsError."""
-    with user_code("the model differs from the model of rank 0"), torch.no_grad():
-        for path, owner in model.named_modules():
-            for name, buffer in own_buffers(owner).items():
-                value = state.get(f"{path}.{name}".lstrip("."))
-                if value is None or is_lazy(buffer):
-                    continue
-                if buffer is not None and buffer.shape == value.shape and _is_writable(buffer):
-                    buffer.copy_(value)
-                else:
-                    if buffer is not None:
-                        value = value.to(buffer.device)
-                    setattr(owner, name, value)
-        own = model.state_dict()
-        shards = {name: value for name, value in own.items() if is_sharded(value)}
-        result = model.load_state_dict(shards | state, strict=False)
-        if missing := [name for name in result.missing_keys if not (name in own and is_lazy(own[name]))]:
-            raise OptionsError(f"the model of rank 0 has no '{missing[0]}': build the same model on all ranks")
-
-
-def _is_writable(buffer: Tensor) -> bool:
-    """Whether values can be copied into `buffer`, unlike into a sparse tensor or what `expand` returns."""
-    return buffer.layout is torch.strided and buffer.is_contiguous()

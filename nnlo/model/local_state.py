@@ -1,8 +1,9 @@
-"""The buffers and frozen parameters that no message carries, and what becomes of them if they change after all."""
+"""The state of a model that no message carries, and what becomes of it if it changes after all."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -10,13 +11,15 @@ from torch import Tensor, nn
 
 from nnlo.logs import LOG
 from nnlo.model.inspect.state import DECLARATION
+from nnlo.model.module_state import describe_entry, encode_extra, read_extra, write_encoded_extra, write_tensors
+from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.named import as_bytes, compute_checksum, find_owner, named_tensors
-from nnlo.torch_compat import non_persistent_buffers, own_buffers
+from nnlo.tensors.named import as_bytes, compute_checksum, find_owner, named_tensors, saved_name
+from nnlo.torch_compat import non_persistent_buffers
 
 
 class LocalState:
-    """Watches the tensors that are taken for constant, and those that may outgrow their place in a message.
+    """Watches the tensors that are taken for constant or may outgrow their place in a message, and the extra state.
 
     A worker keeps its own copy of one that changes. It is part of the worker's checkpoint, and rank 0 gets it when
     training ends.
@@ -28,8 +31,12 @@ class LocalState:
         watches: whether it trains, and so has to look for them.
 
     Attributes:
-        may_change: whether the model has any buffer or frozen parameter.
+        is_collected: whether rank 0 asks the workers for their changes.
+        warns_of_resized: whether a warning is yet to name a resized or sparse tensor; one stands for all.
     """
+
+    is_collected = True
+    warns_of_resized = True
 
     def __init__(self, module: nn.Module, layout: Layout, warns: bool = False, watches: bool = True) -> None:
         tensors = named_tensors(module)
@@ -40,13 +47,13 @@ class LocalState:
         unsent = [name for name in tensors if name not in sent]
         self._checksums = {name: compute_checksum(tensors[name]) for name in unsent if watches}
         self._reported: set[str] = set()
-        self.may_change = bool(unsent) or any(own_buffers(owner) for owner in module.modules())
+        self._extra = {name: describe_entry(value) for name, value in read_extra(module).items()} if watches else None
 
     def find_changes(self) -> dict[str, Tensor]:
         """The tensors that have changed without being sent; warns once of each, unless it is a cache."""
         changed = {name: tensor for name, tensor in named_tensors(self._module).items() if self._is_new(name, tensor)}
         if self.warns:
-            for name in changed.keys() - self._reported:
+            for name in sorted(changed.keys() - self._reported):
                 self._reported.add(name)
                 self._warn(name, changed[name])
         return changed
@@ -58,36 +65,66 @@ class LocalState:
 
     def _warn(self, name: str, tensor: Tensor) -> None:
         fits = tensor.shape == self._shapes.get(name) and tensor.layout is torch.strided
-        if fits or self._is_persistent(name):
+        if fits:
             LOG.warning(
                 "'%s' of the model has changed, and is not exchanged: each worker keeps its own, which the final"
-                " weights have, but validation and --save-best do not: %s",
+                " weights have, but validation and --save-best do not: list it in the model's attribute %s",
                 name,
-                f"list it in the model's attribute {DECLARATION}" if fits else "make it dense and of a fixed shape",
+                DECLARATION,
+            )
+        elif self._is_persistent(name) and self.warns_of_resized:
+            self.warns_of_resized = False
+            LOG.warning(
+                "'%s' of the model has changed, and is not exchanged, since it is resized or sparse: each worker keeps"
+                " its own of such tensors, the final weights have the first worker's, and a parameter server"
+                " validates without them",
+                name,
             )
 
     def _is_persistent(self, name: str) -> bool:
         owner, leaf = find_owner(self._module, name)
         return leaf not in non_persistent_buffers(owner)
 
+    @contextmanager
+    def keep_resized(self) -> Iterator[None]:
+        """Afterwards, the buffers that were resized before have their values back, unless they are caches.
+
+        A validation in a worker's process has no copy of them, and an observer of quantisation changes them there too.
+        """
+        buffers = {name: one for name, one in self._module.named_buffers() if one.shape != self._shapes.get(name)}
+        saved = {name: buffer.clone() for name, buffer in buffers.items() if self._is_persistent(name)}
+        yield
+        for name, buffer in self._module.named_buffers():
+            if name in saved and buffer.shape == saved[name].shape:
+                buffer.data = saved[name]
+
     def state_dict(self, persistent_only: bool = False) -> dict[str, Any]:
-        """The changed tensors, each as its type, its shape and its bytes."""
-        return {
-            name: [str(tensor.dtype).removeprefix("torch."), list(tensor.shape), as_bytes(tensor.to_dense())]
-            for name, tensor in self.find_changes().items()
+        """The changed tensors, each as its type, its shape and its bytes; and any extra state that has changed."""
+        state = {
+            saved_name(name): [str(one.dtype).removeprefix("torch."), list(one.shape), as_bytes(one.to_dense())]
+            for name, one in self.find_changes().items()
             if not persistent_only or self._is_persistent(name)
         }
+        if self._extra is not None:
+            entries = read_extra(self._module).items()
+            if extra := {name: value for name, value in entries if describe_entry(value) != self._extra.get(name)}:
+                state[EXTRA_KEY] = encode_extra(extra)
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Give the module the tensors of a `state_dict`."""
+        """Give the module the contents of a `state_dict`."""
         device = next(self._module.parameters()).device
-        for name, (dtype, shape, data) in state.items():
+        tensors = {}
+        for name in state.keys() - {EXTRA_KEY}:
+            dtype, shape, data = state[name]
             value = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
             as_bytes(value).copy_(data)
             owner, leaf = find_owner(self._module, name)
-            current = getattr(owner, leaf, None)
-            if current is not None and current.layout is torch.strided:
-                current.data = value.to(device)
-            else:
-                value = value if current is None else value.to_sparse(layout=current.layout)
-                owner.register_buffer(leaf, value.to(device), persistent=self._is_persistent(name))
+            if not hasattr(owner, leaf):
+                owner.register_buffer(leaf, None)
+            if (layout := getattr(getattr(owner, leaf), "layout", torch.strided)) is not torch.strided:
+                value = value.to_sparse(layout=layout)
+            tensors[saved_name(name)] = value.to(device)
+        write_tensors(self._module, tensors)
+        if EXTRA_KEY in state:
+            write_encoded_extra(self._module, state[EXTRA_KEY])

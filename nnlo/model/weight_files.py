@@ -22,6 +22,7 @@ from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
 from nnlo.io_errors import is_file, raise_if_io_error, retry_io
 from nnlo.logs import LOG
+from nnlo.model.module_state import list_tensors, load_state_dict, read_state_dict
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, join_from_safetensors, memory_key, saved_name
@@ -57,10 +58,11 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
     """Load what has been read from the file of weights at `path`. Raises DataError if it does not fit the model."""
     metadata = get_metadata(stored)
     adapter_of(model).build_from(metadata)
-    own = model.state_dict()
-    names = {saved_name(name): name for name in own}
-    model_state = {name: own[own_name] for name, own_name in names.items()}
-    state = {saved_name(name): value for name, value in stored.items()}
+    state = OrderedDict((saved_name(name), value) for name, value in stored.items())
+    model_state = read_state_dict(model)
+    for name, tensor in list_tensors(model).items():
+        if name in state:  # the file may have more than the model saves
+            model_state.setdefault(name, tensor)
     try:
         for name in model_state.keys() - state.keys():
             join_from_safetensors(state, name, model_state[name])
@@ -69,15 +71,14 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
     state.update(_restore_extra_state(model_state, state, metadata.get(EXTRA_KEY, {}), path))
     state.update(_omitted_tensors(model_state, metadata.get(OMITTED_KEY, {}), path))
     state.update(_missing_tied_tensors(model_state, state))
-    if mismatches := _list_mismatches(model_state, state):
+    buffers = {saved_name(name) for name, _ in model.named_buffers(remove_duplicate=False)}
+    if mismatches := _list_mismatches(model_state, state, buffers):
         more = [f"and {len(mismatches) - _MAX_LISTED} more"] if len(mismatches) > _MAX_LISTED else []
         listed = "; ".join(mismatches[:_MAX_LISTED] + more)
         raise DataError(f"weights file '{path}' does not fit the model: {listed}: {_MISMATCH_ADVICE}")
-    loaded = OrderedDict((names[name], value) for name, value in state.items())
-    versions = {saved_name(name): entry for name, entry in metadata.items()}
-    set_metadata(loaded, {name: versions.get(saved_name(name), {}) for name in get_metadata(own)})
+    set_metadata(state, metadata)
     try:
-        model.load_state_dict(loaded)
+        load_state_dict(model, state)
     except Exception as error:  # from the module's own load_state_dict hooks
         reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
@@ -194,15 +195,16 @@ def _missing_tied_tensors(model_state: Mapping[str, Any], state: Mapping[str, An
     return {name: present[key] for name, key in keys.items() if name not in state and key in present}
 
 
-def _list_mismatches(model_state: Mapping[str, Any], state: Mapping[str, Any]) -> list[str]:
-    """A short text for each tensor that is missing, unknown or of another shape."""
+def _list_mismatches(model_state: Mapping[str, Any], state: Mapping[str, Any], buffers: set[str]) -> list[str]:
+    """A short text for each tensor that is missing, unknown or of another shape. A model may resize its `buffers`."""
+    fixed = {name: value for name, value in model_state.items() if _has_fixed_shape(name, value) and name not in buffers}
     return [
         *(f"it lacks {name}" for name in model_state if name not in state),
         *(f"the model has no {name}" for name in state if name not in model_state),
         *(
             f"{name} is {_format_shape(state[name])} there, {_format_shape(value)} in the model"
-            for name, value in model_state.items()
-            if name in state and _has_fixed_shape(name, value) and _format_shape(state[name]) != _format_shape(value)
+            for name, value in fixed.items()
+            if name in state and _format_shape(state[name]) != _format_shape(value)
         ),
     ]
 

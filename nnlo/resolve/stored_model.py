@@ -32,7 +32,9 @@ from nnlo.storage.provenance import (
     list_layers,
     read_literals,
 )
+from nnlo.tensors.earlier_digests import had_digest
 from nnlo.tensors.flat import Layout, StateChanges
+from nnlo.tensors.named import named_tensors, saved_name
 from nnlo.text.redaction import is_redacted, to_snake_case
 from nnlo.training.checkpoint_contents import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -203,12 +205,14 @@ def _find_layout(model: nn.Module, saved: SavedCheckpoint) -> Layout:
     job = saved.manifest["job"]
     candidates = [None, StateChanges(frozenset())]  # without a provenance: all buffers have changed, or none
     if provenance := job.get("provenance"):
-        buffers, counters, mutations = (frozenset(provenance[name]) for name in ("buffers", "counters", "mutations"))
+        names = {saved_name(name): name for name in named_tensors(model)}
+        lists = (map(saved_name, provenance[kind]) for kind in ("buffers", "counters", "mutations"))
+        buffers, counters, mutations = (frozenset(names.get(name, name) for name in stored) for stored in lists)
         candidates = [StateChanges(buffers | counters, counters, mutations, sends_mutations=True)]
     for changes in candidates:
         with suppress(OptionsError):  # lazy modules have no shapes yet
             layout = Layout.of(model, changes)
-            if layout.digest == job["digest"]:
+            if layout.digest == job["digest"] or had_digest(model, changes, job["digest"]):
                 return layout
     raise OptionsError(
         f"--restore {saved.folder}: the model as it is built has other shapes or frozen weights than in that run: "

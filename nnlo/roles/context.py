@@ -8,6 +8,7 @@ from typing import Any, TypeVar, cast
 
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.torch_group import TorchGroup
@@ -104,10 +105,12 @@ class RankContext:
         """A class of the roles, or its substitute, which takes the same arguments."""
         return cast(type[T], self.substitutes.get(part, part))
 
-    def fingerprint(self, job: Job) -> dict[str, Any]:
-        """What a checkpoint or a record stores to recognise the job that wrote it."""
+    def fingerprint(self, job: Job, as_earlier: bool = False) -> dict[str, Any]:
+        """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""
         data = self.train_data
         same = fingerprint(job, self.layout, data.samples, data.batches_per_assignment, data.files_digest, data.order)
+        if as_earlier:
+            same["digest"] = self.layout.earlier_digest or self.layout.digest
         if job.data.is_full_batch:  # a step is a whole epoch, whose micro-batches may get another size
             same["grain"] = ANY
         if job.loop:  # its loaders hold their positions themselves
@@ -115,4 +118,6 @@ class RankContext:
                 ("grain", "files") if job.loop.has_dataset else ("grain", "files", "samples", "batch"), ANY
             )
             same["loop_workers"] = job.topology.workers
+            if job.loop.lazy_tensors:
+                same["lazy_shapes"] = [None if is_lazy(one) else list(one.shape) for one in job.loop.lazy_tensors]
         return {**same, "provenance": self.provenance}

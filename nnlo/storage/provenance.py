@@ -165,7 +165,9 @@ def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str,
         yield f"one value of {', '.join(names)}", "another", True
     if saved["model"] == current["model"] and (names := sorted(old.keys() ^ new.keys())):
         yield f"--model-params {format_params(old, names)}", format_params(new, names), True
-    layers = [pair for pair in zip_longest(saved["layers"], current["layers"], fillvalue="none") if pair[0] != pair[1]]
+    pairs = zip_longest(saved["layers"], current["layers"], fillvalue="none")
+    # A lazy layer that has its weights from a checkpoint changes its class only in its first forward pass.
+    layers = [(old, new) for old, new in pairs if old != new and not (old.startswith("Lazy") or new.startswith("Lazy"))]
     replaced = []
     if len(saved["layers"]) == len(current["layers"]):
         replaced = [pair for pair in layers if _is_replacement(*pair)]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, reduce
@@ -24,7 +24,7 @@ from torch.utils.dlpack import from_dlpack
 
 from nnlo.errors import OptionsError
 from nnlo.runtime.memory import release_freed_memory
-from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, parameter_dtype
+from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, parameter_dtype, saved_name
 from nnlo.tensors.sharded import is_sharded
 
 HEADER_BYTES = 64
@@ -82,6 +82,8 @@ class Layout:
         mutations: if their changes are sent, for each of them the new values and a mask of the changed elements.
         main_dtype: the real type of most trainable weights.
         sharded: the number of trainable weights that torch has sharded, which no message carries.
+        counter_shapes: the shapes of the tensors behind `counters`.
+        earlier_digest: the digest of the same model in the run that is resumed or repeated, if that is another.
     """
 
     dtype: torch.dtype
@@ -93,6 +95,8 @@ class Layout:
     mutations: tuple[TensorSlot, ...] = ()
     main_dtype: torch.dtype | None = None
     sharded: int = 0
+    counter_shapes: tuple[torch.Size, ...] = ()
+    earlier_digest: str | None = None
 
     @property
     def numel(self) -> int:
@@ -113,12 +117,15 @@ class Layout:
         return mask
 
     @classmethod
-    def of(cls, module: nn.Module, changes: StateChanges | None = None) -> Layout:
+    def of(
+        cls, module: nn.Module, changes: StateChanges | None = None, rename: Callable[[str], str] = saved_name
+    ) -> Layout:
         """The layout of a module. Tied tensors appear once; sparse ones and those that never change are left out.
 
         Args:
             module: the model.
             changes: what its training changes; by default all buffers, and no frozen parameter.
+            rename: gives the name that a tensor has in the digest.
 
         Raises:
             OptionsError: if there is nothing to train, or if a tensor is uninitialised (lazy).
@@ -137,9 +144,11 @@ class Layout:
         slots = (parameters, buffers, make_slots(others))
         constants = {name: tensor for name, tensor in state.items() if name not in changes.changing}
         shapes = {name: torch.tensor(parameter.shape, device="cpu") for name, parameter in sharded.items()}
-        digest = _compute_digest(dtype, slots, constants | shapes)
+        digest = _compute_digest(dtype, slots, constants | shapes, rename)
         sharded_weights = sum(parameter.numel() for parameter in sharded.values() if parameter.requires_grad)
-        return cls(dtype, *slots, digest, mutated, buffers[len(floats) :], parameter_dtype(module), sharded_weights)
+        counter_shapes = tuple(state[name].shape for name, _ in others)
+        sent = buffers[len(floats) :]
+        return cls(dtype, *slots, digest, mutated, sent, parameter_dtype(module), sharded_weights, counter_shapes)
 
     def apply_mutations(self, vector: Tensor, buffers: Tensor) -> None:
         """Set the elements of `vector` that forward passes have changed to the mean of their new values.
@@ -159,7 +168,7 @@ def _check_tensors(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
         raise OptionsError("the model has no parameter to train (every one has requires_grad=False)")
     for name, tensor in named_tensors(module).items():
         if is_lazy(tensor):
-            raise OptionsError(f"'{name}' of the model has no shape yet: run one batch through it in build_model()")
+            raise OptionsError(f"'{name}' of the model has no shape yet: run one batch through its lazy layer first")
     names: dict[int, str] = {}
     for name, tensor in trained.items():
         if tensor.layout is not torch.strided:
@@ -208,13 +217,16 @@ def count_elements(slots: tuple[TensorSlot, ...]) -> int:
 
 
 def _compute_digest(
-    dtype: torch.dtype, slots: tuple[tuple[TensorSlot, ...], ...], constants: Mapping[str, Tensor]
+    dtype: torch.dtype,
+    slots: tuple[tuple[TensorSlot, ...], ...],
+    constants: Mapping[str, Tensor],
+    rename: Callable[[str], str],
 ) -> str:
     """A fingerprint of type, names, shapes and constant values: ranks whose digests differ built different models."""
-    names = [[(s.name, s.shape) for s in group] for group in slots]
+    names = [[(rename(s.name), s.shape) for s in group] for group in slots]
     state = hashlib.sha256(json.dumps([str(dtype), names]).encode())
     for name, tensor in constants.items():
-        state.update(name.encode())
+        state.update(rename(name).encode())
         state.update(as_bytes(tensor).numpy().data)
     return state.hexdigest()[:16]
 
@@ -316,7 +328,7 @@ class FlatModel:
 
     A parameter of another type than the vector keeps its own memory, to which `cast_parameters` copies. On a
     device, so does one that would be misaligned or lose its memory format, and one that the model moves elsewhere, as
-    recurrent layers do. A buffer is neither read nor written while it has another shape than at first.
+    recurrent layers do. A buffer is neither read nor written while it has another shape than in the layout.
 
     Args:
         module: the model.
@@ -339,9 +351,10 @@ class FlatModel:
         tensors = named_tensors(module)
         floats = layout.buffers[: len(layout.buffers) - len(layout.mutations)]
         self._float_buffers = [(*find_owner(module, slot.name), slot.view(buffers)) for slot in floats]
-        self._integer_buffers = [
-            (*find_owner(module, slot.name), slot, tensors[slot.name].shape) for slot in layout.counters
-        ]
+        counters = zip(layout.counters, layout.counter_shapes, strict=False)
+        self._integer_buffers = [(*find_owner(module, slot.name), slot, shape) for slot, shape in counters]
+        self._resizable: list[tuple[nn.Module, str, Tensor, Tensor]] = []  # own memory, and the part of `buffers`
+        self._are_lent = False
         self._mutated = [(tensors[slot.name], slot.view(vector)) for slot in layout.mutated]
         self._mutations = [slot.view(buffers) for slot in layout.mutations]
         self._cast: dict[Tensor, Tensor] = {}
@@ -355,8 +368,7 @@ class FlatModel:
                 self._cast[parameter] = view
         release_freed_memory(vector.nbytes)
         self.needs_tracking = bool(self._cast or self._mutated) or not vector.is_cpu
-        for owner, name, view in self._float_buffers:
-            buffer = getattr(owner, name)
+        for buffer, view in self._pair_float_buffers():
             buffer.data = view.copy_(buffer.data)
         for owner, name, _, _ in self._integer_buffers:
             buffer = getattr(owner, name)
@@ -369,8 +381,43 @@ class FlatModel:
         for parameter, view in self._attached.items():
             parameter.data = self._attached[parameter] = _with_own_storage(view)
         self._float_buffers = [(owner, name, _with_own_storage(view)) for owner, name, view in self._float_buffers]
-        for owner, name, view in self._float_buffers:
-            getattr(owner, name).data = view
+        for buffer, view in self._pair_float_buffers():
+            buffer.data = view
+
+    def allow_resizing(self) -> None:
+        """Give the float buffers memory of their own, which `resize_` can extend; use them only in `lend_buffers`.
+
+        The statistics of normalisation layers keep their shapes, and stay views.
+        """
+        for index, (owner, name, view) in enumerate(self._float_buffers):
+            if not hasattr(owner, "num_batches_tracked"):
+                own = view.clone()
+                self._float_buffers[index] = (owner, name, own)
+                self._resizable.append((owner, name, own, view))
+        for buffer, memory in self._pair_float_buffers():
+            buffer.data = memory
+
+    @contextmanager
+    def lend_buffers(self) -> Iterator[None]:
+        """A context in which the module's float buffers count, and `gather` copies them; outside, `buffers` does."""
+        self.write_float_buffers()
+        self._are_lent = True
+        yield
+        if self._resizable:
+            self._gather_float_buffers()
+        self._are_lent = False
+
+    def write_float_buffers(self) -> None:
+        """Copy `buffers` to the float buffers that have memory of their own."""
+        for owner, name, own, view in self._resizable:
+            if _has_shape(getattr(owner, name), own.shape):
+                own.data.copy_(view)  # unseen by autograd, as the change of a view is
+
+    def _pair_float_buffers(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Each float buffer of the module that still fits its memory, with that memory."""
+        for owner, name, memory in self._float_buffers:
+            if _has_shape(buffer := getattr(owner, name), memory.shape):
+                yield buffer, memory
 
     def unshare(self) -> None:
         """Give new memory to the parameters and integer buffers that are no views, if another role uses the old."""
@@ -392,14 +439,20 @@ class FlatModel:
             else:
                 data = as_bytes(current) if current.is_cpu else as_real(current.detach()).reshape(-1).view(torch.uint8)
                 words.view(torch.uint8)[: current.nbytes].copy_(data)
+        self._gather_float_buffers()
+
+    def _gather_float_buffers(self) -> None:
         for owner, name, view in self._float_buffers:
             current = getattr(owner, name)
-            if current is not None and current.data_ptr() != view.data_ptr() and current.shape == view.shape:
+            if _has_shape(current, view.shape) and current.data_ptr() != view.data_ptr():
                 view.copy_(current.detach())
                 if isinstance(current, nn.Parameter):
                     current.data = view
                 else:
                     setattr(owner, name, view.detach())
+        for owner, name, own, view in self._resizable if self._are_lent else ():
+            if _has_shape(getattr(owner, name), own.shape):
+                view.copy_(own)
 
     def write_counters(self, counters: Tensor) -> None:
         """Set the module's integer buffers to `counters` (int64)."""
@@ -413,8 +466,7 @@ class FlatModel:
     def _pair_counters(self, counters: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Each tensor of the module that still fits its part of `counters`, with that part."""
         for owner, name, slot, shape in self._integer_buffers:
-            current = getattr(owner, name)
-            if current is not None and current.shape == shape:
+            if _has_shape(current := getattr(owner, name), shape):
                 yield current, slot.view(counters)
 
     def load(self, vector: Tensor, buffers: Tensor, counters: Tensor) -> None:
@@ -423,6 +475,7 @@ class FlatModel:
         self._attach_mutated()
         self.vector.copy_(vector)
         self.buffers.copy_(buffers)
+        self.write_float_buffers()
         self.write_counters(counters)
         self.cast_parameters()
 
@@ -474,6 +527,10 @@ class FlatModel:
         for parameter, _ in self._mutated:
             if parameter in self._attached:
                 parameter.data = self._attached[parameter]
+
+
+def _has_shape(buffer: Tensor | None, shape: torch.Size) -> bool:
+    return buffer is not None and buffer.shape == shape
 
 
 def _can_be_view(module: nn.Module, name: str, parameter: Tensor, view: Tensor) -> bool:

@@ -92,9 +92,16 @@ def parameter_dtype(module: nn.Module) -> torch.dtype:
 
 
 def find_owner(module: nn.Module, name: str) -> tuple[nn.Module, str]:
-    """The submodule that holds a parameter or a buffer, and its name there."""
-    *path, leaf = name.split(".")
-    return reduce(getattr, path, module), leaf
+    """The submodule that holds a parameter or a buffer, and its name there; with or without torch.compile's parts."""
+    *path, leaf = saved_name(name).split(".")
+    return uncompiled(reduce(getattr, path, module)), leaf
+
+
+def uncompiled(module: nn.Module) -> nn.Module:
+    """The module within the result of torch.compile; any other module itself."""
+    while COMPILED_MODULE in own_modules(module):
+        module = own_modules(module)[COMPILED_MODULE]
+    return module
 
 
 def find_parameter(module: nn.Module, name: str) -> nn.Parameter:

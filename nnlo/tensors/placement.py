@@ -122,7 +122,7 @@ def placed_on(value: T, device: torch.device, shared: Sequence[object] = ()) -> 
 def move_module(module: nn.Module, device: torch.device) -> nn.Module:
     """As `module.to(device)`, but tied tensors stay tied, and parameters keep their hooks and attributes."""
     before = [(*place, tensor) for place, tensor in list_places(module) if not (is_lazy(tensor) or is_sharded(tensor))]
-    if all(tensor.device == device for _, _, tensor in before):
+    if all(tensor.device == device for _, tensor in list_places(module) if not is_sharded(tensor)):
         return module
     if has_shards(module):  # which may be offloaded to the CPU, and stay there
         for _, _, tensor in before:

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from nnlo.comm.base import Transport
 from nnlo.data.plan import TrainingDataPlan
@@ -27,6 +27,7 @@ class OwnLoop(ABC):
         initial_rate: The learning rate of the script's first optimizer, before any scheduler; NaN if it has none.
         has_several_optimizers: Whether the script has prepared more than one.
         has_shards: Whether it has prepared a model that torch shards.
+        lazy_tensors: The tensors that were lazy when it prepared their models.
         has_dataset: Whether the job's data stand for the script's; otherwise they are a placeholder.
         batch_size: The size of the script's batches, as its first loader or the option `batch` states it; else 0.
         monitored: The names that callbacks and options follow.
@@ -39,6 +40,7 @@ class OwnLoop(ABC):
     initial_rate: float
     has_several_optimizers: bool
     has_shards: bool
+    lazy_tensors: Sequence[Tensor]
     has_dataset: bool
     batch_size = 0
     monitored: list[str]

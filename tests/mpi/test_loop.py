@@ -23,6 +23,7 @@ test_micro_batch_state = bodies_test("bodies_micro_batch_state.py", ranks=(3,), 
 test_random = bodies_test("bodies_loop_random.py", ranks=(3,), seconds=60.0, others=())
 # In one job, since each of its ranks imports the libraries of the models.
 test_models = pytest.mark.sampled(mpi="mpich")(bodies_test("bodies_loop_models.py", ranks=(3,), seconds=120.0))
+test_resumed_models = bodies_test("bodies_resumed_models.py", ranks=(2,), seconds=120.0, others=())
 
 
 def run_script(folder, mode, worker, event, ranks=2, **keywords):

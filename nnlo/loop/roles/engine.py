@@ -77,6 +77,7 @@ class LoopEngine(GradientEngine):
         self._totals = self._metric_sums.numpy() if self._metric_sums.is_cpu else None
         self._step_log = StepLogWriter(transport, self._metric_sums) if job.config.observation.log_every else None
         self.flat.separate_storages()
+        self.flat.allow_resizing()
 
     def _make_step(self, job: Job, context: RankContext) -> Any:
         return _NoStep()
@@ -86,7 +87,7 @@ class LoopEngine(GradientEngine):
         if self._handover.checkpoint is CheckpointStatus.SAVING:
             self._handover.checkpoint = CheckpointStatus.NONE
         self.flat.cast_parameters()
-        with WorkerContext(self._locate):
+        with WorkerContext(self._locate), self.flat.lend_buffers():
             await self._handover.pause(stage)
         self._keep_weights()
 

@@ -254,6 +254,7 @@ class AllreduceWorker(LoopCollectiveWorker):
         total.masked_fill_(total[-1] == 0, 0)  # also what is not finite
         await self.mean.add_up(total)
         self._mean_buffers = buffers.copy_(torch.where(total[-1] > 0, total[:-1] / total[-1], buffers)).clone()
+        self._engine.flat.write_float_buffers()
 
     def _submit_update(self, result: ComputeResult) -> bool:
         """Return whether this round had samples. No gradient is submitted, since the script has already stepped."""

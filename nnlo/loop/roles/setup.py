@@ -112,6 +112,7 @@ class LoopRoles(OwnLoop):
         self.monitored = LoggedNames()
         self.initial_rate = self.optimizers.initial_rate
         self.has_several_optimizers = len(self.state.objects.optimizers) > 1
+        self.lazy_tensors = self.state.objects.lazy_tensors
         self.has_shards = self.state.objects.distributed.mesh is not None
         self.optimizer = None if self.sends_settings else self.optimizers.stand_in
         further = self.logs_steps * STEP_LOG_SUMS + self.sends_settings * self.optimizers.settings.size
@@ -288,7 +289,7 @@ class AllreduceRoles(LoopRoles):
         layout = replace(context.layout, parameters=())
         context = replace(context, layout=layout, turn=context.turn and ModelTurn(context.module, layout))
         context.local_state.warns = False  # what the scripts change in frozen parameters, they change alike
-        context.local_state.may_change = False
+        context.local_state.is_collected = False
         return await super().connect(transport, job, context)
 
     def _make_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:

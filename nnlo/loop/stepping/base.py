@@ -8,10 +8,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from enum import Enum, auto
+from itertools import filterfalse
 from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -78,7 +80,7 @@ class Stepping(ABC):
         self.replace_method(optimizer, "step", wrap_method(optimizer, optimizer.step, self._step))
 
     def _watch(self, parameters: Iterable[Any]) -> None:
-        for parameter in set(parameters) - self._watched:
+        for parameter in set(filterfalse(is_lazy, parameters)) - self._watched:
             self._watched.add(parameter)
             self._progress.at_finish.enter_context(parameter.register_post_accumulate_grad_hook(self._note_gradient))
 
@@ -98,6 +100,7 @@ class Stepping(ABC):
         """Unfreeze the parameters frozen since `prepare`, so that the set-up includes them: they may train later."""
         for parameter in self.trainable:
             parameter.requires_grad = True
+        self._watch(self.trainable)  # those that were lazy
 
     def note_prepare(self) -> None:  # noqa: B027
         """React to a `Run.prepare` before the first training loader, which a parameter server's script also runs."""
@@ -222,6 +225,8 @@ class Stepping(ABC):
             mark_stepped(optimizer)
             self._end_step(optimizer)
             return None
+        if self.handover.stage is Stage.SETUP:
+            self._watch(self.trainable)  # those that were lazy
         closure = args[0] if args else kwargs.get("closure")
         if self._has_foreign_gradients and closure is None:
             refuse(OWN_BACKWARD)

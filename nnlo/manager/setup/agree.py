@@ -8,7 +8,7 @@ from functools import partial
 
 from torch import nn
 
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.compatibility import LOSES_MUTATION, MUTATION
 from nnlo.errors import OptionsError
@@ -18,12 +18,10 @@ from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_job
 from nnlo.model.batch_step import BatchWeight
 from nnlo.model.manual.trial import TrialStep
 from nnlo.roles.plan import ExchangePlan, ReplyContent
-from nnlo.storage.checkpoint.store import find_latest_checkpoint
+from nnlo.tensors.earlier_digests import had_digest
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import compute_checksum
-from nnlo.training.checkpoint_contents import catch_malformed_checkpoint
 from nnlo.training.job import Job
-from nnlo.training.replay import read_recorded_run
 
 
 @dataclass(frozen=True)
@@ -111,8 +109,8 @@ async def _agree_on_layout(
     sends_mutations = (plan.sends_gradient or plan.mirrors_centre) and not plan.is_in_place
     changes = StateChanges(changing, exact, mutated, sends_mutations)
     layout = await run_on_all(transport, partial(Layout.of, module, changes))
-    if job.config.checkpoints.source is not None or job.config.replay.replay is not None:
-        layout = await _adopt_earlier_layout(transport, job, module, layout)
+    if job.earlier_digest and job.earlier_digest != layout.digest:
+        layout = _adopt_earlier_layout(module, changes, layout, job.earlier_digest, warns=transport.rank == 0)
     digests = await all_gather_object(transport, [layout.digest, len(job.sum_names)])
     differing = [rank for rank, other in zip(transport.job_ranks, digests, strict=True) if other != digests[0]]
     if mutated:
@@ -125,28 +123,17 @@ async def _agree_on_layout(
     return layout
 
 
-async def _adopt_earlier_layout(transport: Transport, job: Job, module: nn.Module, layout: Layout) -> Layout:
-    """Return the message layout of the resumed or replayed run if that sent all buffers; otherwise `layout`.
+def _adopt_earlier_layout(module: nn.Module, changes: StateChanges, layout: Layout, digest: str, warns: bool) -> Layout:
+    """Return the message layout of the resumed or replayed run, which has `digest`; `layout` if that is another model.
 
-    Such a layout has no frozen parameters. Every rank must call this.
+    That run may have compiled other submodules, or have sent all buffers and no frozen parameters.
     """
     full = Layout.of(module)
-    if full.digest == layout.digest:
-        return layout
-    if await run_and_broadcast(transport, partial(_read_earlier_digest, job)) != full.digest:
-        return layout
-    if layout.mutations and transport.rank == 0:
+    if full.digest != digest:
+        if had_digest(module, changes, digest):
+            return replace(layout, earlier_digest=digest)
+        if full.digest == layout.digest or not had_digest(module, None, digest):
+            return layout
+    if layout.mutations and warns:
         LOG.warning("what forward() changes in '%s' is lost, as in the earlier run", layout.mutations[0].name)
-    return replace(full, mutated=layout.mutated)
-
-
-def _read_earlier_digest(job: Job) -> str | None:
-    """Return the hash of the message layout stored in the checkpoint to resume or the record to replay, if any."""
-    if job.config.replay.replay is not None:
-        return read_recorded_run(job.config.replay.replay).job_info.get("digest")
-    saved = job.config.checkpoints.source and find_latest_checkpoint(job.config.checkpoints.source)
-    if not saved:
-        return None
-    with catch_malformed_checkpoint(saved.folder):
-        digest: str | None = saved.manifest["job"].get("digest")
-    return digest
+    return replace(full, mutated=layout.mutated, earlier_digest=digest)

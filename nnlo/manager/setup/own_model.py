@@ -193,11 +193,11 @@ def shape_and_place(job: Job, module: nn.Module, sample: ProbeBatch | None, devi
 
 
 async def collect_local_state(transport: Transport, state: LocalState) -> bool:
-    """After training, send rank 0 the buffers and frozen parameters that changed but were never synchronised.
+    """After training, send rank 0 what has changed in the model but was never synchronised.
 
-    They come from the first rank that has any. Every rank must call this. Returns whether any were sent.
+    It comes from the first rank that has any. Every rank must call this. Returns whether any was sent.
     """
-    if not state.may_change:
+    if not state.is_collected:
         return False
     own = state.state_dict(persistent_only=True) if transport.rank else {}
     senders = [peer for peer in await all_gather_object(transport, transport.id if own else None) if peer is not None]

@@ -99,6 +99,4 @@ def without_model(job: Job, context: RankContext) -> RankContext:
         module = copy_structure(context.module, lambda tensor: with_data(tensor, without_values(tensor)))
     if not context.optimized.gives_module:
         context.optimized.module = module
-    local_state = LocalState(nn.Module(), context.layout)
-    local_state.may_change = context.local_state.may_change  # all ranks have to agree on it
-    return replace(context, module=module, local_state=local_state)
+    return replace(context, module=module, local_state=LocalState(nn.Module(), context.layout))

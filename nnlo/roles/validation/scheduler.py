@@ -131,6 +131,7 @@ class ValidationScheduler:
         self.validator = Validator(
             context.module, job.loss, job.metrics, val_loader, train_loader, context.turn is not None, job.seed, sample
         )
+        self._shared_state = context.local_state if context.turn else None
         workers = list_assistants(transport, job, context)
         val_batches = context.val_data.batches if context.val_data else 0
         self.dispatcher = PieceDispatcher(transport, workers, val_batches, context.layout)
@@ -274,7 +275,9 @@ class ValidationScheduler:
             return self._transport.offload_steps(
                 validator.evaluate_in_steps(with_training_set, sharing), "validation", cost
             )
-        work = partial(validator.evaluate, with_training_set)
+        work: Callable[[], dict[str, Any]] = partial(validator.evaluate, with_training_set)
+        if self._shared_state:
+            work = self._shared_state.keep_resized()(work)
         if self._needs_main_thread:
             return run_now(self._transport.trace.wrap(work, "validation", cost))
         if validator.is_exclusive:

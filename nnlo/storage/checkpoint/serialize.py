@@ -33,6 +33,7 @@ METADATA_KEY = "nnlo"
 _TENSOR = "tensor"
 _TUPLE = "tuple"
 _NUMBERED = "numbered"
+_SPARSE_LAYOUTS = {str(layout): layout for layout in (torch.sparse_coo, torch.sparse_csr, torch.sparse_csc)}
 #: The most bytes of a tensor that are copied from a device at a time.
 PIECE_BYTES = 1 << 22
 
@@ -299,6 +300,9 @@ def save_to_bytes(contents: Any) -> bytes:
 
 def _encode(value: Tree, tensors: dict[str, Tensor]) -> Any:
     """`value` as JSON can represent it; its tensors are added to `tensors`."""
+    if isinstance(value, Tensor) and str(value.layout) in _SPARSE_LAYOUTS:
+        sparse = value.detach().to_sparse().coalesce()
+        return {_TENSOR: _encode([str(value.layout), sparse.indices(), sparse.values(), list(value.shape)], tensors)}
     if isinstance(value, Tensor):
         if value.layout is not torch.strided or value.dtype not in _DTYPE_NAMES:
             raise TypeError(f"a tensor of {value.dtype} and {value.layout} cannot be saved: use a dense, real tensor")
@@ -331,6 +335,12 @@ def _decode(value: Any, tensors: Mapping[str, Tensor | StoredTensor]) -> Tree:
         return [_decode(item, tensors) for item in value]
     if not isinstance(value, dict):
         return value
+    if isinstance(value.get(_TENSOR), list):
+        layout, indices, values, shape = _decode(value[_TENSOR], tensors)
+        if isinstance(values, StoredTensor):
+            return values
+        sparse = torch.sparse_coo_tensor(indices, values, shape, device="cpu", check_invariants=True)
+        return sparse.coalesce().to_sparse(layout=_SPARSE_LAYOUTS[layout])
     if _TENSOR in value:
         return tensors[value[_TENSOR]]
     if _TUPLE in value:

@@ -13,9 +13,10 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from nnlo.model.module_state import load_state_dict, read_state_dict
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.extra_state import Encoder
-from nnlo.tensors.named import named_tensors, saved_name, with_data
+from nnlo.tensors.named import named_tensors, with_data
 from nnlo.tensors.pt_files import PickledEntry, read_with_placeholders
 from nnlo.tensors.structure import to_device
 
@@ -29,16 +30,15 @@ class _TypedEncoder(Encoder):
 
 def pickle_needed_entries(module: nn.Module, plain: Mapping[str, Any]) -> dict[str, PickledEntry]:
     """The module's entries that `load_state_dict` does not restore from their `plain` forms, unless no pickle would."""
-    state = module.state_dict()
-    given = {name: plain[saved_name(name)] for name in state if saved_name(name) in plain}
-    loaded = _load_into_copy(module, given)
+    state = read_state_dict(module)
+    loaded = _load_into_copy(module, plain)
     entries = {}
-    for name in given:
+    for name in plain:
         if loaded.get(name) != _TypedEncoder().encode(state[name]):
             with suppress(pickle.PicklingError, AttributeError, TypeError):  # a lambda, or a local class
                 content = pickle.dumps(to_device(state[name], "cpu"))
                 if b"_nnlo_" not in content:  # no other program can import the classes of a model file by this name
-                    entries[saved_name(name)] = PickledEntry(content, is_trusted=True)
+                    entries[name] = PickledEntry(content, is_trusted=True)
     return entries
 
 
@@ -64,8 +64,9 @@ def _load_into_copy(module: nn.Module, entries: Mapping[str, Any]) -> Mapping[st
     with suppress(Exception), warnings.catch_warnings(action="ignore"), isolated_rng(0):
         tensors = named_tensors(module).values()
         trial = deepcopy(module, {id(tensor): with_data(tensor, tensor.detach().to("meta")) for tensor in tensors})
-        state = trial.state_dict()
+        state = read_state_dict(trial)
         state.update(deepcopy(entries))
-        trial.load_state_dict(state)
-        return {name: _TypedEncoder().encode(value) for name, value in trial.state_dict().items() if name in entries}
+        load_state_dict(trial, state)
+        loaded = read_state_dict(trial)
+        return {name: _TypedEncoder().encode(loaded[name]) for name in entries if name in loaded}
     return {}

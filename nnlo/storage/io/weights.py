@@ -21,11 +21,12 @@ from nnlo.adapter import adapter_of
 from nnlo.compatibility import WHOLE_WEIGHTS, refuse
 from nnlo.errors import describe_error
 from nnlo.logs import LOG, warn_once
+from nnlo.model.module_state import read_state_dict
 from nnlo.model.weight_files import PROVENANCE_KEY
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
 from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
-from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, saved_name, split_for_safetensors, view_bytes
+from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, split_for_safetensors, view_bytes
 from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.tensors.structure import map_tensors
 from nnlo.torch_compat import get_metadata, set_metadata
@@ -54,11 +55,13 @@ class WeightFiles(NamedTuple):
 
 def select_saved_tensors(module: nn.Module, trainable_only: bool) -> None:
     """Before training, choose whether the model's files leave out frozen tensors that stay as they are."""
-    tensors = module.state_dict(keep_vars=True) if trainable_only else {}
+    state = read_state_dict(module) if trainable_only else {}
+    parameters = module.named_parameters() if trainable_only else ()
+    trained = {memory_key(name, weights) for name, weights in parameters if weights.requires_grad}
     _UNTRAINED[module] = {
-        saved_name(name): compute_checksum(value)
-        for name, value in tensors.items()
-        if isinstance(value, Tensor) and not value.requires_grad
+        name: compute_checksum(value)
+        for name, value in state.items()
+        if isinstance(value, Tensor) and memory_key(name, value) not in trained
     }
 
 
@@ -136,17 +139,17 @@ def copy_state_dict(module: nn.Module, borrows: bool = False, keeps_shards: bool
     model without torch.compile. The checksums of tensors that `select_saved_tensors` leaves out are in the metadata.
     Entries that are no tensors become plain values if the model takes such, and the metadata has them encoded.
     With `borrows`, large tensors only seem to have memory of their own, and change with the module's.
-    With `keeps_shards`, sharded parameters stay the objects that they are; otherwise they raise OptionsError.
+    With `keeps_shards`, sharded parameters stay as they are; otherwise they raise OptionsError.
     """
     if has_shards(module) and not keeps_shards:
         refuse(WHOLE_WEIGHTS, user="a callback that saves the model")
-    original = module.state_dict(keep_vars=True) if has_shards(module) else module.state_dict()
+    original = read_state_dict(module)
     untrained = _UNTRAINED.get(module, {})
     state: OrderedDict[str, Any] = OrderedDict()
     omitted = {}
     borrowed: set[int] = set()
     copies: dict[tuple[object, ...], Tensor] = {}
-    for name, value in zip(map(saved_name, original), original.values(), strict=True):
+    for name, value in original.items():
         if name in untrained and compute_checksum(value) == untrained[name]:
             omitted[name] = untrained[name]
         elif isinstance(value, Tensor) and not is_sharded(value):
@@ -160,7 +163,7 @@ def copy_state_dict(module: nn.Module, borrows: bool = False, keeps_shards: bool
             state[name] = copies[key]
         else:
             state[name] = value
-    metadata = OrderedDict((saved_name(name), entry) for name, entry in get_metadata(original).items())
+    metadata = get_metadata(original)
     if extra := _encode_extra_state(state):
         metadata[EXTRA_KEY] = extra
     if converted := extra.get("converted"):

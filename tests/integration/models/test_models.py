@@ -26,6 +26,9 @@ WORKLOADS = [
     workloads.experts,
     workloads.mean_teacher,
     workloads.graph_batch,
+    workloads.lazy,
+    workloads.own_state_dict,
+    workloads.quantised,
 ]
 SYNCHRONOUS = {
     "one process": (1, {}),

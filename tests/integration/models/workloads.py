@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.ao import quantization
 from torch.nn.utils.rnn import pack_sequence, pad_sequence
 from torch.utils.data import default_collate
 
@@ -27,7 +29,10 @@ def classify(model, batch):
 
 @dataclass
 class Workload:
-    """`loss` is for the plain loop, `arguments` for fit. With `has_batch_norm`, workers normalize their own samples."""
+    """`loss` is for the plain loop, `arguments` for fit. With `has_batch_norm`, workers normalize their own samples.
+
+    `wrap` gives what a first run trains in the place of the model, with which a second run then resumes.
+    """
 
     model: nn.Module
     samples: list
@@ -36,6 +41,7 @@ class Workload:
     optimizer: Callable = sgd
     arguments: dict = field(default_factory=lambda: {"loss": nn.CrossEntropyLoss()})
     has_batch_norm: bool = False
+    wrap: Callable = lambda model: model
 
 
 def labelled(*shape):
@@ -205,3 +211,91 @@ class GraphNetwork(nn.Module):
 def graph_batch():
     graphs = [(torch.randn(2 + row % 4, 2), row % 5 // 3) for row in range(SAMPLES)]
     return Workload(GraphNetwork(), graphs, lambda model, batch: F.cross_entropy(model(batch), batch.y), GraphBatch)
+
+
+class LazyLinear(nn.LazyLinear):
+    """Its first weights do not depend on the global generator, so that the plain loop has the same."""
+
+    def reset_parameters(self):
+        if not self.has_uninitialized_params() and self.in_features:
+            generator = torch.Generator().manual_seed(self.in_features)
+            for parameter in self.parameters():
+                parameter.copy_(torch.randn(parameter.shape, generator=generator, device="cpu") / 3)
+
+
+def lazy():
+    return Workload(nn.Sequential(LazyLinear(5), nn.Tanh(), LazyLinear(3)), labelled(6))
+
+
+class Adapter(nn.Module):
+    """Saves only its adapter, in half precision, and a count of passes; and takes no further arguments."""
+
+    def __init__(self):
+        super().__init__()
+        self.base = nn.Linear(6, 3).requires_grad_(False)
+        self.adapter = nn.Linear(6, 3)
+        self.shift = nn.Parameter(torch.randn(3))
+        self.warmth = 0.0
+
+    def forward(self, x):
+        if self.training:
+            self.warmth += 0.1
+        return self.base(x) + self.warmth * self.adapter(x) + self.shift
+
+    def state_dict(self):
+        return {name: value.half() for name, value in self.adapter.state_dict().items()} | {"warmth": self.warmth}
+
+    def load_state_dict(self, state):
+        self.warmth = state.pop("warmth")
+        self.adapter.load_state_dict(state)
+
+
+def own_state_dict():
+    return Workload(Adapter(), labelled(6))
+
+
+class Sparse(nn.Module):
+    """Has a sparse buffer, a sparse frozen parameter and sparse gradients."""
+
+    def __init__(self):
+        super().__init__()
+        self.embedding = nn.Embedding(WORDS, 3, sparse=True)
+        self.register_buffer("edges", torch.eye(3).roll(1, 0).to_sparse())
+        self.mixing = nn.Parameter(torch.randn(3, 3).triu().to_sparse(), requires_grad=False)
+
+    def forward(self, ids):
+        return torch.sparse.mm(self.mixing, torch.sparse.mm(self.edges, self.embedding(ids).mean(1).T)).T
+
+
+def sparse():
+    samples = [(row, row[0] % 3) for row in torch.randint(WORDS, (SAMPLES, 2))]
+    return Workload(Sparse(), samples, optimizer=lambda model: torch.optim.SGD(model.embedding.parameters(), 0.1, 0.5))
+
+
+def prepare_qat(model, activation=None):
+    """Prepare for quantisation-aware training. The observers of weights resize their buffers in the first pass."""
+    with warnings.catch_warnings(action="ignore"):
+        default = quantization.get_default_qat_qconfig("qnnpack")
+        weight = quantization.default_fused_per_channel_wt_fake_quant
+        model.qconfig = quantization.QConfig(activation or default.activation, weight)
+        return quantization.prepare_qat(model)
+
+
+def quantised():
+    """Only the weights, since each worker would observe the activations of its own samples."""
+    return Workload(prepare_qat(nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 3)), nn.Identity), labelled(6))
+
+
+def compile_twice(model):
+    model[0] = torch.compile(model[0], backend="eager")
+    return torch.compile(model, backend="eager")
+
+
+def compiled():
+    return Workload(nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 3)), labelled(6), wrap=compile_twice)
+
+
+TABLE = [
+    *(causal_lm, lora, resnet, masked_transformer, packed_lstm, vae, experts, mean_teacher, graph_batch),
+    *(lazy, own_state_dict, sparse, quantised, compiled),
+]

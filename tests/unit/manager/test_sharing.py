@@ -10,6 +10,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import OptionsError
 from nnlo.manager import sharing
+from tests.integration.models.workloads import Adapter
 
 
 class Mixed(nn.Module):
@@ -35,7 +36,7 @@ class Mixed(nn.Module):
 
 
 def broadcast(models):
-    VirtualWorld(len(models)).run(lambda group: sharing.broadcast_model(group, models[0], models[group.rank]))
+    VirtualWorld(len(models)).run(lambda group: sharing.broadcast_model(group, models[group.rank]))
 
 
 def test_a_model_arrives_in_place_and_in_pieces(monkeypatch):
@@ -57,3 +58,90 @@ def test_a_model_arrives_in_place_and_in_pieces(monkeypatch):
 def test_a_model_of_another_shape_is_refused():
     with pytest.raises(OptionsError, match="differs from the model of rank 0"):
         broadcast([nn.Linear(2, 3), nn.Linear(2, 4)])
+
+
+def test_a_model_that_lacks_a_parameter_is_refused():
+    with pytest.raises(OptionsError, match="differs from the model of rank 0, which has no 'bias'"):
+        broadcast([nn.Linear(2, 3, bias=False), nn.Linear(2, 3)])
+
+
+class Failing(nn.Linear):
+    def state_dict(self):
+        raise NotImplementedError
+
+
+class Renaming(nn.Linear):
+    """Saves copies under names that it cannot load."""
+
+    def state_dict(self):
+        return {f"old.{name}": value.clone() for name, value in super().state_dict().items()}
+
+
+class Nesting(nn.Linear):
+    def state_dict(self):
+        return {"weights": super().state_dict()}
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state["weights"])
+
+
+def with_hook():
+    def drop_table(module, state, *_):
+        del state["table.weight"], state["head.weight"]
+
+    model = Mixed(int(torch.randint(1, 100, ())))
+    model.register_state_dict_post_hook(drop_table)
+    return model
+
+
+def with_csr():
+    model = nn.Linear(2, 3)
+    model.register_buffer("edges", (torch.rand(5, 5) > 0.5).float().to_sparse_csr())
+    model.mixing = nn.Parameter((torch.rand(5, 5) > 0.5).float().to_sparse(), requires_grad=False)
+    return model
+
+
+MODELS = {
+    "adapter": Adapter,
+    "compiled": lambda: torch.compile(Adapter(), backend="eager"),
+    "submodule": lambda: nn.Sequential(Adapter()),
+    "failing": lambda: Failing(2, 3),
+    "renaming": lambda: Renaming(2, 3),
+    "nesting": lambda: Nesting(2, 3),
+    "hook": with_hook,
+    "sparse": with_csr,
+}
+
+
+@pytest.mark.filterwarnings("ignore:Sparse CSR")
+@pytest.mark.parametrize("name", MODELS)
+def test_the_tensors_arrive_whatever_the_state_dict_does(name, caplog):
+    def read(model):
+        return {name: tensor.to_dense().clone() for name, tensor in (*model.named_parameters(), *model.named_buffers())}
+
+    models = [MODELS[name]() for _ in range(2)]
+    expected = read(models[0])
+    broadcast(models)
+    for model in models:
+        torch.testing.assert_close(read(model), expected, rtol=0, atol=0)
+    assert not caplog.text
+
+
+def test_further_entries_arrive_without_rounding_the_tensors():
+    models = [Adapter(), Adapter()]
+    models[0].warmth = 0.5
+    broadcast(models)
+    assert models[1].warmth == 0.5
+    assert torch.equal(models[1].adapter.weight, models[0].adapter.weight)
+
+
+def test_an_entry_that_the_model_cannot_load_is_named(caplog):
+    class Noting(nn.Linear):
+        def state_dict(self):
+            return super().state_dict() | {"note": self.note}
+
+    models = [Noting(2, 3), Noting(2, 3)]
+    models[0].note, models[1].note = "first", "second"
+    broadcast(models)
+    assert torch.equal(models[1].weight, models[0].weight)
+    assert "the model may keep its own 'note'" in caplog.text

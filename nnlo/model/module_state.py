@@ -1,0 +1,194 @@
+"""Reads and writes the state of a user's model. All calls of its `state_dict` and `load_state_dict` are here.
+
+A model may override these methods, and save only some of its tensors. So they serve for files of weights, and for
+"extra" entries, which are neither parameters nor buffers. The tensors themselves are read and written directly.
+No name here has the parts that torch.compile adds.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Mapping
+from contextlib import suppress
+from copy import copy
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from nnlo.errors import OptionsError, describe_error
+from nnlo.logs import warn_once
+from nnlo.tensors.extra_state import Decoder, Encoder
+from nnlo.tensors.named import compute_checksum, find_owner, memory_key, saved_name, uncompiled
+from nnlo.tensors.sharded import has_shards, is_sharded
+from nnlo.torch_compat import get_metadata, own_buffers, set_metadata
+
+
+class ModelList(nn.ModuleList):
+    """Several models that train together. Here, each is asked for its `state_dict` as if it were alone."""
+
+
+class ModuleState(NamedTuple):
+    """The results of `list_tensors` and `read_extra`."""
+
+    tensors: dict[str, Tensor]
+    extra: dict[str, Any]
+
+
+def _list_models(model: nn.Module) -> dict[str, nn.Module]:
+    """The user's models by the prefixes of their names. A wrapper would bypass their own methods."""
+    if isinstance(model, ModelList):
+        return {f"{number}.": uncompiled(part) for number, part in enumerate(model)}
+    return {"": uncompiled(model)}
+
+
+def read_state_dict(model: nn.Module) -> OrderedDict[str, Any]:
+    """What the model's `state_dict` gives, with the metadata. Tied tensors of a sharded model are one object."""
+    state: OrderedDict[str, Any] = OrderedDict()
+    versions = {}
+    for prefix, part in _list_models(model).items():
+        has_ties = len(_name_tensors(part)) > len([*part.parameters(), *part.buffers()])
+        own = part.state_dict(keep_vars=True) if has_ties and has_shards(part) else part.state_dict()
+        state |= {saved_name(prefix + name): value for name, value in own.items()}
+        versions |= {saved_name(prefix + name).rstrip("."): entry for name, entry in get_metadata(own).items()}
+    set_metadata(state, OrderedDict(versions))
+    return state
+
+
+def load_state_dict(model: nn.Module, state: Mapping[str, Any]) -> None:
+    """Call the model's `load_state_dict`, whose errors pass. `state` may lack what the model's `state_dict` lacks."""
+    versions = {saved_name(name): entry for name, entry in get_metadata(state).items()}
+    for prefix, part in _list_models(model).items():
+        own = part.state_dict()
+        names = {saved_name(name): name for name in own}
+        given = {saved_name(name).removeprefix(prefix): state[name] for name in state if name.startswith(prefix)}
+        loaded = OrderedDict((names.get(name, name), value) for name, value in given.items())
+        paths = {name: saved_name(prefix + name).rstrip(".") for name in get_metadata(own)}
+        set_metadata(loaded, {name: versions.get(path, {}) for name, path in paths.items()})
+        try:
+            part.load_state_dict(copy(loaded))
+        except RuntimeError:
+            if not (loaded.keys() >= own.keys() and _load_partly(part, loaded)):
+                raise
+
+
+def _load_partly(model: nn.Module, state: Mapping[str, Any]) -> bool:
+    with suppress(TypeError, AttributeError):  # an override may take no `strict`, and return nothing
+        return not model.load_state_dict(state, strict=False).unexpected_keys
+    return False
+
+
+def _name_tensors(model: nn.Module) -> dict[str, Tensor]:
+    named = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
+    return {saved_name(name): tensor for name, tensor in named}
+
+
+def list_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """The parameters and buffers under all their names, in the model's memory; none that is lazy or sharded."""
+    named = _name_tensors(model)
+    return {name: tensor.detach() for name, tensor in named.items() if not (is_lazy(tensor) or is_sharded(tensor))}
+
+
+def check_parameters(model: nn.Module, tensors: Mapping[str, Tensor], origin: str) -> None:
+    """Raise OptionsError if `tensors` from `origin` lack a parameter, or have another shape for a trainable one."""
+    for name, parameter in model.named_parameters():
+        if is_lazy(parameter) or is_sharded(parameter):
+            continue
+        other = tensors.get(saved_name(name))
+        if other is None or (parameter.requires_grad and other.shape != parameter.shape):
+            fault = f"which has no '{name}' of the shape {tuple(parameter.shape)}"
+            raise OptionsError(f"the model differs from {origin}, {fault}: build the same model")
+
+
+def write_tensors(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
+    """Give the model's parameters and buffers these values and shapes. Names that it does not have are ignored."""
+    own = _name_tensors(model)
+    for path, owner in model.named_modules():
+        for leaf, buffer in own_buffers(owner).items():
+            if buffer is None and (value := tensors.get(saved_name(f"{path}.{leaf}".lstrip(".")))) is not None:
+                setattr(owner, leaf, value.clone())
+    for name in own.keys() & tensors.keys():
+        _write_tensor(getattr(*find_owner(model, name)), tensors[name])
+
+
+def _write_tensor(tensor: Any, value: Tensor) -> None:
+    if is_lazy(tensor):
+        tensor.materialize(value.shape)
+    is_expanded = tensor.layout is torch.strided and 0 in tensor.stride()
+    if tensor.layout is not torch.strided or tensor.shape != value.shape or is_expanded:
+        tensor.data = value.to(tensor.device, copy=True)
+        return
+    with torch.inference_mode(tensor.is_inference()):
+        tensor.detach().copy_(value)
+
+
+def read_extra(model: nn.Module) -> dict[str, Any]:
+    """The entries of the `state_dict` that are no parameters or buffers, as of `get_extra_state`."""
+    try:
+        state = read_state_dict(model)
+    except Exception:  # such a model trains, and fails only where a file of weights is asked for
+        return {}
+    named = _name_tensors(model)
+    extra = {name: value for name, value in state.items() if name not in named}
+    renamed = {name: value for name, value in extra.items() if isinstance(value, Tensor)}
+    if renamed:
+        memory = {memory_key(name, tensor) for name, tensor in named.items() if not is_sharded(tensor)}
+        for name, value in renamed.items():
+            if is_sharded(value) or memory_key(name, value) in memory:
+                del extra[name]
+    return extra
+
+
+def describe_entry(value: Any) -> tuple[Any, list[int]]:
+    """A value that is equal for equal entries, as far as an `Encoder` can encode them."""
+    encoder = Encoder()
+    return encoder.encode(value), list(map(compute_checksum, encoder.tensors.values()))
+
+
+def write_extra(model: nn.Module, extra: Mapping[str, Any]) -> None:
+    """Load results of `read_extra`, unless the model has them already. Its parameters and buffers stay as they are."""
+    own = read_extra(model) if extra else {}
+    encoder = Encoder()
+    encoder.encode(extra)
+    if not encoder.omitted and all(describe_entry(extra[name]) == describe_entry(own.get(name)) for name in extra):
+        return
+    tensors = copy_state(model).tensors  # which the model's methods may round or convert
+    try:
+        state = read_state_dict(model)
+        state.update(extra)
+        load_state_dict(model, state)
+    except Exception as error:
+        _warn_of_own(extra, error)
+    write_tensors(model, tensors)
+
+
+def _warn_of_own(extra: Mapping[str, Any], error: Exception) -> None:
+    warn_once(
+        f"the model may keep its own '{next(iter(extra))}', which nnlo cannot load ({describe_error(error)}): make "
+        "it a buffer, or have load_state_dict() take what state_dict() gives"
+    )
+
+
+def encode_extra(extra: Mapping[str, Any]) -> list[Any]:
+    """Results of `read_extra` as plain values and tensors, for a checkpoint."""
+    encoder = Encoder()
+    return [{name: encoder.encode(value) for name, value in extra.items()}, encoder.tensors]
+
+
+def write_encoded_extra(model: nn.Module, encoded: list[Any]) -> None:
+    """As `write_extra`, for a result of `encode_extra`."""
+    nodes, tensors = encoded
+    own = read_extra(model)
+    try:
+        extra = {name: Decoder(tensors).decode(node, own.get(name)) for name, node in nodes.items()}
+    except ValueError as error:
+        _warn_of_own(nodes, error)
+    else:
+        write_extra(model, extra)
+
+
+def copy_state(model: nn.Module) -> ModuleState:
+    """The model's state, with copies of its parameters and buffers on the CPU."""
+    tensors = {name: tensor.to("cpu", copy=True) for name, tensor in list_tensors(model).items()}
+    return ModuleState(tensors, read_extra(model))

@@ -1,0 +1,88 @@
+"""Bodies for test_loop.py: each model of the table trains and resumes on two ranks, against plain torch."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+from torch.utils.data import DataLoader
+
+import nnlo
+from tests.integration.models import workloads
+from tests.support.loops import Alone, assert_alike_on_all, assert_close, batches, classify, running
+from tests.support.rank_files import shared_folder
+
+
+def build(name, rank=0):
+    """The workload; only rank 0 has the right parameters."""
+    torch.manual_seed(0)
+    workload = getattr(workloads, name)()
+    for parameter in workload.model.parameters():
+        if rank and not is_lazy(parameter):
+            parameter.detach().mul_(2)
+    return workload
+
+
+def make_loader(workload):
+    """The last batch is short, and the parts of the others are unequal."""
+    return DataLoader(workload.samples, 7, collate_fn=workload.collate)
+
+
+def run_loop(run, workload, model, epochs):
+    model, optimizer, loader = run.prepare(model, workload.optimizer(model), make_loader(workload))
+    for _ in run.epochs(epochs):
+        for batch in loader:
+            optimizer.zero_grad()
+            has_tokens = isinstance(batch, dict) and "labels" in batch
+            run.backward(workload.loss(model, batch), (batch["labels"][:, 1:] >= 0).sum() if has_tokens else None)
+            optimizer.step()
+
+
+def by_loop(comm, workload, model, epochs, **options):
+    with running(comm, **options) as run:
+        run_loop(run, workload, model, epochs)
+
+
+def by_fit(comm, workload, model, epochs, **options):
+    options |= {"optimizer": workload.optimizer(model), "verbose": False, **workload.arguments}
+    nnlo.fit(model, make_loader(workload), epochs=epochs, comm=comm, **options)
+
+
+def read_tensors(model):
+    return {name: tensor.to_dense() for name, tensor in (*model.named_parameters(), *model.named_buffers())}
+
+
+@pytest.mark.parametrize("way", ["fit", "loop"])
+@pytest.mark.parametrize("name", [make.__name__ for make in workloads.TABLE])
+def body_a_model_trains_and_resumes(comm, name, way):
+    expected = build(name)
+    run_loop(Alone(), expected, expected.model, 2)
+    train = {"fit": by_fit, "loop": by_loop}[way]
+    first = build(name, comm.rank)
+    second = build(name, comm.rank)
+    with shared_folder(comm) as folder:
+        options = {"split_batches": True, "checkpoint": folder, "sync_batchnorm": first.has_batch_norm or None}
+        train(comm, first, first.wrap(first.model), 1, **options)
+        train(comm, second, second.model, 2, restore=folder, **options)
+    assert_close(read_tensors(second.model), read_tensors(expected.model))
+
+
+@pytest.mark.parametrize("counter", ["epochs", "range"])
+def body_lazy_layers_draw_the_same_weights_on_all_workers(comm, counter):
+    """The first step is that of the whole batch for the weights that the first forward pass has drawn."""
+    torch.manual_seed(comm.rank)
+    model = nn.Sequential(nn.LazyLinear(3))
+    with running(comm, split_batches=True) as run:
+        model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), batches(9, 9))
+        for _ in run.epochs(1) if counter == "epochs" else range(1):
+            for batch in loader:
+                loss = classify(model, batch)
+                expected = nn.Sequential(nn.Linear(6, 3))
+                expected.load_state_dict(model.state_dict())
+                run.backward(loss)
+                optimizer.step()
+        assert_alike_on_all(run, expected.state_dict())
+    classify(expected, next(iter(batches(9, 9)))).backward()
+    torch.optim.SGD(expected.parameters(), 0.1).step()
+    assert_close(model.state_dict(), expected.state_dict())
