@@ -240,7 +240,9 @@ class LoopObjects:
                 objects = [item for item in objects if isinstance(item == self.module, bool)]
             before = [name for name, _ in state[kind]]
             names = list(map(_name_class, objects))
-            if len(before) != len(names) or any(before[k] not in (name, COMPILED_CLASS) for k, name in enumerate(names)):
+            if len(before) != len(names) or any(
+                before[k] not in (name, COMPILED_CLASS) for k, name in enumerate(names)
+            ):
                 refuse(OTHER_OBJECTS, saved=", ".join(before) or "nothing", prepared=", ".join(names) or "nothing")
             for item, (_, saved) in zip(objects, state[kind], strict=True):
                 self._load(item, saved)

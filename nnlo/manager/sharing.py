@@ -15,12 +15,11 @@ from torch.optim import Optimizer
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.torch_group import count_group_ranks
-from nnlo.errors import OptionsError
 from nnlo.model.module_state import check_parameters, list_tensors, read_extra, write_extra, write_tensors
 from nnlo.optim.saved_state import load_optimizer, save_optimizer
 from nnlo.optim.wrappers import is_wrapper, keep_containers, list_states
 from nnlo.storage.checkpoint.serialize import save_to_bytes
-from nnlo.tensors.named import view_bytes
+from nnlo.tensors.named import view_bytes, view_memory
 from nnlo.tensors.sharded import is_sharded
 from nnlo.tensors.structure import map_leaves
 from nnlo.torch_compat import is_initialized
@@ -148,7 +147,7 @@ async def broadcast_tensors(transport: Transport, tensors: list[Tensor], root: i
     """Overwrite the other ranks' contiguous `tensors` with those of rank `root`; lost ranks are left out."""
     for pieces in _cut_into_messages(tensors):
         if transport.rank == root:
-            await transport.all_gather_bytes(b"".join(piece.cpu().numpy().data for piece in pieces))
+            await transport.all_gather_bytes(b"".join(view_memory(piece.cpu()) for piece in pieces))
             continue
         message = bytearray((await transport.all_gather_bytes(b""))[root])
         parts = torch.split(torch.frombuffer(message, dtype=torch.uint8), [len(piece) for piece in pieces])

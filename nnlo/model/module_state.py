@@ -20,7 +20,7 @@ from torch.nn.parameter import is_lazy
 from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import warn_once
 from nnlo.tensors.extra_state import Decoder, Encoder
-from nnlo.tensors.named import compute_checksum, find_owner, memory_key, saved_name, uncompiled
+from nnlo.tensors.named import compute_checksum, find_owner, memory_key, saved_name, uncompiled, with_data
 from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.torch_compat import get_metadata, own_buffers, set_metadata
 
@@ -109,18 +109,20 @@ def write_tensors(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
             if buffer is None and (value := tensors.get(saved_name(f"{path}.{leaf}".lstrip(".")))) is not None:
                 setattr(owner, leaf, value.clone())
     for name in own.keys() & tensors.keys():
-        _write_tensor(getattr(*find_owner(model, name)), tensors[name])
+        _write_tensor(*find_owner(model, name), tensors[name])
 
 
-def _write_tensor(tensor: Any, value: Tensor) -> None:
+def _write_tensor(owner: nn.Module, name: str, value: Tensor) -> None:
+    tensor = getattr(owner, name)
     if is_lazy(tensor):
         tensor.materialize(value.shape)
-    is_expanded = tensor.layout is torch.strided and 0 in tensor.stride()
-    if tensor.layout is not torch.strided or tensor.shape != value.shape or is_expanded:
+    if tensor.layout not in (torch.strided, torch.sparse_coo):  # torch cannot assign to their `data`
+        setattr(owner, name, with_data(tensor, value.to(tensor.device, copy=True)))
+    elif tensor.is_sparse or tensor.shape != value.shape or 0 in tensor.stride():
         tensor.data = value.to(tensor.device, copy=True)
-        return
-    with torch.inference_mode(tensor.is_inference()):
-        tensor.detach().copy_(value)
+    else:
+        with torch.inference_mode(tensor.is_inference()):
+            tensor.detach().copy_(value)
 
 
 def read_extra(model: nn.Module) -> dict[str, Any]:

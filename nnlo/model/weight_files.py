@@ -197,7 +197,9 @@ def _missing_tied_tensors(model_state: Mapping[str, Any], state: Mapping[str, An
 
 def _list_mismatches(model_state: Mapping[str, Any], state: Mapping[str, Any], buffers: set[str]) -> list[str]:
     """A short text for each tensor that is missing, unknown or of another shape. A model may resize its `buffers`."""
-    fixed = {name: value for name, value in model_state.items() if _has_fixed_shape(name, value) and name not in buffers}
+    fixed = {
+        name: value for name, value in model_state.items() if _has_fixed_shape(name, value) and name not in buffers
+    }
     return [
         *(f"it lacks {name}" for name in model_state if name not in state),
         *(f"the model has no {name}" for name in state if name not in model_state),

@@ -24,7 +24,7 @@ from torch.utils.dlpack import from_dlpack
 
 from nnlo.errors import OptionsError
 from nnlo.runtime.memory import release_freed_memory
-from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, parameter_dtype, saved_name
+from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, parameter_dtype, saved_name, view_memory
 from nnlo.tensors.sharded import is_sharded
 
 HEADER_BYTES = 64
@@ -227,7 +227,7 @@ def _compute_digest(
     state = hashlib.sha256(json.dumps([str(dtype), names]).encode())
     for name, tensor in constants.items():
         state.update(rename(name).encode())
-        state.update(as_bytes(tensor).numpy().data)
+        state.update(view_memory(as_bytes(tensor)))
     return state.hexdigest()[:16]
 
 

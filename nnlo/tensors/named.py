@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, MutableMapping
 from functools import reduce
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
@@ -130,9 +131,14 @@ def view_bytes(tensor: Tensor) -> Tensor:
     return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
+def view_memory(data: Tensor) -> memoryview:
+    """The memory of a uint8 tensor on the CPU. After `Tensor.numpy`, a model could never resize the tensor."""
+    return np.from_dlpack(data).data
+
+
 def compute_checksum(tensor: Tensor) -> int:
     """A CRC of the shape and the values."""
-    return zlib.crc32(as_bytes(tensor).numpy().data, zlib.crc32(str(tuple(tensor.shape)).encode()))
+    return zlib.crc32(view_memory(as_bytes(tensor)), zlib.crc32(str(tuple(tensor.shape)).encode()))
 
 
 def saved_name(name: str) -> str:

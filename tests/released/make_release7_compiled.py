@@ -47,7 +47,9 @@ def loop(places, epochs, **options):
     averages = [compile_at(copy.deepcopy(model), places) for _ in range(2)]
     optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.5)
     with nnlo.init(verbose=False, **options) as run:
-        model, optimizer, loader, _ = run.prepare(compile_at(model, places), optimizer, DataLoader(DATA, 8), averages[0])
+        model, optimizer, loader, _ = run.prepare(
+            compile_at(model, places), optimizer, DataLoader(DATA, 8), averages[0]
+        )
         for _ in run.epochs(epochs):
             run.prepare(averages[1])
             for x, y in loader:

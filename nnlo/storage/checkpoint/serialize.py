@@ -24,7 +24,7 @@ from nnlo.algos.base import State
 from nnlo.errors import DataError
 from nnlo.io_errors import retry_io
 from nnlo.optim.flat_optimizer import FlatOptimizer
-from nnlo.tensors.named import view_bytes
+from nnlo.tensors.named import view_bytes, view_memory
 
 Tree: TypeAlias = Any
 #: The key of the JSON in the safetensors metadata.
@@ -156,7 +156,7 @@ def encode_header(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) ->
 
 def iterate_bytes(tensor: Tensor) -> Iterator[memoryview]:
     for piece in torch.split(view_bytes(tensor.resolve_conj().resolve_neg()), PIECE_BYTES):
-        yield piece.cpu().numpy().data
+        yield view_memory(piece.cpu())
 
 
 @dataclass(frozen=True)

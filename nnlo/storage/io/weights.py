@@ -16,6 +16,7 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
+from torch.utils.dlpack import from_dlpack
 
 from nnlo.adapter import adapter_of
 from nnlo.compatibility import WHOLE_WEIGHTS, refuse
@@ -156,7 +157,7 @@ def copy_state_dict(module: nn.Module, borrows: bool = False, keeps_shards: bool
             key = memory_key(name, value)
             if key not in copies and borrows and _can_borrow(value) and value.data_ptr() not in borrowed:
                 borrowed.add(value.data_ptr())
-                copies[key] = torch.from_numpy(view_bytes(value.detach()).numpy()).view(value.dtype).view(value.shape)
+                copies[key] = from_dlpack(view_bytes(value.detach())).view(value.dtype).view(value.shape)
             elif key not in copies:
                 copy = value.detach().to("cpu", copy=True)
                 copies[key] = copy.contiguous() if copy.layout is torch.strided else copy

@@ -55,7 +55,7 @@ def run_loop(run, model, epochs, teacher=None):
             optimizer.zero_grad()
             run.backward(classify(model, batch))
             optimizer.step()
-            if teacher:
+            if teacher is not None:
                 teacher(batch[0])
                 for average, parameter in zip(teacher.parameters(), model.parameters(), strict=True):
                     average.detach().lerp_(parameter.detach(), 0.3)
@@ -164,7 +164,9 @@ def compile_at(model, paths):
     return model
 
 
-@pytest.mark.parametrize("paths", [[""], ["head"], ["blocks.1"], ["blocks.0", "blocks.1"], ["stem", "head", ""]], ids=str)
+@pytest.mark.parametrize(
+    "paths", [[""], ["head"], ["blocks.1"], ["blocks.0", "blocks.1"], ["stem", "head", ""]], ids=str
+)
 def test_a_digest_with_the_names_of_torch_compile_is_recognised(paths):
     blocks = nn.ModuleList(nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)) for _ in range(2))
     model = nn.ModuleDict({"stem": nn.Linear(2, 2).requires_grad_(False), "blocks": blocks, "head": nn.Linear(2, 2)})
