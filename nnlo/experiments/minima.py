@@ -22,8 +22,8 @@ from nnlo.landscape.options import LandscapeOptions
 from nnlo.landscape.plots import Results, draw
 from nnlo.manager import MPIManager
 from nnlo.manager.sharing import all_gather_tensors
-from nnlo.model.module_state import ModuleState, copy_state
 from nnlo.options import build_options, option
+from nnlo.tensors.module_state import ModuleState, copy_state
 from nnlo.training.config.core import DataArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.snapshots import SnapshotKeeper

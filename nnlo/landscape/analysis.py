@@ -31,12 +31,13 @@ from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import assign_devices
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.sharing import all_gather_tensors
-from nnlo.model import check_fit, load_weights, module_state, user_code
+from nnlo.model import check_fit, load_weights, user_code
 from nnlo.model.replica import batch_on_device, place_model, place_objective, try_on_device
 from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
+from nnlo.tensors import module_state
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.named import compute_checksum, saved_name
 from nnlo.tensors.placement import HOST, on_host

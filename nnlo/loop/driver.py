@@ -308,7 +308,7 @@ class RoleDriver:
             return
         self._objects.distributed.reshard()
         if not transport.is_one_process:
-            await broadcast_model(transport, module)
+            await broadcast_model(transport, module, is_trained=True)
         self.last_checks.close()
         await session.add_late_warnings(transport, result)
         self.history = (await all_gather_tensors(transport, result and result.history))[0]

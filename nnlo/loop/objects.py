@@ -14,10 +14,10 @@ from nnlo.compatibility import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
-from nnlo.model import module_state
 from nnlo.optim.wrappers import list_states
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, spell_value
+from nnlo.tensors import module_state
 from nnlo.tensors.named import as_real, find_owner, find_parameter, list_places, named_tensors, uncompiled
 from nnlo.tensors.sharded import has_shards, is_sharded, local_part
 from nnlo.torch_compat import COMPILED_CLASS, non_persistent_buffers
@@ -342,6 +342,8 @@ def _load_module(module: nn.Module, saved: Tree) -> None:
     tensors, extra = saved[_MODULE_KEY]
     module_state.check_parameters(module, tensors, "that of the checkpoint")
     module_state.write_tensors(module, tensors)
+    if unknown := tensors.keys() - module_state.list_tensors(module).keys():
+        refuse(OTHER_OBJECTS, saved=f"a model with '{min(unknown)}'", prepared="one without it")
     module_state.write_encoded_extra(module, extra)
 
 

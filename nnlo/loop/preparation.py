@@ -22,11 +22,11 @@ from nnlo.loop.distributed.adoption import Adoption
 from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.gather.norms import synchronize_norms
 from nnlo.loop.handover import Stage
-from nnlo.loop.lazy import awaits_first_loss, check_shapes, seed_lazy_layers
 from nnlo.loop.loaders import PreparedLoader
 from nnlo.loop.optimizer_state import OptimizerState
 from nnlo.loop.rendezvous import PREPARE, START
 from nnlo.loop.stepping.base import Stepping
+from nnlo.loop.stepping.lazy import awaits_first_loss, check_shapes, seed_lazy_layers
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
 from nnlo.optim.saved_state import list_tables

@@ -16,12 +16,12 @@ from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import ENDED_GROUP, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.distributed.models import unwrap
-from nnlo.model.module_state import read_state_dict
 from nnlo.model.weight_files import load_weights
 from nnlo.storage.checkpoint.serialize import encode_header, iterate_bytes, read_header
 from nnlo.storage.checkpoint.shards import copy_overlap
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.weights import copy_state_dict, drop_tied_tensors, safetensors_metadata, write_pt
+from nnlo.tensors.module_state import read_state_dict
 from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.torch_compat import own_modules
 

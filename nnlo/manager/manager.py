@@ -402,7 +402,7 @@ class MPIManager:
             result = None
             with self._accept_finished(transport.rank):
                 result = await session.train(transport)
-            await broadcast_model(transport, model)
+            await broadcast_model(transport, model, is_trained=True)
             await share_trained_state(transport, self.job)
             history = result.history if result else self.history
             own_history = history if transport.rank == 0 else None

@@ -15,10 +15,10 @@ from torch.optim import Optimizer
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.torch_group import count_group_ranks
-from nnlo.model.module_state import check_parameters, list_tensors, read_extra, write_extra, write_tensors
 from nnlo.optim.saved_state import load_optimizer, save_optimizer
 from nnlo.optim.wrappers import is_wrapper, keep_containers, list_states
 from nnlo.storage.checkpoint.serialize import save_to_bytes
+from nnlo.tensors.module_state import check_parameters, list_tensors, read_extra, write_extra, write_tensors
 from nnlo.tensors.named import view_bytes, view_memory
 from nnlo.tensors.sharded import is_sharded
 from nnlo.tensors.structure import map_leaves
@@ -34,14 +34,14 @@ async def all_gather_tensors(transport: Transport, value: Any) -> list[Any]:
     return [torch.load(io.BytesIO(part), map_location="cpu", weights_only=False) for part in parts]
 
 
-async def broadcast_model(transport: Transport, model: nn.Module, root: int = 0) -> None:
+async def broadcast_model(transport: Transport, model: nn.Module, root: int = 0, is_trained: bool = False) -> None:
     """Give each rank's model the tensors and the extra state of rank `root`'s; all ranks that are not lost call this.
 
     Dense tensors arrive piece by piece in the model's own memory, so no rank holds a second copy of the model. An
     extra entry that cannot be pickled, as with a lambda in it, is left out: each rank keeps its own.
 
     Raises:
-        OptionsError: On every rank, if the models have other parameters.
+        OptionsError: On every rank, if the models have other parameters; unless it `is_trained`, which may resize them.
     """
     is_root = transport.rank == root
     extra = {name: value for name, value in read_extra(model).items() if can_pickle(value)} if is_root else {}
@@ -54,8 +54,9 @@ async def broadcast_model(transport: Transport, model: nn.Module, root: int = 0)
     await broadcast_tensors(transport, [tensors[name] for name in dict.fromkeys(names.values())], root)
 
     def adopt() -> None:
-        if not is_root:
+        if not is_trained:
             check_parameters(model, tensors, "the model of rank 0")
+        if not is_root:
             write_tensors(model, tensors)
             write_extra(model, extra)
 

@@ -11,9 +11,9 @@ from torch import Tensor, nn
 
 from nnlo.logs import LOG
 from nnlo.model.inspect.state import DECLARATION
-from nnlo.model.module_state import describe_entry, encode_extra, read_extra, write_encoded_extra, write_tensors
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.module_state import describe_entry, encode_extra, read_extra, write_encoded_extra, write_tensors
 from nnlo.tensors.named import as_bytes, compute_checksum, find_owner, named_tensors, saved_name
 from nnlo.torch_compat import non_persistent_buffers
 

@@ -22,9 +22,9 @@ from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
 from nnlo.io_errors import is_file, raise_if_io_error, retry_io
 from nnlo.logs import LOG
-from nnlo.model.module_state import list_tensors, load_state_dict, read_state_dict
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
+from nnlo.tensors.module_state import list_tensors, load_state_dict, read_state_dict
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, join_from_safetensors, memory_key, saved_name
 from nnlo.tensors.pt_files import read_pt
 from nnlo.torch_compat import get_metadata, set_metadata

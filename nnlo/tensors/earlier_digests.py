@@ -6,7 +6,7 @@ A checkpoint does not say where these were, so the likely places are tried.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from itertools import combinations
 
@@ -29,7 +29,8 @@ def had_digest(module: nn.Module, changes: StateChanges | None, digest: str) -> 
     lists = set(map(_without_numbers, paths))
     places = sorted(paths | lists, key=lambda path: (path not in lists, path.count("."), path))
     groups = [group for size in range(2, _COMBINED + 1) for group in combinations(places[:_COMBINED], size)]
-    renames = [str, *(partial(_add_wrappers, group) for group in [*zip(places), *groups])]
+    renames: list[Callable[[str], str]] = [str]
+    renames += [partial(_add_wrappers, group) for group in [*zip(places), *groups]]
     untrained = sum(tensor.numel() for tensor in tensors.values() if not tensor.requires_grad)
     trials = 2 + _MOST_ELEMENTS // max(1, untrained)
     return any(Layout.of(module, changes, rename).digest == digest for rename in renames[:trials])

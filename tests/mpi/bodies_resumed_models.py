@@ -25,8 +25,8 @@ def build(name, rank=0):
 
 
 def make_loader(workload):
-    """The last batch is short, and the parts of the others are unequal."""
-    return DataLoader(workload.samples, 7, collate_fn=workload.collate)
+    """The last batch is short, and the parts are unequal."""
+    return DataLoader(workload.samples, 11, collate_fn=workload.collate)
 
 
 def run_loop(run, workload, model, epochs):

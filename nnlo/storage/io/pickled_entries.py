@@ -13,9 +13,9 @@ from typing import Any, cast
 import torch
 from torch import nn
 
-from nnlo.model.module_state import load_state_dict, read_state_dict
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.extra_state import Encoder
+from nnlo.tensors.module_state import load_state_dict, read_state_dict
 from nnlo.tensors.named import named_tensors, with_data
 from nnlo.tensors.pt_files import PickledEntry, read_with_placeholders
 from nnlo.tensors.structure import to_device

@@ -22,11 +22,11 @@ from nnlo.adapter import adapter_of
 from nnlo.compatibility import WHOLE_WEIGHTS, refuse
 from nnlo.errors import describe_error
 from nnlo.logs import LOG, warn_once
-from nnlo.model.module_state import read_state_dict
 from nnlo.model.weight_files import PROVENANCE_KEY
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
 from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
+from nnlo.tensors.module_state import read_state_dict
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, memory_key, split_for_safetensors, view_bytes
 from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.tensors.structure import map_tensors

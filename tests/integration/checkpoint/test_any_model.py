@@ -149,6 +149,19 @@ def test_a_prepared_model_that_is_not_trained_resumes_with_all_its_state(tmp_pat
     assert teachers[1].warmth == teachers[2].warmth
 
 
+@pytest.mark.parametrize("other", [nn.Linear(6, 4), nn.Linear(6, 3, bias=False)], ids=["wider", "smaller"])
+def test_another_prepared_model_is_refused(other, tmp_path):
+    with running(checkpoint=tmp_path) as run:
+        run.prepare(nn.Linear(6, 3))
+        run_loop(run, network(), 1)
+    with (
+        pytest.raises(OptionsError, match=r"'weight' of the shape|a model with 'bias'"),
+        running(restore=tmp_path) as run,
+    ):
+        run.prepare(other)
+        run_loop(run, network(), 2)
+
+
 def test_a_lazy_layer_that_the_first_loss_does_not_reach_is_named():
     model = adapter()
     model.unused = nn.LazyBatchNorm1d()

@@ -46,7 +46,7 @@ def _list_models(model: nn.Module) -> dict[str, nn.Module]:
 def read_state_dict(model: nn.Module) -> OrderedDict[str, Any]:
     """What the model's `state_dict` gives, with the metadata. Tied tensors of a sharded model are one object."""
     state: OrderedDict[str, Any] = OrderedDict()
-    versions = {}
+    versions: dict[str, Any] = {}
     for prefix, part in _list_models(model).items():
         has_ties = len(_name_tensors(part)) > len([*part.parameters(), *part.buffers()])
         own = part.state_dict(keep_vars=True) if has_ties and has_shards(part) else part.state_dict()
@@ -91,12 +91,12 @@ def list_tensors(model: nn.Module) -> dict[str, Tensor]:
 
 
 def check_parameters(model: nn.Module, tensors: Mapping[str, Tensor], origin: str) -> None:
-    """Raise OptionsError if `tensors` from `origin` lack a parameter, or have another shape for a trainable one."""
+    """Raise OptionsError if `tensors` from `origin` lack a parameter, or have another shape for one."""
     for name, parameter in model.named_parameters():
         if is_lazy(parameter) or is_sharded(parameter):
             continue
         other = tensors.get(saved_name(name))
-        if other is None or (parameter.requires_grad and other.shape != parameter.shape):
+        if other is None or other.shape != parameter.shape:
             fault = f"which has no '{name}' of the shape {tuple(parameter.shape)}"
             raise OptionsError(f"the model differs from {origin}, {fault}: build the same model")
 
