@@ -39,6 +39,8 @@ SYNCHRONOUS = {
 
 @pytest.fixture(params=WORKLOADS)
 def workload(request):
+    if request.param is workloads.quantised and request.config.getoption("--device") == "standin":
+        pytest.skip("the stand-in cannot resize tensors")
     torch.manual_seed(0)
     return request.param()
 

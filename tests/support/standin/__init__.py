@@ -7,7 +7,7 @@ Its backend of torch.distributed, in `distributed`, stands for NCCL.
 
 Importing this package registers the device with torch for the rest of the process, as the accelerator.
 `python -m tests.support.standin OPTIONS` runs TrainingDriver on it.
-Not modelled: several devices, sparse tensors, the device's memory limit, and autocast's choice of types.
+Not modelled: several devices, sparse or resized tensors, the device's memory limit, and autocast's choice of types.
 """
 
 from tests.support.standin.distributed import register_backend
