@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, MutableMapping
 from functools import reduce
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
@@ -92,9 +93,16 @@ def parameter_dtype(module: nn.Module) -> torch.dtype:
 
 
 def find_owner(module: nn.Module, name: str) -> tuple[nn.Module, str]:
-    """The submodule that holds a parameter or a buffer, and its name there."""
-    *path, leaf = name.split(".")
-    return reduce(getattr, path, module), leaf
+    """The submodule that holds a parameter or a buffer, and its name there; with or without torch.compile's parts."""
+    *path, leaf = saved_name(name).split(".")
+    return uncompiled(reduce(getattr, path, module)), leaf
+
+
+def uncompiled(module: nn.Module) -> nn.Module:
+    """The module within the result of torch.compile; any other module itself."""
+    while COMPILED_MODULE in own_modules(module):
+        module = own_modules(module)[COMPILED_MODULE]
+    return module
 
 
 def find_parameter(module: nn.Module, name: str) -> nn.Parameter:
@@ -123,9 +131,14 @@ def view_bytes(tensor: Tensor) -> Tensor:
     return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
+def view_memory(data: Tensor) -> memoryview:
+    """The memory of a uint8 tensor on the CPU. After `Tensor.numpy`, a model could never resize the tensor."""
+    return np.from_dlpack(data).data
+
+
 def compute_checksum(tensor: Tensor) -> int:
     """A CRC of the shape and the values."""
-    return zlib.crc32(as_bytes(tensor).numpy().data, zlib.crc32(str(tuple(tensor.shape)).encode()))
+    return zlib.crc32(view_memory(as_bytes(tensor)), zlib.crc32(str(tuple(tensor.shape)).encode()))
 
 
 def saved_name(name: str) -> str:

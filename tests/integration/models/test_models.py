@@ -26,6 +26,9 @@ WORKLOADS = [
     workloads.experts,
     workloads.mean_teacher,
     workloads.graph_batch,
+    workloads.lazy,
+    workloads.own_state_dict,
+    workloads.quantised,
 ]
 SYNCHRONOUS = {
     "one process": (1, {}),
@@ -36,6 +39,8 @@ SYNCHRONOUS = {
 
 @pytest.fixture(params=WORKLOADS)
 def workload(request):
+    if request.param is workloads.quantised and request.config.getoption("--device") == "standin":
+        pytest.skip("the stand-in cannot resize tensors")
     torch.manual_seed(0)
     return request.param()
 
