@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 import nnlo
 from tests.integration.models import workloads
-from tests.support.loops import Alone, assert_alike_on_all, assert_close, batches, classify, running
+from tests.support.loops import Alone, assert_alike_on_all, assert_close, batches, classify, running, train
 from tests.support.rank_files import shared_folder
 
 
@@ -58,13 +58,13 @@ def read_tensors(model):
 def body_a_model_trains_and_resumes(comm, name, way):
     expected = build(name)
     run_loop(Alone(), expected, expected.model, 2)
-    train = {"fit": by_fit, "loop": by_loop}[way]
+    train_by = {"fit": by_fit, "loop": by_loop}[way]
     first = build(name, comm.rank)
     second = build(name, comm.rank)
     with shared_folder(comm) as folder:
         options = {"split_batches": True, "checkpoint": folder, "sync_batchnorm": first.has_batch_norm or None}
-        train(comm, first, first.wrap(first.model), 1, **options)
-        train(comm, second, second.model, 2, restore=folder, **options)
+        train_by(comm, first, first.wrap(first.model), 1, **options)
+        train_by(comm, second, second.model, 2, restore=folder, **options)
     assert_close(read_tensors(second.model), read_tensors(expected.model))
 
 
@@ -86,3 +86,28 @@ def body_lazy_layers_draw_the_same_weights_on_all_workers(comm, counter):
     classify(expected, next(iter(batches(9, 9)))).backward()
     torch.optim.SGD(expected.parameters(), 0.1).step()
     assert_close(model.state_dict(), expected.state_dict())
+
+
+class Averaging(nn.Linear):
+    """Keeps moving averages of its inputs: one in place, one by assignment, and one that it resizes."""
+
+    def __init__(self):
+        super().__init__(6, 3)
+        for name, size in (("written", 6), ("assigned", 6), ("resized", 1)):
+            self.register_buffer(name, torch.zeros(size))
+
+    def forward(self, x):
+        self.written.lerp_(x.mean(0), 0.5)
+        self.assigned = self.assigned.lerp(x.mean(0), 0.25)
+        self.resized.resize_(40).fill_(7)
+        return super().forward(x)
+
+
+def body_a_loop_averages_the_buffers_beside_a_resized_one(comm):
+    def train_in(run):
+        torch.manual_seed(0)
+        return train(run, Averaging(), batches(9, 27))
+
+    with running(comm, split_batches=True) as run:
+        state = train_in(run)
+    assert_close(state, train_in(Alone()))
