@@ -38,7 +38,7 @@ def test_a_reader_gets_through(page: Path, home: Path, tmp_path: Path) -> None:
 def test_the_commands_of_the_readme_run(home: Path, tmp_path: Path) -> None:
     reader = Reader(tmp_path, {"NNLO_DATA": str(home), MARKER: uuid.uuid4().hex}, [forking_prefix() / "bin"])
     for block in blocks_of(DOCS.with_name("README.md").read_text()):
-        if block.title or block.language == "sh":
+        if block.language == "sh":
             reader.do(block, f"README.md:{block.line}", {})
     assert "best of 4 trials" in reader.said
 

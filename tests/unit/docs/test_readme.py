@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from nnlo.drivers import GetData, OptimizationDriver, TrainingDriver
+from nnlo.drivers import OptimizationDriver, TrainingDriver
+from tests.support.pages import blocks_of
 
 ROOT = Path(__file__).parents[3]
 README = (ROOT / "README.md").read_text()
@@ -15,29 +16,34 @@ def read_section(title):
     return README.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
+def test_it_is_short_and_says_what_has_never_run_before_any_speed():
+    assert len(README.split()) <= 800
+    assert 0 < README.index("## What has never run") < README.index("## Speed")
+
+
 def test_every_flag_exists():
-    flags = set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) - {"--with-ft"}  # a flag of mpirun
-    parsers = [driver.command().parser for driver in (TrainingDriver, OptimizationDriver, GetData)]
+    flags = set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README))
+    parsers = [driver.command().parser for driver in (TrainingDriver, OptimizationDriver)]
     known = {option for parser in parsers for action in parser._actions for option in action.option_strings}
     assert "--model" in flags
     assert flags <= known
 
 
 def test_the_example_of_the_library_learns():
-    [example, loop, search] = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+    example, loop = (block for block in blocks_of(README) if block.language != "sh")
     names = {}
-    exec(example, names)
-    assert len(example.splitlines()) <= 10
+    exec(example.text, names)
+    assert len(example.text.splitlines()) <= 10
     assert names["history"]["epochs"][-1]["val_acc"] > 0.9
-    exec(loop, names)
+    exec(loop.side("-"), names)
+    exec(loop.side("+"), names)
     assert len(names["run"].finish()["epochs"]) == 3
-    exec(search.replace("trials=30", "trials=1"), names)
-    assert names["result"].best_value < 0.7
 
 
-def test_every_page_of_the_docs_is_in_the_table():
-    listed = set(re.findall(r"\]\((docs/[^)#]+)", read_section("Documentation")))
-    assert listed == {str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md")}
+def test_every_page_of_the_docs_is_in_the_table_of_the_start_page():
+    table = (ROOT / "docs" / "index.md").read_text().partition("\n## All pages\n")[2].partition("\n## ")[0]
+    listed = {"index.md", *re.findall(r"\]\(([^)#]+)", table)}
+    assert listed == {str(path.relative_to(ROOT / "docs")) for path in (ROOT / "docs").rglob("*.md")}
 
 
 def test_every_link_leads_to_a_file():
@@ -62,5 +68,5 @@ def test_the_speeds_are_those_of_the_benchmarks():
         read_benchmark("8 hosts at 100 Mbit/s, fp16"),
         read_benchmark("24 layers that sleep"),
     ]
-    speeds = re.findall(r"\| ([\d.]+) \|$", read_section("Performance"), re.MULTILINE)
+    speeds = re.findall(r"\| ([\d.]+) \|$", read_section("Speed"), re.MULTILINE)
     assert speeds == [f"{speed:.2f}" for speed in expected]
