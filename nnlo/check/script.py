@@ -23,7 +23,8 @@ from nnlo.check.mode import enter_everywhere
 from nnlo.check.record import Record
 from nnlo.check.recorder import Recorder
 from nnlo.errors import NnloError, is_user_file
-from nnlo.runtime.forks import exit_code_of, reset_in_children
+from nnlo.runtime.exit_code import exit_code_of
+from nnlo.runtime.forks import EndForks, reset_in_children
 from nnlo.runtime.rng import RngState
 
 POLL_SECONDS = 0.02
@@ -46,10 +47,11 @@ def run_script(script: Sequence[str], recorder: Recorder, rank: int) -> NoReturn
     sys.argv = list(script[is_module:])
     sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(script[0]))
     try:
-        if is_module:
-            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-        else:
-            runpy.run_path(script[0], run_name="__main__")
+        with EndForks():
+            if is_module:
+                runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+            else:
+                runpy.run_path(script[0], run_name="__main__")
     except SystemExit as end:
         if code := exit_code_of(end.code):
             reason = f"with code {code}" if isinstance(end.code, int) else f"with '{end.code}'"
@@ -58,7 +60,6 @@ def run_script(script: Sequence[str], recorder: Recorder, rank: int) -> NoReturn
         if not isinstance(error, NnloError):
             traceback.print_exception(error)
         recorder.see_error(error)
-        raise  # in a fork of the script's
     if recorder.record.steps:
         recorder.end()
     recorder.end("ends without a step of nnlo.fit() or of a loop with nnlo.init()", is_wrong_use=True)

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from nnlo import errors
 from nnlo.comm.base import Main, Transport, World
 from nnlo.errors import NnloError
+from nnlo.runtime.forks import EndForks
 from nnlo.runtime.watchdog import SET_UP, watched
 
 T = TypeVar("T")
@@ -147,6 +148,7 @@ def _on_all_ranks(main: Main[None], fault: Exception | None = None) -> None:
 def try_call(work: Callable[[], T]) -> tuple[list[T], Exception | None]:
     """Run `work`; returns a list with its result and None or, if it fails, an empty list and the exception."""
     try:
-        return [work()], None
+        with EndForks():
+            return [work()], None
     except Exception as error:
         return [], error

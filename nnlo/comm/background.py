@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import torch
 
 from nnlo.comm.base import Task
+from nnlo.runtime.forks import EndForks
 from nnlo.tensors.default_device import with_default_device
 
 T = TypeVar("T")
@@ -102,7 +103,8 @@ def _serve(queue: SimpleQueue[_Order | None], closed: threading.Event, niced: bo
 def _run(work: Callable[[], Any], future: Future[Any]) -> None:
     if future.set_running_or_notify_cancel():
         try:
-            future.set_result(work())
+            with EndForks():
+                future.set_result(work())
         except BaseException as error:
             future.set_exception(error)
 

@@ -1,7 +1,7 @@
 """Ends a process without finalising MPI, which would wait for dead ranks; for jobs that survive the loss of ranks.
 
-Python does not tell exit handlers the exit code, so `sys.exit` has to remember it: from the import of nnlo on, since
-in `sys.exit(main())`, the function is looked up before `main` runs.
+`sys.exit` has to remember the exit code from the import of nnlo on: in `sys.exit(main())`, the function is looked up
+before `main` runs.
 """
 
 from __future__ import annotations
@@ -13,16 +13,13 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NoReturn
 
-from nnlo.runtime.forks import exit_code_of
+from nnlo.runtime.exit_code import find_exit_code, record_exits
 
 #: Set by Open MPI's `mpirun --with-ft ulfm`.
 ULFM_VARIABLE = "OMPI_MCA_mpi_ft_enable"
 
-_exit = sys.exit
 _skips_finalize = False
-_codes: list[int] = []
 _before_exit: list[Callable[[int], object]] = []
 
 
@@ -32,9 +29,8 @@ def exit_without_finalize(before_exit: Callable[[int], object] | None = None) ->
     before_exit: called with the exit code just before the end.
     """
     global _skips_finalize
-    sys.exit = _recording_exit
+    record_exits()
     _skips_finalize = True
-    _codes.clear()  # of exits that were caught before
     if before_exit is not None:
         _before_exit[:] = [before_exit]
 
@@ -42,13 +38,7 @@ def exit_without_finalize(before_exit: Callable[[int], object] | None = None) ->
 def record_exit_codes() -> None:
     """Have `sys.exit` remember the exit code, if this job may survive the loss of ranks."""
     if ULFM_VARIABLE in os.environ:
-        sys.exit = _recording_exit
-
-
-def _recording_exit(status: Any = None) -> NoReturn:
-    """Replaces `sys.exit`."""
-    _codes[:] = [exit_code_of(status)]
-    _exit(status)
+        record_exits()
 
 
 def _flush_files() -> None:
@@ -63,12 +53,7 @@ def _flush_files() -> None:
 def _exit_now() -> None:
     if _skips_finalize:
         _flush_files()
-        if hasattr(sys, "last_value"):
-            code = 1
-        elif _codes:
-            code = _codes[0]
-        else:
-            code = 0
+        code = find_exit_code()
         for before_exit in _before_exit:
             before_exit(code)
         os._exit(code)

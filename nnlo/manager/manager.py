@@ -39,6 +39,7 @@ from nnlo.optim.schedules import Plateau, ScheduleFunction, SchedulerFunction
 from nnlo.reporting.files import OutputFiles, OutputSelection
 from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.roles.coordinator.controller import TrainingController
+from nnlo.runtime.forks import EndForks
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.runtime.scoped import deterministic_kernels, freeze_heap, keep_torch_threads
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
@@ -448,7 +449,7 @@ class MPIManager:
             Observer.current.end_training()
 
     def _train(self, run: _RankMain = Session.train) -> TrainingResult | None:
-        with self.open_session() as session:
+        with self.open_session() as session, EndForks():
             result = self.world.run(partial(run, session))
         self.history = result.history if result else None
         return result

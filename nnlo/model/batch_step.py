@@ -18,6 +18,7 @@ from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inputs import forward, split_labels
 from nnlo.model.tracker import MetricTracker
+from nnlo.runtime.forks import EndForks
 from nnlo.tensors.placement import read_on_host
 from nnlo.tensors.structure import get_entry
 
@@ -152,7 +153,8 @@ class BatchStep:
         Raises:
             OptionsError: if it gives nothing to compute a loss from.
         """
-        result = self._run(module, x, y, validates)
+        with EndForks():
+            result = self._run(module, x, y, validates)
         output = _restore_sample_axis(result.output, result.labels)
         if output is result.output:
             return result

@@ -17,6 +17,7 @@ from typing import Any
 
 from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.io_errors import raise_if_io_error
+from nnlo.runtime.forks import EndForks
 
 
 @contextmanager
@@ -26,7 +27,8 @@ def user_code(what: str, file: str | None = None) -> Iterator[None]:
     Errors of this library pass unchanged, and an I/O error becomes a FileSystemError.
     """
     try:
-        yield
+        with EndForks():
+            yield
     except NnloError:
         raise
     except (Exception, SystemExit) as error:

@@ -2,7 +2,8 @@
 
 A child inherits signal handlers, locked files, exit handlers and the call stack, all of which would act on the parent's
 ranks and files. So right after a fork, the child gives up each `ParentOnly` resource. It also ends as a child of
-`multiprocessing` does: without the parent's `finally` blocks in nnlo, exit handlers, finalizers and MPI_Finalize.
+`multiprocessing` does, without the parent's exit handlers, finalizers and MPI_Finalize: at the end of the script, or
+where the user's code returns to nnlo (`EndForks`).
 
 A process that has only imported nnlo forks as usual, and any child may begin a training of its own.
 """
@@ -16,8 +17,10 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from types import FrameType
-from typing import Any, NoReturn
+from types import TracebackType
+from typing import NoReturn
+
+from nnlo.runtime.exit_code import exit_code_of, find_exit_code, record_exits
 
 _resources: list[ParentOnly] = []
 #: The resources of this process's ancestors. Collecting them as garbage would run their clean-up.
@@ -43,14 +46,30 @@ class ParentOnly:
             _resources.remove(self)
 
 
+class EndForks:
+    """A context for the user's code. A child that is forked within it ends with it, instead of going on as a rank."""
+
+    def __enter__(self) -> None:
+        self._process = os.getpid()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if os.getpid() == self._process:
+            return
+        if error is None:
+            _exit(0)
+        if not isinstance(error, SystemExit):
+            sys.__excepthook__(type(error), error, trace)
+            _exit(1)
+        if not isinstance(error.code, int | None):
+            print(error.code, file=sys.stderr)
+        _exit(exit_code_of(error.code))
+
+
 def reset_in_children(reset: Callable[[], object]) -> None:
     """Have every forked child call `reset`, which gives a module's global variables their initial state."""
     _resets.append(reset)
-
-
-def exit_code_of(status: object) -> int:
-    """The exit code that Python derives from the argument of `sys.exit`."""
-    return status if isinstance(status, int) else int(status is not None)
 
 
 def _block_signals() -> None:
@@ -64,7 +83,9 @@ def _unblock_signals() -> None:
 
 def _leave_job() -> None:
     try:
-        _arrange_exit(sys._getframe().f_back)
+        if _resources:
+            record_exits()
+            atexit.register(lambda: _exit(find_exit_code()))  # runs after the child's handlers, before the inherited
         while _resources:
             resource = _resources.pop()
             _inherited.append(resource)
@@ -74,53 +95,6 @@ def _leave_job() -> None:
             reset()
     finally:
         _unblock_signals()
-
-
-def _arrange_exit(frame: FrameType | None) -> None:
-    """Have the child end where the user's code does; `frame` has called `os.fork`."""
-    while frame is not None:
-        module = frame.f_globals.get("__name__", "")
-        if module == "multiprocessing.popen_fork":  # which ends its children with os._exit
-            return
-        if module.startswith("nnlo."):
-            frame.f_trace_opcodes = True
-            _trace(frame, _exit_on_return)
-            return
-        if frame.f_back is None and _resources:
-            _exit_after_script(frame)
-        frame = frame.f_back
-
-
-def _trace(frame: FrameType, on_event: Callable[[FrameType, str, Any], Any]) -> None:
-    """Only a trace function can intercept a frame that is running already."""
-    frame.f_trace = on_event
-    sys.settrace(lambda *_: None)
-
-
-def _exit_on_return(_: FrameType, event: str, details: Any) -> NoReturn:
-    """End the child, whose callback, step or other code of the user has returned or raised to nnlo."""
-    if event != "exception":
-        _exit(0)
-    error = details[1]
-    if not isinstance(error, SystemExit):
-        sys.__excepthook__(*details)
-        _exit(1)
-    if not isinstance(error.code, int | None):
-        print(error.code, file=sys.stderr)
-    _exit(exit_code_of(error.code))
-
-
-def _exit_after_script(script: FrameType) -> None:
-    """End the child after its own exit handlers, and before the inherited ones. Python tells them no exit code."""
-    code = 0
-
-    def record_code(_: FrameType, event: str, details: Any) -> None:
-        nonlocal code
-        if event == "exception" and isinstance(details[1], SystemExit):
-            code = exit_code_of(details[1].code)
-
-    _trace(script, record_code)
-    atexit.register(lambda: _exit(1 if hasattr(sys, "last_value") else code))
 
 
 def _exit(code: int) -> NoReturn:

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from nnlo.runtime.accelerator import global_generators
-from nnlo.runtime.forks import reset_in_children
+from nnlo.runtime.forks import EndForks, reset_in_children
 
 #: Held while the global generators are swapped. A background thread holds it to draw from the stream of training.
 RNG_LOCK = threading.RLock()
@@ -120,7 +120,7 @@ def _decode_numpy_state(stored: Any) -> Any:
 @contextmanager
 def isolated_rng(seed: int, *, as_stored: bool = False) -> Iterator[None]:
     """A context in which the global generators start from `seed`; afterwards they go on as if it had not been."""
-    with RNG_LOCK, RngState():
+    with RNG_LOCK, RngState(), EndForks():
         RngState.seed(seed, as_stored=as_stored)
         yield
 

@@ -15,6 +15,7 @@ from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost, Strande
 from nnlo.logs import LOG
 from nnlo.model.inspect.hook_modes import HookModes
 from nnlo.model.user_code import user_code
+from nnlo.runtime.forks import EndForks
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.watchdog import Watchdog, watched
 from nnlo.runtime.worker_info import WorkerContext
@@ -223,7 +224,7 @@ def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:
 
     def call(*args: Any) -> None:
         try:
-            with WorkerContext(lambda: None), inside_job(), timer():
+            with WorkerContext(lambda: None), inside_job(), timer(), EndForks():
                 function(*args)
         except (PeerLost, StrandedError, LauncherLost):
             raise

@@ -29,7 +29,12 @@ def check_job(result, folder):
 
 
 @pytest.mark.parametrize(
-    ("place", "ranks"), [("loop", 1), ("callback", 2), ("step", 1), ("search", 1), ("search", 3), ("afterwards", 2)]
+    ("place", "ranks"),
+    [
+        *((place, 1) for place in ("loop", "step", "data", "build", "search", "function")),
+        *((place, 2) for place in ("bare_loop", "callback", "validation", "afterwards")),
+        ("search", 3),
+    ],
 )
 def test_children_leave_the_job_alone(tmp_path, place, ranks):
     check_job(launch(ranks, [SCRIPT, tmp_path, place]), tmp_path)

@@ -40,6 +40,7 @@ from nnlo.comm.shm.host import HostEndpoint
 from nnlo.comm.virtual.rng import RandomStates
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost
 from nnlo.logs import LOG, log_fatal_error, warn_once
+from nnlo.runtime.forks import EndForks
 from nnlo.runtime.launcher import OPEN_MPI
 from nnlo.runtime.status import report_error
 
@@ -114,7 +115,8 @@ def follow_pauses(coroutine: Coroutine[Any, Any, T]) -> Generator[None, Any, T]:
     value = None
     while True:
         try:
-            awaited = coroutine.send(value)
+            with EndForks():
+                awaited = coroutine.send(value)
         except StopIteration as stop:
             result: T = stop.value
             return result

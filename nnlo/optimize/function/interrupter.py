@@ -16,7 +16,7 @@ from typing import Any
 from nnlo.errors import Cause
 from nnlo.logs import LOG
 from nnlo.runtime.clock import running_time
-from nnlo.runtime.forks import ParentOnly
+from nnlo.runtime.forks import EndForks, ParentOnly
 from nnlo.runtime.status import report_status
 from nnlo.runtime.watchdog import MIN_SECONDS
 from nnlo.training.signals import SignalCatcher
@@ -52,7 +52,7 @@ class Interrupter:
 
     def call(self, function: Callable[[], Any]) -> Any:
         """The result of the function. Outside the main thread, only `raise_if_due` interrupts it."""
-        with _keep_ctrl_c(), self._watch():
+        with _keep_ctrl_c(), self._watch(), EndForks():
             return _enter_function(function)
 
     def raise_if_due(self) -> None:

@@ -50,6 +50,7 @@ from nnlo.resolve.fit import (
 )
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, training_sections
+from nnlo.runtime.forks import EndForks
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.scoped import collect_afterwards, collect_now
 from nnlo.runtime.watchdog import Hung
@@ -179,7 +180,8 @@ class PythonSearchConfig(SearchConfig):
         """`build(**params)`. If `build` misses another of the `searched` values in its **kwargs, it gets that too."""
         state = RngState()
         try:
-            return self._build(**params)
+            with EndForks():
+                return self._build(**params)
         except KeyError as error:
             kinds = {parameter.kind for parameter in inspect.signature(self._build).parameters.values()}
             missed = {name: value for name, value in searched.items() if error.args == (name,) and name not in params}

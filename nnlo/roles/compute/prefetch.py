@@ -13,6 +13,7 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import DataError, LoaderKilled
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
+from nnlo.runtime.forks import EndForks
 
 #: The number of batches to read ahead; those of a user's own generator are all held in memory.
 DEPTH = 4
@@ -142,7 +143,8 @@ class Prefetcher:
     def _assemble(self, epoch: int, index: int, pending: PendingBatch) -> Batch | None:
         """The batch, or a placeholder for one to skip. Raises DataError or OSError if it cannot be read."""
         try:
-            return pending.batch
+            with EndForks():
+                return pending.batch
         except (DataError, OSError) as error:
             raise_if_io_error("reading a batch", error)
             if not self._skips_bad_batches or isinstance(error, LoaderKilled):

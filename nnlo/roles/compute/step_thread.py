@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 
 from nnlo.runtime.accelerator import use_device
+from nnlo.runtime.forks import EndForks
 from nnlo.tensors.default_device import with_default_device
 
 T = TypeVar("T")
@@ -82,7 +83,8 @@ def _serve(to_thread: SimpleQueue[Any], to_role: SimpleQueue[Any], threads: int,
     to_role.put(None)
     while (work := to_thread.get()) is not None:
         try:
-            to_role.put(_Outcome(work()))
+            with EndForks():
+                to_role.put(_Outcome(work()))
         except BaseException as error:
             to_role.put(_Outcome(error=error))
         del work  # it refers to the owner, whose end is that of this thread

@@ -1,6 +1,6 @@
 """Forks children of every kind within a training, and prints how they have ended.
 
-python forking.py FOLDER loop|callback|step|search|afterwards
+python forking.py FOLDER loop|bare_loop|callback|step|validation|data|build|search|function|afterwards
 """
 
 import json
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import nnlo
 
@@ -22,10 +22,14 @@ DATA = TensorDataset(torch.linspace(-1, 1, 32).view(16, 2), torch.arange(16) % 2
 OPTIONS = {"epochs": 2, "checkpoint": FOLDER, "verbose": False}
 
 
-def exit_code_after(error):
+def fail(error):
+    raise error
+
+
+def exit_code_after(end, argument):
     child = os.fork()
     if child == 0:
-        raise error
+        end(argument)
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
@@ -34,8 +38,9 @@ def list_open_locks():
     return [name for name in names if name.endswith(("lock", "trials.jsonl"))]
 
 
-def fork_children():
-    codes = [exit_code_after(error) for error in (SystemExit(), SystemExit(3), ValueError("the child's fault"))]
+def fork_children(leave=lambda code: fail(SystemExit(code))):
+    """Outside of nnlo's calls and contexts, only `sys.exit` gives a child its exit code."""
+    codes = [exit_code_after(leave, None), exit_code_after(leave, 3), exit_code_after(fail, ValueError("a child's"))]
     sleeper = FORK.Process(target=time.sleep, args=(20,))
     sleeper.start()
     sleeper.terminate()
@@ -55,6 +60,40 @@ class Forking(nnlo.Callback):
 def forking_step(model, batch):
     fork_children()
     return cross_entropy(model(batch[0]), batch[1])
+
+
+def returning_step(model, batch):
+    """The child comes back to nnlo, where it must not go on as a second rank."""
+    child = os.fork()
+    assert child == 0 or os.waitpid(child, 0)[1] == 0
+    return cross_entropy(model(batch[0]), batch[1])
+
+
+def forking_collate(samples):
+    fork_children()
+    return default_collate(samples)
+
+
+def forking_build():
+    fork_children()
+    return build()
+
+
+def forking_function(trial):
+    fork_children()
+    return 1.0
+
+
+def train_without_context():
+    model = build()
+    run = nnlo.init(**OPTIONS)
+    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(DATA, 8))
+    for _ in run.epochs():
+        for x, y in loader:
+            run.backward(cross_entropy(model(x), y))
+            fork_children(lambda code: sys.exit(code))
+            optimizer.step()
+    assert len(run.finish()["epochs"]) == 2
 
 
 def build():
@@ -78,14 +117,24 @@ def train_in_loop():
 match sys.argv[2]:
     case "loop":
         train_in_loop()
+    case "bare_loop":
+        train_without_context()
     case "callback":
         nnlo.fit(build(), DATA, batch=8, callbacks=[Forking()], **OPTIONS)
     case "step":
         nnlo.fit(build(), DATA, batch=16, step=forking_step, **OPTIONS)
+    case "validation":
+        nnlo.fit(build(), DATA, DATA, batch=16, step=returning_step, validation_step=forking_step, **OPTIONS)
+    case "data":
+        nnlo.fit(build(), DataLoader(DATA, 16, collate_fn=forking_collate), **OPTIONS)
+    case "build":
+        nnlo.search(forking_build, {"lr": [0.1, 0.2]}, DATA, DATA, batch=8, trials=1, **OPTIONS)
+    case "function":
+        nnlo.search(forking_function, {"lr": [0.1, 0.2]}, trials=1, checkpoint=FOLDER, verbose=False)
     case "search":
         search = {"trials": 1, "trial_timeout": 100, "block_size": 2}
         nnlo.search(build, {"lr": [0.1, 0.2]}, DATA, DATA, batch=8, callbacks=[Forking()], **search, **OPTIONS)
     case "afterwards":
         nnlo.fit(build(), DATA, batch=8, **OPTIONS)
-        fork_children()
+        fork_children(lambda code: sys.exit(code))
         nnlo.predict(build(), DATA)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Generator
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
@@ -67,7 +68,7 @@ class BlockWorld(MpiWorld):
         try:
             result = yield from follow_pauses(role)
         except BaseException as error:
-            is_from_script = role.cr_frame is not None  # type: ignore[attr-defined]
+            is_from_script = inspect.getcoroutinestate(role) != inspect.CORO_CLOSED
             if getattr(error, "agreed", False) and not is_from_script:
                 self.close(transport)
                 raise

@@ -1,0 +1,81 @@
+"""Outside nnlo/check, only the places that docs/architecture.md lists look into the interpreter."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+KINDS = {
+    "frames": r"_getframe|currentframe|_current_frames|f_(back|code|globals|locals|trace)|(tb|cr|gi)_frame"
+    r"|walk_(stack|tb)|extract_stack|inspect\.(stack|trace)|sys\.monitoring|set(trace|profile)|addaudithook",
+    "bytecode": r"dis|linecache|__(code|closure|globals)__|co_(code|names|consts)|getclosurevars|getsource(lines)?",
+    "gc": r"get_(objects|referrers|referents)|getrefcount",
+    "imports": r"meta_path|path_hooks|builtins\.__import__|sys\.modules\.(pop|update|setdefault|write)",
+}
+#: By file, the functions that stay.
+KNOWN = {
+    "comm/excepthook.py": {"_cut_at_library"},
+    "comm/shutdown.py": {"_flush_files"},
+    "loop/data/queue.py": {"_release_unused"},
+    "loop/distributed/adoption.py": {"check_at_start"},
+    "manager/setup/own_model.py": {"_find_views"},
+    "model/inspect/settings.py": {"_list_methods", "_list_function_variables", "_list_names", "assign_setting"},
+    "model/user_code.py": {"load_file"},
+    "optimize/function/interrupter.py": {"_may_interrupt"},
+    "optimize/training/checks.py": {"_describe_term"},
+    "runtime/status.py": {"_find_cause"},
+}
+
+
+def list_names(node):
+    match node:
+        case ast.Attribute(value, name):
+            return [name, f"{ast.unparse(value)}.{name}"]
+        case ast.Import(aliases):
+            return [alias.name for alias in aliases]
+        case ast.ImportFrom(module, aliases):
+            return [module, *(name for alias in aliases for name in (alias.name, f"{module}.{alias.name}"))]
+        case ast.Call(ast.Name("getattr"), [_, ast.Constant(name), *_]):
+            return [name]
+        case ast.Subscript(ast.Attribute(ast.Name("sys"), "modules"), ctx=ast.Store() | ast.Del()):
+            return ["sys.modules.write"]
+    return []
+
+
+def find_functions(node, function="the module"):
+    """The names of the functions that use one of KINDS."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        function = node.name
+    found = {function for name in list_names(node) for pattern in KINDS.values() if re.fullmatch(pattern, name)}
+    return found.union(*(find_functions(child, function) for child in ast.iter_child_nodes(node)))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "sys.settrace(trace)",
+        "from inspect import stack",
+        "import dis",
+        "getattr(function, '__code__')",
+        "gc.get_referrers(model)",
+        "sys.meta_path.insert(0, finder)",
+        "del sys.modules['mpi4py']",
+    ],
+)
+def test_a_use_is_found(source):
+    assert find_functions(ast.parse(f"def look():\n    {source}")) == {"look"}
+
+
+@pytest.mark.slow
+def test_there_is_no_further_use():
+    paths = [path for folder in ("nnlo", "drivers", "models") for path in (ROOT / folder).rglob("*.py")]
+    sources = {str(path.relative_to(ROOT)).removeprefix("nnlo/"): path.read_text() for path in paths}
+    found = {name: find_functions(ast.parse(text)) for name, text in sources.items() if not name.startswith("check/")}
+    assert {name: functions for name, functions in found.items() if functions} == KNOWN
+
+
+def test_the_architecture_gives_each_a_reason():
+    section = (ROOT / "docs" / "architecture.md").read_text().split("\n## Introspection\n")[1].split("\n## ")[0]
+    assert [name for name in KNOWN if f"`{name}`" not in section] == []
