@@ -46,7 +46,7 @@ from nnlo.optimize.training.stored import (
 )
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
-from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, may_use_keras, select_compiled_optimizer
+from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, build_manager, model_defaults
 from nnlo.runtime.launcher import launched_rank
@@ -203,7 +203,7 @@ class SearchConfig:
         """Whether the model file compiles an optimizer of Keras that trials are to use, since no other is named."""
         source = self.source
         is_named = (self._options.keys() | model_defaults(self._option_set, source).keys()) & {*OPTIMIZER_OPTIONS}
-        if is_named or not may_use_keras(source):
+        if is_named or source.is_ready_made:
             return False
         if self._resumed_settings is not None and COMPILED_OPTIMIZER not in self._resumed_settings:
             return False

@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-import linecache
-import sys
 from collections.abc import Mapping
 from typing import Any
 
 from nnlo.algos import MODES
-from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.training.config.core import TrainingArguments, option_names
 
 #: The options that name an optimizer. Those of easgd stand for its SGD.
 OPTIMIZER_OPTIONS = ("optimizer", "worker_optimizer", "elastic_lr", "elastic_momentum")
-
-
-def may_use_keras(source: ModelSpec) -> bool:
-    """Whether a user's model file has imported Keras, or mentions it, as for an import within get_model()."""
-    if source.is_ready_made:
-        return False
-    return "keras" in sys.modules or any("keras" in line for line in linecache.getlines(source.file or ""))
 
 
 def optimizes_on_workers(options: Mapping[str, Any]) -> bool:

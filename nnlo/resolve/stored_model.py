@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import nn
 
+from nnlo.adapter import adapter_of
 from nnlo.compatibility import WHOLE_WEIGHTS, refuse
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_bad_file
@@ -20,6 +21,7 @@ from nnlo.model import ModelPytorch
 from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
+from nnlo.runtime.accelerator import is_accelerator_in_use
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.store import SHARDED_FORMAT, SavedCheckpoint, find_latest_checkpoint
@@ -62,11 +64,15 @@ class StoredModel(ModelPytorch):
         return self.checkpoint.folder if self.checkpoint else self.weights
 
     def build_ahead(self, seed: int) -> nn.Module:
-        """Build the model of a training with this seed before its set-up. The next `build_model` returns that model."""
+        """Build the model of a training with this seed before its set-up. The next `build_model` returns that model.
+
+        A torch model that may lie on a GPU is built again instead, since the rank has not chosen its own GPU yet.
+        """
         with RngState():
             seed_construction(seed)
             model = self.build_model()
-            self._built_ahead = model, RngState()
+            if adapter_of(model).is_keras or not is_accelerator_in_use():
+                self._built_ahead = model, RngState()
         return model
 
     def build_model(self) -> nn.Module:

@@ -32,7 +32,7 @@ from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, optimizer_name
 from nnlo.options import Options, build_options, flag_of
 from nnlo.reporting.callback_options import CallbackArguments
-from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, may_use_keras, select_compiled_optimizer
+from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import OptionSet
@@ -377,7 +377,7 @@ def build_manager(
     arguments["model_params"] = found | arguments["model_params"]
     builder = make_builder(comm, resolved.source, user_options, params)
     is_named = {*user_options, *model_defaults(option_set, resolved.source)} & {*OPTIMIZER_OPTIONS}
-    if selects_compiled and not is_named and may_use_keras(resolved.source):
+    if selects_compiled and not is_named and not resolved.source.is_ready_made:
         model = builder.build_ahead(resolved.training.seed)
         if adapter_of(model).compiled.get("optimizer") is not None:
             selection = select_compiled_optimizer(resolved.training.mode)

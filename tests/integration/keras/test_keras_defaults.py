@@ -12,6 +12,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import NnloError, Preempted
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from nnlo.training import checkpoint_contents
+from tests.mpi.launch import launch
 
 keras = pytest.importorskip("keras")
 pytestmark = pytest.mark.slow
@@ -140,6 +141,15 @@ def drive(flags):
 def test_the_driver_builds_a_model_once_and_takes_its_optimizer_unless_one_is_named(flags, weight):
     assert drive(flags) == pytest.approx(weight)
     assert Path("builds").read_text() == "x"
+
+
+def test_the_driver_finds_the_optimizer_of_a_model_from_another_file():
+    Path("other.py").write_text(MODEL_FILE)
+    Path("net.py").write_text("from other import get_datasets, get_model")
+    flags = ["--model", "net.py", "--trial-name", "one", "--epochs", "1"]
+    assert launch(None, ["TrainingDriver", *flags], cwd=Path.cwd()).code == 0  # a process that has not imported Keras
+    (weight,) = load_file("net_one_weights.safetensors").values()
+    assert weight.item() == pytest.approx(0.2)
 
 
 @pytest.mark.parametrize(("first", "weight"), [("", 0.36), ("--optimizer adam", 0.002)])
