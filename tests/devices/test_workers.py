@@ -105,6 +105,13 @@ def test_one_process_leaves_out_the_same_updates_as_on_the_cpu(setup: str, devic
     assert_same_result(there, here)
 
 
+def test_one_process_records_the_rate_of_its_last_step(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The refused update at the end of the epoch is alone in the journal, as it can be after a slow step."""
+    monkeypatch.setattr("nnlo.roles.server.device_worker.MOST_LAG_UPDATES", 8)
+    options = {"data": batches(9, bad=(4, 8)), "val": batches(1), "epochs": 2, "schedule": "cosine"}
+    assert_same_result(*(train_on(on, LocalWorld(2), ADAM, normalised, **options) for on in (device, "cpu")))
+
+
 @pytest.mark.parametrize("options", [{"ema": 0.5}, {"rounds": 5, "schedule": "cosine"}, {"rounds": 5}], ids=str)
 def test_one_process_follows_what_goes_by_steps(options: dict[str, Any], device: torch.device) -> None:
     options = {**options, "data": batches(8, bad=(2,))}

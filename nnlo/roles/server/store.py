@@ -211,6 +211,8 @@ class MasterStore(ParameterStore):
         """The learning rate of the last step; if workers take steps of their own, theirs."""
         if not math.isnan(self._algorithm.rate):
             return self._algorithm.rate * self.lr_factor
+        # A worker on a GPU shares the optimizer, and may have set the rate for an update that was then refused.
+        self._algorithm.scale(self.lr_factor, self.state)
         optimizer = self.state.get("optimizer")
         return optimizer.lr if optimizer else math.nan
 
