@@ -74,7 +74,8 @@ def pytest_runtestloop() -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if config.getoption("--tier") == "quick" and collection_path.match("test_*.py") and imports_extra(collection_path):
+    is_module = any(map(collection_path.match, config.getini("python_files")))
+    if config.getoption("--tier") == "quick" and is_module and imports_extra(collection_path):
         return True
     return None
 

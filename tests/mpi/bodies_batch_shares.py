@@ -1,4 +1,4 @@
-"""Bodies for test_split_batches.py: unequal shares on three ranks give the weights of one process."""
+"""Unequal shares on three ranks give the weights of one process."""
 
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -14,11 +14,14 @@ import nnlo
 from nnlo.errors import OptionsError
 from nnlo.loop.data.reading import BatchReader
 from nnlo.roles.peers.shares import SharePolicy
+from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.loops import Alone, running, take_step, train
 from tests.support.random_shares import shares_at_random
 from tests.support.rank_files import shared_folder
 from tests.support.split_cases import Stream, assert_same_weights
+
+test = bodies_test(ranks=(3,), seconds=90, others=())
 
 SAMPLES = [(x.double(), y) for x, y, *_ in loops.dataset(283)]
 AUTO = {"split_batches": True, "batch_shares": "auto"}

@@ -1,4 +1,4 @@
-"""Bodies for test_collation.py: with `collate_whole`, custom loops on three ranks get the batches of one process."""
+"""With `collate_whole`, custom loops on three ranks get the batches of one process."""
 
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 import nnlo
 from nnlo.errors import OptionsError
+from tests.mpi.bodies import bodies_test
 from tests.support import loops
 from tests.support.collations import (
     BATCH,
@@ -29,6 +30,8 @@ from tests.support.loops import Alone, running, train
 from tests.support.random_shares import shares_at_random
 from tests.support.rank_files import shared_folder
 from tests.support.split_cases import Stream, assert_same_weights
+
+test = bodies_test(ranks=(3,), seconds=90, others=())
 
 WHOLE = {"split_batches": True, "collate_whole": True}
 CASES = [

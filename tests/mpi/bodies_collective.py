@@ -1,4 +1,4 @@
-"""Bodies for test_collective.py: M workers are one process over real MPI, to the last bit on dyadic data."""
+"""M workers are one process over real MPI, to the last bit on dyadic data."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.comm.shm import group as shared_group
+from tests.mpi.bodies import bodies_test
 from tests.support.dyadic import PARTS, SAME, allreduce, integers, linear, local, one_process
 from tests.support.jobs import Batches, Rows, cut, same_bits, train
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(5,), seconds=60, sampled=True)
 
 #: Vectors that are longer than SHORT are averaged in slices.
 VECTORS = pytest.mark.parametrize("short", [shared_group.SHORT, 0], ids=["unsliced", "sliced"])

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from tests.combinations.cases import FAST_PATHS, draw
+from tests.combinations.cases import FAST_PATHS, MOST_RANKS, draw
 from tests.combinations.runner import run_cases
+from tests.mpi.bodies import bodies_test
+
+test = bodies_test(ranks=(MOST_RANKS,), seconds=300, others=())
 
 
 def body_fast_paths_give_the_results_of_the_general_ones(comm):

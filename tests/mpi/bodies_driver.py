@@ -15,10 +15,13 @@ import pytest
 import torch
 
 from nnlo.drivers import OptimizationDriver, TrainingDriver
+from tests.mpi.bodies import bodies_test
 from tests.support.rank_files import on_rank_0, shared_folder, write_h5
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(3,), others=())
 
 TRAINING = "TrainingDriver"
 SMALL = ("--model", "mlp", "--model-params", "inputs=8,hidden=4,classes=4", "--batch", "5", "--epochs", "50")

@@ -1,4 +1,4 @@
-"""Bodies for test_elastic.py: elastic averaging and gradient energy matching over real MPI and on the virtual clock."""
+"""Elastic averaging and gradient energy matching over real MPI and on the virtual clock."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ import pytest
 
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
+from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Rows, Run, labelled, train
 from tests.support.real_and_virtual import check_equal, network
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(2, 3), seconds=30, others=(3,))
 
 X, Y = labelled(105)
 VX, VY = labelled(30, seed=1)

@@ -1,4 +1,4 @@
-"""Bodies for test_search.py: searches of a function, with a dispatcher and one block of all other ranks."""
+"""Searches of a function, with a dispatcher and one block of all other ranks."""
 
 from __future__ import annotations
 
@@ -14,9 +14,12 @@ import nnlo
 from nnlo.errors import Preempted
 from nnlo.logs import WARNED_ONCE, warn_once
 from nnlo.optimize.function import interrupter
+from tests.mpi.bodies import bodies_test
 from tests.support.loops import Alone, batches, classify, dataset, network, train, warnings_of_nnlo
 from tests.support.manual_clock import replace_clock
 from tests.support.rank_files import shared_folder
+
+test = bodies_test(ranks=(4,), seconds=60, sampled=True)
 
 
 def search(comm, objective, count, **options):

@@ -1,4 +1,4 @@
-"""Bodies for test_split_batches.py: losses that get the global batch, on ranks that each have the user's own model."""
+"""Losses that get the global batch, on ranks that each have the user's own model."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader
 
+from tests.mpi.bodies import bodies_test
 from tests.support.batch_losses import SAMPLES, Centred, assert_same_model, build, cox, dice, fit, train_plainly
 from tests.support.rank_files import shared_folder
+
+test = bodies_test(ranks=(3,), seconds=90, others=())
 
 
 @pytest.mark.parametrize("transport", ["auto", "mpi"])

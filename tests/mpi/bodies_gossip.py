@@ -1,4 +1,4 @@
-"""Bodies for test_gossip.py: nodes of a graph over real MPI, as on the virtual clock."""
+"""Nodes of a graph over real MPI, as on the virtual clock."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.comm.virtual import VirtualWorld
+from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Rows, Run, labelled, same_bits, train
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(5,), seconds=60, sampled=True)
 
 X, Y = labelled(112)
 MODES: tuple[dict[str, Any], ...] = (

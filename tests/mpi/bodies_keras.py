@@ -1,4 +1,4 @@
-"""Bodies for test_keras.py: the table of Keras models over real MPI."""
+"""The table of Keras models over real MPI."""
 
 from __future__ import annotations
 
@@ -9,9 +9,15 @@ import pytest
 from torch.utils.data import DataLoader
 
 import nnlo
-from tests.support.keras_models import CASES, callbacks_that_change_things, check_against_keras, two_outputs
+
+pytest.importorskip("keras")
+
+from tests.mpi.bodies import bodies_test
+from tests.support.keras_models import CASES, callbacks_that_change_things, check_against_keras, keras, two_outputs
 from tests.support.keras_norms import NORM_MODELS, check_batch_normalization
 from tests.support.keras_terms import check_added_term, gathered_sparsity, gathered_sum, sparsity
+
+test = bodies_test(ranks=(2,), seconds=300, others=())
 
 
 @pytest.mark.parametrize("make", CASES)
@@ -26,8 +32,6 @@ def body_the_worker_has_the_optimizer(comm: Any, make) -> None:
 
 @pytest.mark.parametrize("form", ["inputs", "pair", "dict"])
 def body_predictions_follow_the_shuffle_of_rank_0(comm: Any, form) -> None:
-    keras = pytest.importorskip("keras")
-
     class Shuffled(keras.utils.Sequence):
         def __init__(self, seed):
             super().__init__()

@@ -1,4 +1,4 @@
-"""Bodies for test_loop.py: plain loops on three ranks, against the same loop in one process without nnlo."""
+"""Plain loops on three ranks, against the same loop in one process without nnlo."""
 
 from __future__ import annotations
 
@@ -16,9 +16,12 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Ra
 
 import nnlo
 from nnlo.logs import LOG
+from tests.mpi.bodies import bodies_test
 from tests.support import loops, step_logs
 from tests.support.loops import Alone, assert_alike_on_all, assert_close, assert_same, batches, network, running, train
 from tests.support.rank_files import shared_folder
+
+test = bodies_test(ranks=(3,), seconds=120, sampled=True)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Bodies for test_loop.py: `run.accumulate` on three ranks, against plain torch on the whole batch."""
+"""`run.accumulate` on three ranks, against plain torch on the whole batch."""
 
 import random
 
@@ -9,10 +9,13 @@ from torch import nn
 
 import nnlo
 from nnlo.errors import OptionsError
+from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.loops import running
 from tests.support.micro_batches import SIZES, STEPS, Network, assert_exact, batches, make_optimizer, train_plainly
 from tests.support.micro_state import build_layer
+
+test = bodies_test(ranks=(3,), seconds=90, others=())
 
 
 def train(run, model, step, epochs=None, splits=False, every=1):

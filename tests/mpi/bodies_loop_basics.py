@@ -1,4 +1,4 @@
-"""Bodies for test_loop.py: plain loops on two ranks, which the quick tier runs."""
+"""Plain loops on two ranks, which the quick tier runs."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 import nnlo
+from tests.mpi.bodies import bodies_test
 from tests.support.loops import (
     Alone,
     assert_close,
@@ -20,6 +21,8 @@ from tests.support.loops import (
     train,
 )
 from tests.support.process_state import assert_unchanged
+
+test = bodies_test(ranks=(2,), seconds=60, others=())
 
 
 @pytest.mark.parametrize(("mode", "workers"), [("allreduce", 2), ("local", 2), ("downpour", 1)])

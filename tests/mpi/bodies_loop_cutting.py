@@ -9,10 +9,13 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import nnlo
 from nnlo.errors import OptionsError
+from tests.mpi.bodies import bodies_test
 from tests.support import loops
 from tests.support.loops import Alone, running
 from tests.support.micro_batches import SIZES, STEPS, Network, assert_exact, batches, make_optimizer
 from tests.support.micro_data import Graphs, X, Y, build_model, graph_loss, join_graphs
+
+test = bodies_test(ranks=(3,), seconds=90, others=())
 
 
 def classify(model, batch):

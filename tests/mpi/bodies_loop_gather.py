@@ -1,4 +1,4 @@
-"""Bodies for test_loop.py: custom loops whose code sees the whole batch, on 3 ranks, against the unchanged script."""
+"""Custom loops whose code sees the whole batch, on 3 ranks, against the unchanged script."""
 
 import dataclasses
 from unittest import mock
@@ -12,8 +12,11 @@ from torch.utils.data import DataLoader, TensorDataset
 import nnlo
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.loop.roles.step_rendezvous import StepRendezvous
+from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.loops import Alone, running
+
+test = bodies_test(ranks=(3,), seconds=60, others=())
 
 #: A global batch of 8 leaves a last batch of 3, of which two of the three workers get a padding batch.
 SAMPLES = 27

@@ -1,4 +1,4 @@
-"""Bodies for test_loop.py: gathers and BatchNorm go by the batch that a worker holds, on three ranks."""
+"""Gathers and BatchNorm go by the batch that a worker holds, on three ranks."""
 
 import copy
 
@@ -12,9 +12,12 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.errors import DataError, OptionsError
+from tests.mpi.bodies import bodies_test
 from tests.support import loops
 from tests.support.derivatives import OWN_ROWS, REFUSED
 from tests.support.loops import Alone, running
+
+test = bodies_test(ranks=(3,), seconds=60, others=())
 
 
 def batches(samples, size=8):

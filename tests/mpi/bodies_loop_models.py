@@ -1,4 +1,4 @@
-"""Bodies for test_loop.py: the table of models in plain loops on three ranks, against one process without nnlo."""
+"""The table of models in plain loops on three ranks, against one process without nnlo."""
 
 from __future__ import annotations
 
@@ -10,7 +10,12 @@ import torch
 from torch.utils.data import DataLoader
 
 from tests.integration.models import workloads
+from tests.mpi.bodies import bodies_test
 from tests.support.loops import Alone, assert_alike_on_all, assert_close, running, train
+
+# In one job, since each of its ranks imports the libraries of the models.
+pytestmark = pytest.mark.sampled(mpi="mpich")
+test = bodies_test(ranks=(3,), seconds=120)
 
 
 def mean_over_workers(loss, model, batch):

@@ -1,9 +1,12 @@
-"""Bodies for test_loop.py: a signal in any pass over a loader stops three ranks, which then resume exactly."""
+"""A signal in any pass over a loader stops three ranks, which then resume exactly."""
 
 import pytest
 
+from tests.mpi.bodies import bodies_test
 from tests.support.passes import WAITS, stop_and_resume
 from tests.support.rank_files import shared_folder
+
+test = bodies_test(ranks=(3,), seconds=60, others=())
 
 SPLIT = {"split_batches": True}
 CASES = {

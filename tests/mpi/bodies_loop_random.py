@@ -1,4 +1,4 @@
-"""Bodies for test_loop.py: whose random numbers a loop with split batches draws, on three ranks."""
+"""Whose random numbers a loop with split batches draws, on three ranks."""
 
 import itertools
 import random
@@ -12,9 +12,12 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import nnlo
+from tests.mpi.bodies import bodies_test
 from tests.support import loops
 from tests.support.loops import batches, running
 from tests.support.rank_files import shared_folder
+
+test = bodies_test(ranks=(3,), seconds=60, others=())
 
 EPOCHS = 3
 #: A batch of 8 has unequal parts, and the last batch of 3 leaves two workers a padding batch.

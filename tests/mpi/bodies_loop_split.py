@@ -1,4 +1,4 @@
-"""Bodies for test_habits.py: custom loops with split batches on up to five ranks, against the unchanged script."""
+"""Custom loops with split batches on up to five ranks, against the unchanged script."""
 
 import itertools
 import random
@@ -12,6 +12,7 @@ from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from nnlo.errors import OptionsError
+from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.groups import train_on_groups
 from tests.support.habits import micro
@@ -24,6 +25,8 @@ from tests.support.habits.loops import SeveralBatchesInAStep
 from tests.support.habits.micro import FixedMicroBatches
 from tests.support.loops import Alone, assert_close, batches, network, running, take_step, train
 from tests.support.rank_files import shared_folder
+
+test = bodies_test(ranks=(5,), seconds=90, others=())
 
 
 @pytest.mark.parametrize("seed", covering_seeds(splits=True))

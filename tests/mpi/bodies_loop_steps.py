@@ -1,4 +1,4 @@
-"""Bodies for test_loop.py: loops that count steps, wrap their loaders or join results, on three ranks."""
+"""Loops that count steps, wrap their loaders or join results, on three ranks."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 import nnlo
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.training.callbacks import Callback
+from tests.mpi.bodies import bodies_test
 from tests.support import loops
 from tests.support.habits.script import Variables
 from tests.support.loops import (
@@ -36,6 +37,8 @@ from tests.support.loops import (
     warnings_of_nnlo,
 )
 from tests.support.rank_files import shared_folder
+
+test = bodies_test(ranks=(3,), seconds=60, sampled=True)
 
 MODES = ("allreduce", "local", "dsgd", "downpour", "easgd")
 

@@ -1,4 +1,4 @@
-"""Bodies for test_machines.py: MPI libraries with small counts, and systems that cannot share memory."""
+"""MPI libraries with small counts, and systems that cannot share memory."""
 
 import os
 import select
@@ -8,44 +8,54 @@ from unittest.mock import patch
 import psutil
 import pytest
 import torch
-from mpi4py import MPI
 
 from nnlo import logs
 from nnlo.comm import liveness
-from nnlo.comm.mpi import large_messages
-from nnlo.comm.mpi.trial_world import TrialWorld
-from nnlo.comm.mpi.world import MpiWorld
 from nnlo.comm.torch_group import create_torch_group
 from nnlo.errors import OptionsError, TrialFailed
+from tests.mpi.bodies import bodies_test
 from tests.support import transport_bodies as bodies
 from tests.support.placed_ranks import finish
 
+test = bodies_test(ranks=(3,), seconds=60)
+
 LIMIT = 1000
+MAX_BYTES = "nnlo.comm.mpi.large_messages.MAX_BYTES"
 
 
-class SmallCounts(MPI.Intracomm):
+def with_small_counts(comm):
     """A communicator that refuses counts above LIMIT, as MPI 3.1 does above 2**31 - 1."""
+    from mpi4py import MPI
 
-    def __getattribute__(self, name):
-        method = super().__getattribute__(name)
-        names = "Isend Issend Irecv Recv Recv_init Iallreduce Ibcast Iallgather Iallgatherv"
-        if name not in names.split():
-            return method
+    class SmallCounts(MPI.Intracomm):
+        def __getattribute__(self, name):
+            method = super().__getattribute__(name)
+            names = "Isend Issend Irecv Recv Recv_init Iallreduce Ibcast Iallgather Iallgatherv"
+            if name not in names.split():
+                return method
 
-        def checked(*arguments):
-            for part in arguments:
-                has_count = isinstance(part, list) and isinstance(part[1], int)
-                buffer = part[0] if isinstance(part, list) else part
-                assert (part[1] if has_count else getattr(buffer, "nbytes", 0)) <= LIMIT, name
-            return method(*arguments)
+            def checked(*arguments):
+                for part in arguments:
+                    has_count = isinstance(part, list) and isinstance(part[1], int)
+                    buffer = part[0] if isinstance(part, list) else part
+                    assert (part[1] if has_count else getattr(buffer, "nbytes", 0)) <= LIMIT, name
+                return method(*arguments)
 
-        return checked
+            return checked
+
+    return SmallCounts(comm)
+
+
+def make_world(comm, transport="auto"):
+    from nnlo.comm.mpi.world import MpiWorld
+
+    return MpiWorld(comm, transport=transport)
 
 
 def run_with_small_counts(comm, *mains):
-    with patch.object(large_messages, "MAX_BYTES", LIMIT):
+    with patch(MAX_BYTES, LIMIT):
         for main in mains:
-            MpiWorld(SmallCounts(comm), transport="mpi").run(main)
+            make_world(with_small_counts(comm), transport="mpi").run(main)
 
 
 def noise(rank, count):
@@ -58,7 +68,7 @@ def body_large_messages_between_two_ranks(comm):
 
 def body_large_collectives(comm):
     async def main(transport):
-        assert isinstance(transport.comm, SmallCounts)
+        assert type(transport.comm).__name__ == "SmallCounts"
         ranks = range(transport.size)
         for count in (LIMIT // 8, LIMIT // 4, LIMIT, LIMIT + 1, 3 * LIMIT, 3 * LIMIT + 7):
             rows = torch.stack([noise(rank, count) for rank in ranks])
@@ -97,6 +107,8 @@ def body_large_collectives(comm):
 
 
 def body_a_failed_trial_discards_large_messages(comm):
+    from nnlo.comm.mpi.trial_world import TrialWorld
+
     async def main(transport):
         if transport.rank == 0:
             raise ArithmeticError("on purpose")
@@ -106,9 +118,9 @@ def body_a_failed_trial_discards_large_messages(comm):
         transport.all_gather_in_place(torch.ones(transport.size, LIMIT))
         await finish(transport, transport.all_reduce(torch.ones(LIMIT)))
 
-    world = TrialWorld(SmallCounts(comm))
+    world = TrialWorld(with_small_counts(comm))
     world.transport = "mpi"
-    with patch.object(large_messages, "MAX_BYTES", LIMIT), patch.object(liveness, "INTERVAL", 0.05):
+    with patch(MAX_BYTES, LIMIT), patch.object(liveness, "INTERVAL", 0.05):
         with pytest.raises(TrialFailed, match="on purpose"):
             world.run(main)
         world.run(bodies.groups_sum_among_themselves)
@@ -123,7 +135,7 @@ def without(module, name):
 
 def body_memory_is_shared_without_pythons_memfd_create(comm):
     with without(os, "memfd_create"):
-        MpiWorld(comm, transport="shm").run(bodies.large_messages_cross)
+        make_world(comm, transport="shm").run(bodies.large_messages_cross)
 
 
 def body_the_fall_back_to_messages_is_logged_once(comm):
@@ -132,9 +144,9 @@ def body_the_fall_back_to_messages_is_logged_once(comm):
     logs.WARNED_ONCE.clear()
     with without(select, missing), patch.object(logs, "LOG") as log:
         for _ in range(2):
-            MpiWorld(comm).run(bodies.large_messages_cross)
+            make_world(comm).run(bodies.large_messages_cross)
         with pytest.raises(OptionsError, match=r"--transport shm: .*has no epoll.*: give --transport auto"):
-            MpiWorld(comm, transport="shm").run(bodies.large_messages_cross)
+            make_world(comm, transport="shm").run(bodies.large_messages_cross)
     assert ["has no epoll" in call.args[1] for call in log.warning.mock_calls] == [True] * (comm.rank == 0)
 
 
@@ -155,4 +167,4 @@ def body_a_gloo_group_on_one_host_listens_on_loopback(comm):
         assert total.tolist() == [transport.size] * 3
         assert "GLOO_SOCKET_IFNAME" not in os.environ
 
-    MpiWorld(comm).run(main)
+    make_world(comm).run(main)

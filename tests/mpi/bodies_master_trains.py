@@ -1,4 +1,4 @@
-"""Bodies for test_master_trains.py: two ranks with --master-trains are three ranks without it."""
+"""Two ranks with --master-trains are three ranks without it."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.logs import LOG
 from nnlo.roles.peers import reducers, worker
 from nnlo.runtime.watchdog import Watchdog
+from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Built, labelled, same_bits
 from tests.support.rank_files import shared_folder
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(3,), seconds=60, sampled=True)
 
 DATA = labelled(105)
 VAL = labelled(200, seed=1)

@@ -1,4 +1,4 @@
-"""Bodies for test_collation.py: `run.accumulate` gets the same micro-batches on three ranks as on one."""
+"""`run.accumulate` gets the same micro-batches on three ranks as on one."""
 
 import gc
 import weakref
@@ -9,6 +9,7 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from nnlo.errors import OptionsError
+from tests.mpi.bodies import bodies_test
 from tests.support import loops
 from tests.support.loops import Alone, running
 from tests.support.micro_data import (
@@ -31,6 +32,8 @@ from tests.support.micro_data import (
     named_loss,
 )
 from tests.support.split_cases import assert_same_weights
+
+test = bodies_test(ranks=(3,), seconds=90, others=())
 
 
 def accumulate(run, model, loader, loss=loops.classify):

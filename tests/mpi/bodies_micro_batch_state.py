@@ -9,10 +9,13 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
+from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.loops import running
 from tests.support.micro_batches import STEPS, Network, assert_exact, batches, make_optimizer, train_plainly
 from tests.support.micro_state import EXACT_LAYERS, Caches, RunningScale, build_layer
+
+test = bodies_test(ranks=(3,), seconds=90, others=())
 
 WAYS = ["fit", "loop"]
 

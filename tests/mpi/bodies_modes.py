@@ -1,4 +1,4 @@
-"""Bodies for test_modes.py: every row of the table of modes, over real MPI."""
+"""Every row of the table of modes, over real MPI."""
 
 from __future__ import annotations
 
@@ -18,10 +18,13 @@ from nnlo.algos import Pattern
 from nnlo.comm import world_comm
 from nnlo.comm.virtual import VirtualWorld
 from tests.conformance.table import TABLE, Row
+from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Rows, Run, labelled, same_bits, train
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(3,), seconds=240, others=())
 
 X, Y = labelled(90)
 EPOCHS = 2

@@ -1,4 +1,4 @@
-"""Bodies for test_fit.py: collective calls that one rank makes from inside a running job."""
+"""Collective calls that one rank makes from inside a running job."""
 
 from __future__ import annotations
 
@@ -10,6 +10,10 @@ from torch.nn.functional import mse_loss
 import nnlo
 import nnlo.landscape
 from nnlo.runtime.watchdog import Watchdog
+from tests.mpi.bodies import bodies_test
+
+pytestmark = pytest.mark.slow
+test = bodies_test(ranks=(3,), seconds=60, others=())
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
 DATA = X, X[:, :1].square()

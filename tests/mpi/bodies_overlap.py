@@ -14,7 +14,10 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.model.backward.gradient_tracker import GradientTracker
+from tests.mpi.bodies import bodies_test
 from tests.support.placed_ranks import place
+
+test = bodies_test(ranks=(4,), seconds=60, sampled=True)
 
 WIDTH = 128
 #: The parts of a batch are unequal, and in the last batch some are empty.

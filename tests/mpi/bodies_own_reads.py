@@ -1,4 +1,4 @@
-"""Bodies for test_fit.py: nnlo's own reads leave the user's data in the same state on all ranks."""
+"""nnlo's own reads leave the user's data in the same state on all ranks."""
 
 from __future__ import annotations
 
@@ -15,10 +15,14 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 import nnlo
 from nnlo.logs import LOG
+from tests.mpi.bodies import bodies_test
 from tests.support.rank_files import shared_folder
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+pytestmark = pytest.mark.slow
+test = bodies_test(ranks=(3,), seconds=90, others=())
 
 SAMPLES = 26
 BATCH = 6

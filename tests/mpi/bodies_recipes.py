@@ -1,4 +1,4 @@
-"""Bodies for test_recipes.py: a recipe that stale gradients ruin."""
+"""A recipe that stale gradients ruin."""
 
 import io
 from contextlib import redirect_stderr
@@ -6,7 +6,10 @@ from contextlib import redirect_stderr
 import torch
 
 import nnlo
+from tests.mpi.bodies import bodies_test
 from tests.support.recipes import MOMENTUM, cnn, fit_digits
+
+test = bodies_test(ranks=(5,), seconds=90, others=())
 
 
 def body_sgd_with_momentum_learns_as_in_allreduce(comm):

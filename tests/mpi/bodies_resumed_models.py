@@ -1,4 +1,4 @@
-"""Bodies for test_loop.py: each model of the table trains and resumes on two ranks, against plain torch."""
+"""Each model of the table trains and resumes on two ranks, against plain torch."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from torch.utils.data import DataLoader
 
 import nnlo
 from tests.integration.models import workloads
+from tests.mpi.bodies import bodies_test
 from tests.support.loops import Alone, assert_alike_on_all, assert_close, batches, classify, running, train
 from tests.support.rank_files import shared_folder
+
+test = bodies_test(ranks=(2,), seconds=120, others=())
 
 
 def build(name, rank=0):

@@ -1,4 +1,4 @@
-"""Bodies for test_ring.py: long collectives between hosts, on 7 ranks."""
+"""Long collectives between hosts, on 7 ranks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.errors import TrialFailed
+from tests.mpi.bodies import bodies_test
 from tests.support.placed_ranks import count_sent, finish, place
+
+test = bodies_test(ranks=(7,), seconds=90, sampled=True)
 
 UNEQUAL = [0, 1, 0, 2, 1, 0, 3]
 TYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int32, torch.uint8]

@@ -7,10 +7,14 @@ import torch
 from torch.testing import assert_close
 
 import nnlo
+from tests.mpi.bodies import bodies_test
 from tests.support.lightning import fit_recording
 from tests.support.loops import Alone, running
 from tests.support.script_objects import Script, train_wrapped
 from tests.support.wrappers import Delegating, WithList
+
+pytestmark = pytest.mark.slow
+test = bodies_test(ranks=(3,), seconds=90, others=())
 
 
 def body_split_batches_resume_and_finish(comm):

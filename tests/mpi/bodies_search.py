@@ -1,4 +1,4 @@
-"""Bodies for test_search.py: `nnlo.search` on a dispatcher and blocks."""
+"""`nnlo.search` on a dispatcher and blocks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from nnlo.comm.virtual.local import LocalWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.optimize.training import callbacks
 from nnlo.runtime import watchdog
+from tests.mpi.bodies import bodies_test
 from tests.support.search_calls import OVERFITTING, TRAIN, VAL, build, check_best_model, column
+
+test = bodies_test(ranks=(3,), seconds=90, others=())
 
 GRID = {"hyper_opt": "grid", "verbose": False}
 BY_BEST_EPOCH = {**GRID, **OVERFITTING, "rank_by": "best"}

@@ -1,4 +1,4 @@
-"""Bodies for test_topology.py: several parameter servers over real MPI, against one on the virtual clock."""
+"""Several parameter servers over real MPI, against one on the virtual clock."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.roles.shards.links import ZeroCopyLink
+from tests.mpi.bodies import bodies_test
 from tests.support.hierarchies import algo
 from tests.support.jobs import Rows, Run, labelled, same_bits, train, train_here
 from tests.support.sliced_model import SGD, Network
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(4,), seconds=120, sampled=True)
 
 X, Y = labelled(65)
 SERVERS = 2

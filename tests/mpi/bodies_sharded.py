@@ -1,4 +1,4 @@
-"""Bodies for test_sharded.py: loops with torch.distributed on four ranks, against one process without nnlo."""
+"""Loops with torch.distributed on four ranks, against one process without nnlo."""
 
 from __future__ import annotations
 
@@ -24,11 +24,14 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 import nnlo
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.storage.checkpoint import store
+from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.disks import count_bytes, quota
 from tests.support.loops import assert_same, warnings_of_nnlo
 from tests.support.rank_files import shared_folder
 from tests.support.sharded import Model, assert_equal_to_plain, running, texts, train, whole_weights
+
+test = bodies_test(ranks=(4,), seconds=60, others=())
 
 
 @pytest.mark.parametrize("kind", ["fsdp", "hybrid", "blocks", "ddp"])

@@ -1,4 +1,4 @@
-"""Bodies for test_shared_validation.py: validations that workers share, and one that is given up."""
+"""Validations that workers share, and one that is given up."""
 
 from __future__ import annotations
 
@@ -14,10 +14,13 @@ from torch import Tensor, nn
 from nnlo import Algo, Callback
 from nnlo.errors import Preempted
 from nnlo.roles.validation import pieces
+from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Rows, Run, labelled, same_bits, train
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(3,), seconds=120, sampled=True)
 
 
 class Slow(nn.Sequential):

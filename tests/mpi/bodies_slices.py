@@ -1,4 +1,4 @@
-"""Bodies for test_collective.py: more than two workers exchange slices over real MPI."""
+"""More than two workers exchange slices over real MPI."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from nnlo.comm.virtual import VirtualWorld
+from tests.mpi.bodies import bodies_test
 from tests.support import loops, peer_runs
 from tests.support.jobs import labelled, same_bits
 from tests.support.sliced_means import train_by_equations
+
+test = bodies_test(ranks=(4,), seconds=60, sampled=True)
 
 ROUTES = {"shm": {"transport": "shm"}, "mpi": {"transport": "mpi"}, "gloo": {"collective_backend": "torch"}}
 

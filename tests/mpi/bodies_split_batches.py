@@ -1,4 +1,4 @@
-"""Bodies for test_split_batches.py: any number of ranks trains as one process does."""
+"""Any number of ranks trains as one process does."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ from torch import nn
 
 import nnlo
 from tests.combinations.oracles import wait_for_all
+from tests.mpi.bodies import bodies_test
 from tests.support.rank_files import on_rank_0, shared_folder
 from tests.support.split_cases import FIXED, FORMS, Case, WholeBatchCase, assert_same_training, assert_same_weights
+
+test = bodies_test(ranks=(5,), seconds=90, sampled=True)
 
 SEEDS = [len(FORMS) + list(FORMS).index(form) for form in ("generator", "processes", "shuffled stream", "large file")]
 

@@ -1,4 +1,4 @@
-"""Bodies for test_sync_norm.py: custom loops with `sync_batchnorm`, against the unchanged script."""
+"""Custom loops with `sync_batchnorm`, against the unchanged script."""
 
 import copy
 import io
@@ -11,9 +11,12 @@ from torch import nn
 import nnlo
 from nnlo.errors import OptionsError
 from nnlo.logs import WARNED_ONCE, warn_once
+from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.loops import Alone, running, train, warnings_of_nnlo
 from tests.support.norms import assert_exact, assert_plain, batches, network, penalize_gradient
+
+test = bodies_test(ranks=(3,), seconds=120, others=())
 
 EXACT = {"split_batches": True, "sync_batchnorm": True}
 #: Those that change when and how often the workers meet. The tests of `fit` have all kinds.

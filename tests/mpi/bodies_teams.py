@@ -1,15 +1,22 @@
-"""Bodies for test_topology.py: workers of two ranks each, over real MPI and on the virtual clock."""
+"""Workers of two ranks each, over real MPI and on the virtual clock."""
 
 from __future__ import annotations
+
+from typing import TYPE_CHECKING
 
 import pytest
 import torch
 import torch.distributed as dist
-from mpi4py import MPI
 
 from nnlo.errors import OptionsError
+from tests.mpi.bodies import bodies_test
 from tests.support.hierarchies import equals_virtual, trained
 from tests.support.jobs import same_bits
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+test = bodies_test(ranks=(5,), seconds=60, sampled=True)
 
 
 def body_synchronous_downpour(comm: MPI.Intracomm) -> None:

@@ -1,4 +1,4 @@
-"""Bodies for test_training.py: training over real MPI is what the virtual clock says it is."""
+"""Training over real MPI is what the virtual clock says it is."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ from torch import nn
 from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.storage.io.strict_json import dumps
+from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train, train_here
 from tests.support.real_and_virtual import Uneven, X, Y, check_equal, network
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(1, 2, 3, 5), seconds=30, others=(3,))
 
 VX, VY = labelled(70, seed=1)
 

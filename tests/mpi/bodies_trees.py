@@ -1,4 +1,4 @@
-"""Bodies for test_topology.py: heads of masters, of seven ranks, over real MPI and on the virtual clock."""
+"""Heads of masters, of seven ranks, over real MPI and on the virtual clock."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ from torch import nn
 
 from nnlo import Algo
 from nnlo.topology import Topology
+from tests.mpi.bodies import bodies_test
 from tests.support.hierarchies import algo, equals_virtual
 from tests.support.jobs import Rows, labelled, train
 from tests.support.real_and_virtual import Uneven
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(7,), seconds=60, others=())
 
 X, Y = labelled(105)
 TREE, TREE_OF_TEAMS = (3, 1), (3, 2)

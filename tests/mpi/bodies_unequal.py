@@ -1,4 +1,4 @@
-"""Bodies for test_unequal.py: eight real workers, whose batches sleep."""
+"""Eight real workers, whose batches sleep."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from unittest import mock
 import pytest
 
 from nnlo.runtime.work_clock import WorkClock
+from tests.mpi.bodies import bodies_test
 from tests.support.counting import EPOCHS, Counting, check_each_sample_counts_once, count, steps
 from tests.support.jobs import meet
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(9,), seconds=90, others=())
 
 
 def trained(comm: MPI.Intracomm, **options):

@@ -1,4 +1,4 @@
-"""Bodies for test_fit.py: a user's samplers, datasets and streams on ranks that each have their own objects."""
+"""A user's samplers, datasets and streams on ranks that each have their own objects."""
 
 from __future__ import annotations
 
@@ -19,12 +19,16 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.errors import DataError
 from nnlo.logs import LOG
+from tests.mpi.bodies import bodies_test
 from tests.support import hooks, in_order
 from tests.support.plain_steps import NORM_CASES, check_sync_batch_norm
 from tests.support.samplers import LOADERS, ROWS, SAMPLES, X, Y, entropy, make_model
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+pytestmark = pytest.mark.slow
+test = bodies_test(ranks=(3,), seconds=60, others=())
 
 
 def fit(comm, data, **options) -> torch.Tensor:

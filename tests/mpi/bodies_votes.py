@@ -1,4 +1,4 @@
-"""Bodies for test_votes.py: with a master or among workers alone, the digits are learned with the same weights."""
+"""With a master or among workers alone, the digits are learned with the same weights."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 from nnlo import Algo
+from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Rows, Run, same_bits, train
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+test = bodies_test(ranks=(3, 5), seconds=60, others=(3,))
 
 SETTINGS: tuple[dict[str, Any], ...] = (
     {"mode": "sign", "vote_momentum": 0.9, "rand_zero": True, "lr": 0.01},

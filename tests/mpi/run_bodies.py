@@ -44,9 +44,10 @@ class Rank:
 
     def run(self, name: str, body: Callable[[Any], None], seconds: float) -> None:
         comm = self.control.Dup()
+        began = time.monotonic()
         with self.watched(name, seconds):
             outcome, text = attempt(body, comm)
-        self.write(name, outcome, text)
+        self.write(name, outcome, text, time.monotonic() - began)
         self.wait_for_others(GRACE if outcome == "failed" else seconds + GRACE)
 
     @contextmanager
@@ -56,7 +57,7 @@ class Rank:
 
         def end() -> None:
             stack = "".join(traceback.format_stack(sys._current_frames()[inside]))
-            self.write(name, "failed", f"still running after {seconds:g} s:\n{stack}")
+            self.write(name, "failed", f"still running after {seconds:g} s:\n{stack}", seconds)
             time.sleep(1)
             os._exit(ENDED)
 
@@ -75,9 +76,10 @@ class Rank:
                 os._exit(ENDED)
             time.sleep(0.001)
 
-    def write(self, name: str, outcome: str, text: str) -> None:
+    def write(self, name: str, outcome: str, text: str, seconds: float) -> None:
+        record = {"body": name, "rank": self.control.rank, "outcome": outcome, "text": text, "seconds": seconds}
         with self.path.open("a") as file:
-            file.write(json.dumps({"body": name, "rank": self.control.rank, "outcome": outcome, "text": text}) + "\n")
+            file.write(json.dumps(record) + "\n")
 
 
 def attempt(body: Callable[[Any], None], comm: Any) -> tuple[str, str]:
@@ -91,11 +93,15 @@ def attempt(body: Callable[[Any], None], comm: Any) -> tuple[str, str]:
     return "passed", ""
 
 
-def merge(records: Path, names: list[str], ranks: int) -> dict[str, dict[str, str]]:
-    """One {"outcome", "text"} for each body that at least one rank has a record of, in the order of `names`."""
+def merge(records: Path, names: list[str], ranks: int) -> dict[str, dict[str, Any]]:
+    """One {"outcome", "text", "seconds"} for each body that any rank has a record of, in the order of `names`."""
     lines = [json.loads(line) for path in sorted(records.glob("*.jsonl")) for line in path.read_text().splitlines()]
     by_name = {name: [line for line in lines if line["body"] == name] for name in names}
-    return {name: _verdict(found, ranks) for name, found in by_name.items() if found}
+    return {
+        name: {**_verdict(found, ranks), "seconds": max(line["seconds"] for line in found)}
+        for name, found in by_name.items()
+        if found
+    }
 
 
 def _verdict(found: list[dict[str, Any]], ranks: int) -> dict[str, str]:

@@ -9,16 +9,13 @@ from pathlib import Path
 import h5py
 import pytest
 
-from tests.mpi.bodies import START, bodies_test
+from tests.mpi.bodies import START
 from tests.mpi.launch import Job, Result
 from tests.support.jobs import labelled
 
 SOON = 5.0
 """Seconds from the moment that a fault is told until every process is gone."""
 DRIVER = "TrainingDriver"
-
-test_ranks_refuse_alike = bodies_test("bodies_bad_input.py", ranks=(3,), sampled=True)
-test_the_driver_refuses = bodies_test("bodies_driver.py", ranks=(3,), others=())
 
 
 def ended(program: Sequence[str | Path], folder: Path, marker: str, mpi: str = "mpich") -> Result:

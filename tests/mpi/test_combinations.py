@@ -1,15 +1,12 @@
-"""Combinations of options and fast paths on real ranks; see tests/combinations."""
+"""Combinations of options on real ranks that have a device; see tests/combinations."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
 
-from tests.combinations.cases import MOST_RANKS, ON_A_DEVICE
-from tests.mpi.bodies import bodies_test
+from tests.combinations.cases import ON_A_DEVICE
 from tests.mpi.launch import launch
-
-test_combinations = bodies_test("bodies_combinations.py", ranks=(MOST_RANKS,), seconds=300.0, others=())
 
 
 def test_workers_on_a_device_give_the_results_of_cpus():

@@ -12,17 +12,12 @@ import pytest
 import torch
 
 from nnlo.model import load_model
-from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import environment, launch
 from tests.support.driving import write_h5
 from tests.support.model_files import MODEL_FILE
 
 pytestmark = pytest.mark.slow
 
-test_own_reads = bodies_test("bodies_own_reads.py", ranks=(3,), seconds=90.0, others=())
-test_user_data = bodies_test("bodies_user_data.py", ranks=(3,), seconds=60.0, others=())
-test_script_objects = bodies_test("bodies_script_objects.py", ranks=(3,), seconds=90.0, others=())
-test_nested_calls = bodies_test("bodies_nested_calls.py", ranks=(3,), seconds=60.0, others=())
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 PROGRAM = """

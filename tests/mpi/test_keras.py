@@ -1,4 +1,4 @@
-"""Keras over real mpirun: the table of models, and the example, whose file imports Keras first."""
+"""Keras over real mpirun: the example, whose file imports Keras first."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from nnlo.data.prepare import prepare
-from tests.mpi.bodies import Body, body_names, run_bodies
 from tests.mpi.launch import launch
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not importlib.util.find_spec("keras"), reason="no Keras")]
@@ -21,14 +20,6 @@ MODEL = ["--model", str(Path(__file__).parents[2] / "examples" / "example_mnist.
 def env(tmp_path):
     prepare("digits", tmp_path / "data")
     return {"NNLO_DATA": str(tmp_path / "data"), "KERAS_BACKEND": "tensorflow"}
-
-
-@pytest.mark.timeout(700)
-def test_the_table_on_two_ranks():
-    """A job of its own, so that the quick tier does not load Keras."""
-    path = Path(__file__).with_name("bodies_keras.py")
-    reports = run_bodies([Body(path, name, 300) for name in body_names(path)], "mpich", 2)
-    assert not {body.name: report["text"] for body, report in reports.items() if report["outcome"] != "passed"}
 
 
 def test_a_team_trains_it_to_a_target(tmp_path, env):

@@ -7,24 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import available, launch
 
 SCRIPT = Path(__file__).parent / "scripts" / "failing_loop.py"
-
-test_loop = bodies_test("bodies_loop.py", ranks=(3,), seconds=120.0, sampled=True)
-test_steps = bodies_test("bodies_loop_steps.py", ranks=(3,), seconds=60.0, sampled=True)
-test_basics = bodies_test("bodies_loop_basics.py", ranks=(2,), seconds=60.0, others=())
-test_gather = bodies_test("bodies_loop_gather.py", ranks=(3,), seconds=60.0, others=())
-test_held_batches = bodies_test("bodies_loop_held.py", ranks=(3,), seconds=60.0, others=())
-test_passes = bodies_test("bodies_loop_passes.py", ranks=(3,), seconds=60.0, others=())
-test_accumulate = bodies_test("bodies_loop_accumulate.py", ranks=(3,), seconds=90.0, others=())
-test_cutting = bodies_test("bodies_loop_cutting.py", ranks=(3,), seconds=90.0, others=())
-test_micro_batch_state = bodies_test("bodies_micro_batch_state.py", ranks=(3,), seconds=90.0, others=())
-test_random = bodies_test("bodies_loop_random.py", ranks=(3,), seconds=60.0, others=())
-# In one job, since each of its ranks imports the libraries of the models.
-test_models = pytest.mark.sampled(mpi="mpich")(bodies_test("bodies_loop_models.py", ranks=(3,), seconds=120.0))
-test_resumed_models = bodies_test("bodies_resumed_models.py", ranks=(2,), seconds=120.0, others=())
 
 
 def run_script(folder, mode, worker, event, ranks=2, **keywords):

@@ -150,7 +150,6 @@ def has_draws_and_loss(case):
     return case.cures == {"same_random", "gather"} and NoiseOfEachSample in case.habits and len(case.habits) <= 4
 
 
-@pytest.mark.sweep
 def test_the_answers_and_their_cures_agree_with_the_real_jobs():
     seed = next(seed for seed in count() if has_draws_and_loss(draw_case(seed, splits=True)))
     outcomes = list(compare_answers([seed]))

@@ -7,12 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import launch
 
 RANKS = 3
-
-test_two_hosts = bodies_test("bodies_overlap.py", ranks=(4,), seconds=60, sampled=True)
 
 
 def run(mpi, *arguments, **how):

@@ -7,10 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import launch
-
-test_ring = bodies_test("bodies_ring.py", ranks=(7,), seconds=90.0, sampled=True)
 
 
 @pytest.mark.parametrize("mpi", ["openmpi"], indirect=True)

@@ -17,12 +17,8 @@ from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.trial import Status, Trial
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from nnlo.training.checkpoint_contents import RECORD_FILE
-from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import Job, Result, available, launch
 from tests.support.fronts import assert_weights_are_kept, front_of
-
-test_from_python = bodies_test("bodies_search.py", ranks=(3,), seconds=90.0, others=())
-test_of_a_function = bodies_test("bodies_function_search.py", ranks=(4,), seconds=60.0, sampled=True)
 
 DRIVER = "OptimizationDriver"
 EPOCHS = 40  # enough for a trial to be told in the midst of it

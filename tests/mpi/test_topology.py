@@ -7,13 +7,8 @@ from pathlib import Path
 
 import h5py
 
-from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import launch
 from tests.support.jobs import labelled
-
-test_teams = bodies_test("bodies_teams.py", ranks=(5,), seconds=60.0, sampled=True)
-test_trees = bodies_test("bodies_trees.py", ranks=(7,), seconds=60.0, others=())
-test_servers = bodies_test("bodies_servers.py", ranks=(4,), seconds=120.0, sampled=True)
 
 MODEL = ["TrainingDriver", "--model", "mlp", "--model-params", "inputs=8,hidden=4,classes=4", "--train-data", "x.list"]
 

@@ -13,7 +13,7 @@ from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
 LAUNCHING = "tests/mpi/"
-#: The job that a test of bodies belongs to, in its name: tests/mpi/test_votes.py::test_votes[mpich-3-body_...]
+#: The job that a test of bodies belongs to, in its name: tests/mpi/bodies_votes.py::test[mpich-3-body_...]
 JOB = re.compile(r"\[(\w+-\d+)-body_")
 _NICENESS = os.getpriority(os.PRIO_PROCESS, 0)
 

@@ -80,7 +80,6 @@ def test_an_option_changes_the_result_or_is_refused_or_warned_of():
 
 
 @pytest.mark.slow
-@pytest.mark.sweep  # tests/mpi/test_combinations.py draws cases too
 @pytest.mark.timeout(900)  # 150 cases, each of which trains several times
 def test_random_combinations():
     """`python -m tests.combinations` tries more."""

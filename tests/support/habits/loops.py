@@ -22,12 +22,16 @@ class Steps(Script):
 
     def train(self):
         self.stream = self.endless()
-        for step in self.steps():
-            self.epoch = step // STEPS_PER_EPOCH
-            self.begin_epoch()
-            self.consume(next(self.stream))
-            if (step + 1) % STEPS_PER_EPOCH == 0:
-                self.end_epoch()
+        try:
+            for step in self.steps():
+                self.epoch = step // STEPS_PER_EPOCH
+                self.begin_epoch()
+                self.consume(next(self.stream))
+                if (step + 1) % STEPS_PER_EPOCH == 0:
+                    self.end_epoch()
+        finally:
+            # It refers to the script. If `gc` frees a loader's iterator, torch waits 5 s for each of its processes.
+            del self.stream
 
 
 class SeveralBatchesInAStep(Steps):

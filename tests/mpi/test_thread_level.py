@@ -1,11 +1,8 @@
-"""Limits of MPI libraries and operating systems, over real MPI."""
+"""The thread level of a real MPI."""
 
 import sys
 
-from tests.mpi.bodies import bodies_test
 from tests.mpi.launch import launch
-
-test_machines = bodies_test("bodies_machines.py", ranks=(3,), seconds=60.0)
 
 
 def test_mpi_starts_at_the_thread_level_that_is_asked_for(mpi):
