@@ -27,7 +27,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, lint, test-oldest]
+        target: [test, lint, test-oldest, test-standin]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -38,12 +38,24 @@ jobs:
       - run: make ${{ matrix.target }}
 
   slow:
-    name: make test-slow
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    name: make test-slow (${{ matrix.part }})
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 150
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - part: bodies
+            args: tests/mpi -m bodies --numprocesses 2
+          - part: commands
+            args: tests/mpi -m 'not bodies' --numprocesses 2
+          - part: integration
+            args: tests/integration --numprocesses 4
+          - part: others
+            args: --ignore tests/mpi --ignore tests/integration --numprocesses 4
     env:
-      PYTEST_ADDOPTS: --all-cases
+      ARGS: --tier slow ${{ matrix.args }}
+      PYTEST_ADDOPTS: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '--all-cases' || '' }}
     steps:
       - uses: actions/checkout@v5
         with:
