@@ -59,9 +59,10 @@ def search(argv: Sequence[str] | None = None) -> None:
     user_options = run_on_all_sync(lambda: parser.parse(argv), undo=lambda _: None)
     comm = world_comm()
     config = run_on_all_sync(lambda: SearchConfig(parser, user_options, comm), undo=lambda _: None)
+    config.follow_rank_zero(comm)
+    run_on_all_sync(lambda: config.complete() if comm.rank else None, undo=lambda _: None)
     space = config.space = _load_space(config)
     plan = run_on_all_sync(lambda: config.build_plan(space), undo=lambda _: None)
-    config.follow_stored_search(comm)
     if config.blocks is not None:
         config.device_options = assign_device(comm, config.blocks, config.devices, config.servers)
     if config.output.dry_run:

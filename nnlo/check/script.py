@@ -23,8 +23,7 @@ from nnlo.check.mode import enter_everywhere
 from nnlo.check.record import Record
 from nnlo.check.recorder import Recorder
 from nnlo.errors import NnloError, is_user_file
-from nnlo.runtime.exit_code import exit_code_of
-from nnlo.runtime.forks import EndForks, reset_in_children
+from nnlo.runtime.forks import EndForks, exit_code_of, reset_in_children
 from nnlo.runtime.rng import RngState
 
 POLL_SECONDS = 0.02

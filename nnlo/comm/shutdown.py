@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 
-from nnlo.runtime.exit_code import find_exit_code, record_exits
+from nnlo.runtime.forks import find_exit_code, record_exits
 
 #: Set by Open MPI's `mpirun --with-ft ulfm`.
 ULFM_VARIABLE = "OMPI_MCA_mpi_ft_enable"

@@ -55,7 +55,7 @@ from nnlo.options import build_options
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
-from nnlo.runtime.exit_code import note_exit
+from nnlo.runtime.forks import note_exit
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
 from nnlo.signatures.training import InitKeywords

@@ -120,10 +120,18 @@ class SearchConfig:
         self.blocks = divide_ranks(comm, self.search.block_size)
         self.devices = build_options(DeviceArguments, user_options)
         self.device_options: dict[str, Any] = {}
-        self._selects_compiled = source is None and self._file_compiles_optimizer()
+        self._selects_compiled = source is None and self.rank == 0 and self._file_compiles_optimizer()
+        if self.rank == 0 or source is not None:
+            self.complete()
+
+    def complete(self) -> None:
+        """Choose the optimizer and the objectives. Raises OptionsError.
+
+        Only rank 0 builds a file's model to ask for its optimizer, so the others call this after `follow_rank_zero`.
+        """
         if self._selects_compiled:
             selection = select_compiled_optimizer(self.resolved.training.mode)
-            self.resolved = self.resolved.with_options(option_set, self._options | selection)
+            self.resolved = self.resolved.with_options(self._option_set, self._options | selection)
         default = self.source.figure_of_merit or DEFAULT_OBJECTIVE
         self.objective = choose_objectives(self._options, default, self._parse_objective)
         self._checks = TrialChecks(self.objective)
@@ -383,8 +391,8 @@ class SearchConfig:
                 return stored.settings
         return None
 
-    def follow_stored_search(self, comm: Any) -> None:
-        """Have a resumed search go on by the rules that it began with. All ranks of `comm` call this."""
+    def follow_rank_zero(self, comm: Any) -> None:
+        """Adopt rank 0's choice of the optimizer, and the rules that a resumed search began with. All ranks call it."""
         if self.blocks is not None:
             known = (self._resumed_settings, self._selects_compiled) if self.rank == 0 else None
             self._resumed_settings, self._selects_compiled = comm.bcast(known)

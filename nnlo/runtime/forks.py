@@ -18,15 +18,15 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import NoReturn
-
-from nnlo.runtime.exit_code import exit_code_of, find_exit_code, record_exits
+from typing import Any, NoReturn
 
 _resources: list[ParentOnly] = []
 #: The resources of this process's ancestors. Collecting them as garbage would run their clean-up.
 _inherited: list[ParentOnly] = []
 _resets: list[Callable[[], object]] = []
 _forking_thread = threading.local()
+_sys_exit = sys.exit
+_exit_code = 0
 
 
 class ParentOnly:
@@ -70,6 +70,33 @@ class EndForks:
 def reset_in_children(reset: Callable[[], object]) -> None:
     """Have every forked child call `reset`, which gives a module's global variables their initial state."""
     _resets.append(reset)
+
+
+def exit_code_of(status: object) -> int:
+    """The exit code that Python derives from the argument of `sys.exit`."""
+    return status if isinstance(status, int) else int(status is not None)
+
+
+def record_exits() -> None:
+    """Have `sys.exit` remember its argument from now on, and forget earlier exits, which the script has caught."""
+    note_exit(None)
+    sys.exit = _recording_exit
+
+
+def note_exit(status: object) -> None:
+    """Remember that the process is ending as by `sys.exit(status)`."""
+    global _exit_code
+    _exit_code = exit_code_of(status)
+
+
+def find_exit_code() -> int:
+    """The exit code, which Python does not tell exit handlers: 1 after an exception, else that of the noted exit."""
+    return 1 if hasattr(sys, "last_value") else _exit_code
+
+
+def _recording_exit(status: Any = None) -> NoReturn:
+    note_exit(status)
+    _sys_exit(status)
 
 
 def _block_signals() -> None:

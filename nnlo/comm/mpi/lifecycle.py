@@ -11,6 +11,7 @@ import time
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from typing import NoReturn
 
 from nnlo.comm.fabrics import find_fabrics
@@ -48,6 +49,7 @@ OUTPUT_DELAY = 0.2
 KILL_DELAY = 1.0
 
 
+@cache
 def loaded_library() -> MpiLibrary:
     """The MPI library that mpi4py has loaded."""
     return MpiLibrary.loaded(MPI.Get_library_version())

@@ -47,7 +47,7 @@ def run_python_search(
         return config, await run_on_all(transport, lambda: config.build_plan(config.load_space(), verbose))
 
     config, plan = run_everywhere(world, prepare)
-    config.follow_stored_search(comm)
+    config.follow_rank_zero(comm)
     if config.blocks is not None:
         config.device_options = assign_device(comm, config.blocks, config.devices, config.servers)
     if config.rank == 0 and config.search.n_fold > 1 and config.resolved.val_set is not None:
