@@ -34,7 +34,7 @@ from nnlo.manager.sharing import all_gather_tensors, broadcast_model
 from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.keywords import name_keywords, spell_as_keywords
 from nnlo.resolve.training import training_options
-from nnlo.runtime.forks import ParentOnly
+from nnlo.runtime.forks import ParentOnly, note_exit
 from nnlo.tensors.sharded import has_shards
 from nnlo.topology import Topology
 from nnlo.torch_compat import outside_compiler
@@ -237,6 +237,7 @@ class RoleDriver:
                 self._swallowed = TrainingError(f"the loop goes on after its training has failed: {error}")
                 raise
             self._swallowed = SystemExit(error.exit_code)
+            note_exit(error.exit_code)
             if self.worker.rank == 0:
                 LOG.warning("%s", spell_as_keywords(str(error), training_options()))
             raise self._swallowed from error

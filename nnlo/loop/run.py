@@ -55,7 +55,7 @@ from nnlo.options import build_options
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
-from nnlo.runtime.forks import note_exit
+from nnlo.runtime.forks import find_exit_code, note_exit
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
 from nnlo.signatures.training import InitKeywords
@@ -220,6 +220,7 @@ class Run:
             driver.at_close.callback(comm.call.on_join.remove, self._collectives.note_join)
         self.device = driver.device
         _open_runs.append(self)
+        note_exit(None)  # the script has caught any earlier exit
 
     def _build_manager(self, length: Length, seeds: JobSeeds) -> MPIManager:
         if self.num_workers > 1 and self._driver.is_like_torchrun:
@@ -653,13 +654,13 @@ class Run:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
-        if isinstance(error, SystemExit):
-            note_exit(error.code)
         if error is None or (isinstance(error, SystemExit) and not error.code):
             self.finish()
         else:
             self._driver.abort(error)
             self._disconnect()
+        if isinstance(error, SystemExit):
+            note_exit(error.code)
 
 
 def _disconnect_all(error: BaseException | None) -> None:
@@ -686,7 +687,9 @@ def separate_runs() -> Iterator[None]:
 
 
 def _disconnect_at_exit() -> None:
+    code = find_exit_code()  # which the end of a transport would take for that of an exit that was caught
     _disconnect_all(getattr(sys, "last_value", None))
+    note_exit(code)
 
 
 # Handlers of `atexit` run too late to start the thread that writes a checkpoint.

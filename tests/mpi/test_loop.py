@@ -64,6 +64,13 @@ def test_the_others_take_over_from_a_lost_worker(tmp_path, mode, worker):
 
 
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
+@pytest.mark.parametrize(("event", "code"), [("SIGUSR1", 85), ("code", 3), ("caught", 0)])
+def test_a_job_that_survives_losses_has_the_exit_code_of_its_script(tmp_path, event, code):
+    result = run_script(tmp_path, "allreduce", 1, event, mpi="openmpi", flags=("--with-ft", "ulfm"))
+    assert result.code == code, result
+
+
+@pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
 def test_an_evaluation_that_loses_a_worker_is_named(tmp_path):
     result = run_script(tmp_path, "allreduce", 1, "evaluation", 3, mpi="openmpi", flags=("--with-ft", "ulfm"))
     assert result.code == 0 and result.stderr.count("lacks samples that a lost worker had") == 1, result

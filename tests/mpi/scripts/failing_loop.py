@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -20,6 +21,9 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 
 if event.endswith("layer"):
     model.extend([torch.nn.SyncBatchNorm(3), torch.nn.SyncBatchNorm(3)])
+if event == "caught":
+    with suppress(SystemExit):
+        sys.exit(3)
 is_wrapped = event == "break"
 run = nnlo.init(mode=mode, checkpoint=f"{folder}/checkpoints", restore="auto", verbose=False, process_group=is_wrapped)
 if event == "shape" and run.worker == int(worker):
@@ -62,3 +66,5 @@ history = run.finish()
 if run.is_main:
     weights = torch.nn.utils.parameters_to_vector(model.parameters()).tolist()
     Path(folder, "result.json").write_text(json.dumps({"epochs": history["epochs"], "weights": weights}))
+if event == "code":
+    sys.exit(3)
