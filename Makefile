@@ -37,10 +37,11 @@ PARALLEL := --numprocesses auto --maxprocesses 5
 ON_STANDIN := $(PARALLEL) --dist worksteal --device standin $(BRIEF) $(ON_DEVICE)
 
 # The first line of the output. CONTRIBUTING.md says how the figures are measured.
-COST.demo := 1 minute on two cores, and 1.2 GB
-COST.test := 3 minutes on two cores after 1 for the installation, and 1.2 GB
-COST.test-slow := 32 minutes on two cores, and 2.4 GB
-COST.check := 35 minutes on two cores, and 2.4 GB
+COST.demo := 2 minutes on two cores, and 1.2 GB
+COST.test := 5 minutes on two cores after the installation of make demo, and 1.2 GB
+COST.test-slow := an hour on two cores, and 2.4 GB
+COST.test-standin := 5 minutes on two cores after the installation of make lint, and 2.4 GB
+COST.check := as long as make test, lint and test-slow together, and 2.4 GB
 COST.lint := 3 minutes on two cores the first time, and 2.4 GB
 COST.docs := 2 minutes on two cores the first time, and 1.4 GB
 COST.test-gpu := 2 minutes for the installation, and 2.4 GB
@@ -50,7 +51,7 @@ ifdef COST.$(GOAL)
 $(info make $(GOAL) takes about $(COST.$(GOAL)) in $(VENV), or 4 GB more with torch's CUDA build, which pip takes by \
 default. To use a torch that you have: make $(GOAL) TORCH_FROM=/path/to/python)
 else ifeq ($(GOAL),test-oldest)
-$(info make test-oldest takes about 4 minutes on two cores, and 5.6 GB in $(OLDEST), with torch's CUDA build.)
+$(info make test-oldest takes about as long as make test after its installation, and 5.6 GB in $(OLDEST), with torch's CUDA build.)
 endif
 
 .PHONY: demo test test-slow test-standin test-oldest test-gpu check lint docs options
