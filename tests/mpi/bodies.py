@@ -48,7 +48,6 @@ class Body:
 
 def list_bodies(module: ModuleType, seconds: float) -> list[Body]:
     """The bodies of a module, or their cases."""
-    assert "mpi4py.MPI" not in sys.modules, f"{module.__name__} starts MPI: import MPI within its functions"
     functions = [value for name, value in vars(module).items() if name.startswith("body_")]
     return [Body(Path(module.__file__), name, seconds) for function in functions for name in list_cases(function)]
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
+from mpi4py import MPI
 from torch import nn
 
 from nnlo import Algo, Data, H5Data, MPIManager
@@ -14,9 +15,6 @@ from nnlo.errors import DataError, NnloError, OptionsError, TrainingError
 from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
 from tests.support.rank_files import on_rank_0, shared_folder, write_h5
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
 
 test = bodies_test(ranks=(3,), sampled=True)
 

@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import threading
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from mpi4py import MPI
 
 from nnlo import Algo, Callback, ModelBuilder, MPIManager
 from nnlo.comm import liveness
+from nnlo.comm.mpi.trial_world import TrialWorld
 from nnlo.errors import DataError, TrialFailed
 from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Built, Rows, labelled
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
-
-    from nnlo.comm.mpi.trial_world import TrialWorld
 
 test = bodies_test(ranks=(3,), seconds=60, others=())
 
@@ -58,12 +55,6 @@ class Hook(Callback):
         raise KeyError("no such figure")
 
 
-def make_world(comm: MPI.Comm) -> TrialWorld:
-    from nnlo.comm.mpi.trial_world import TrialWorld
-
-    return TrialWorld(comm)
-
-
 def trained(comm: MPI.Comm, world: TrialWorld, way: dict[str, Any], step: int | None = None, **given: Any) -> Any:
     """What a training with a step of 0.1 ends with, on rank 0; the model is the same everywhere."""
     torch.manual_seed(0)
@@ -86,7 +77,7 @@ def all_fail(comm: MPI.Comm, text: str, work: Any) -> None:
 
 def goes_on(comm: MPI.Comm, transport: str, *modes: dict[str, Any]) -> None:
     liveness.INTERVAL = 0.05
-    world, synchronous = make_world(comm), {"mode": "downpour", "synchronous": True}
+    world, synchronous = TrialWorld(comm), {"mode": "downpour", "synchronous": True}
     before = trained(comm, world, synchronous, transport=transport)
     last = comm.size - 1
     for way in modes:
@@ -115,7 +106,7 @@ def body_over_messages(comm: MPI.Comm) -> None:
 
 
 def body_what_all_agree_on_is_raised_as_it_is(comm: MPI.Comm) -> None:
-    world = make_world(comm)
+    world = TrialWorld(comm)
     for _ in range(2):
         with pytest.raises(DataError, match="fewer than the"):
             trained(comm, world, MODES[0], data=Rows(np.zeros((1, 8), np.float32), np.zeros(1, np.int64), 5))
@@ -123,7 +114,7 @@ def body_what_all_agree_on_is_raised_as_it_is(comm: MPI.Comm) -> None:
 
 
 def body_samples_that_cannot_be_read(comm: MPI.Comm) -> None:
-    world = make_world(comm)
+    world = TrialWorld(comm)
     all_fail(comm, "no such sample", lambda: trained(comm, world, MODES[0], data=Unreadable(comm.rank == 1)))
     trained(comm, world, MODES[0])
 
@@ -138,7 +129,7 @@ class Unbuildable(ModelBuilder):
 
 
 def body_a_model_that_one_rank_cannot_build(comm: MPI.Comm) -> None:
-    world = make_world(comm)
+    world = TrialWorld(comm)
     for transport in ("shm", "mpi"):
         data, algo = Rows(*labelled(400), 5), Algo("sgd", lr=0.1)
         manager = MPIManager(comm, data, algo, Unbuildable(comm), 3, ["a"], None, output=None, transport=transport)

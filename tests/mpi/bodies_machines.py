@@ -8,9 +8,13 @@ from unittest.mock import patch
 import psutil
 import pytest
 import torch
+from mpi4py import MPI
 
 from nnlo import logs
 from nnlo.comm import liveness
+from nnlo.comm.mpi import large_messages
+from nnlo.comm.mpi.trial_world import TrialWorld
+from nnlo.comm.mpi.world import MpiWorld
 from nnlo.comm.torch_group import create_torch_group
 from nnlo.errors import OptionsError, TrialFailed
 from tests.mpi.bodies import bodies_test
@@ -20,42 +24,31 @@ from tests.support.placed_ranks import finish
 test = bodies_test(ranks=(3,), seconds=60)
 
 LIMIT = 1000
-MAX_BYTES = "nnlo.comm.mpi.large_messages.MAX_BYTES"
 
 
-def with_small_counts(comm):
+class SmallCounts(MPI.Intracomm):
     """A communicator that refuses counts above LIMIT, as MPI 3.1 does above 2**31 - 1."""
-    from mpi4py import MPI
 
-    class SmallCounts(MPI.Intracomm):
-        def __getattribute__(self, name):
-            method = super().__getattribute__(name)
-            names = "Isend Issend Irecv Recv Recv_init Iallreduce Ibcast Iallgather Iallgatherv"
-            if name not in names.split():
-                return method
+    def __getattribute__(self, name):
+        method = super().__getattribute__(name)
+        names = "Isend Issend Irecv Recv Recv_init Iallreduce Ibcast Iallgather Iallgatherv"
+        if name not in names.split():
+            return method
 
-            def checked(*arguments):
-                for part in arguments:
-                    has_count = isinstance(part, list) and isinstance(part[1], int)
-                    buffer = part[0] if isinstance(part, list) else part
-                    assert (part[1] if has_count else getattr(buffer, "nbytes", 0)) <= LIMIT, name
-                return method(*arguments)
+        def checked(*arguments):
+            for part in arguments:
+                has_count = isinstance(part, list) and isinstance(part[1], int)
+                buffer = part[0] if isinstance(part, list) else part
+                assert (part[1] if has_count else getattr(buffer, "nbytes", 0)) <= LIMIT, name
+            return method(*arguments)
 
-            return checked
-
-    return SmallCounts(comm)
-
-
-def make_world(comm, transport="auto"):
-    from nnlo.comm.mpi.world import MpiWorld
-
-    return MpiWorld(comm, transport=transport)
+        return checked
 
 
 def run_with_small_counts(comm, *mains):
-    with patch(MAX_BYTES, LIMIT):
+    with patch.object(large_messages, "MAX_BYTES", LIMIT):
         for main in mains:
-            make_world(with_small_counts(comm), transport="mpi").run(main)
+            MpiWorld(SmallCounts(comm), transport="mpi").run(main)
 
 
 def noise(rank, count):
@@ -68,7 +61,7 @@ def body_large_messages_between_two_ranks(comm):
 
 def body_large_collectives(comm):
     async def main(transport):
-        assert type(transport.comm).__name__ == "SmallCounts"
+        assert isinstance(transport.comm, SmallCounts)
         ranks = range(transport.size)
         for count in (LIMIT // 8, LIMIT // 4, LIMIT, LIMIT + 1, 3 * LIMIT, 3 * LIMIT + 7):
             rows = torch.stack([noise(rank, count) for rank in ranks])
@@ -107,8 +100,6 @@ def body_large_collectives(comm):
 
 
 def body_a_failed_trial_discards_large_messages(comm):
-    from nnlo.comm.mpi.trial_world import TrialWorld
-
     async def main(transport):
         if transport.rank == 0:
             raise ArithmeticError("on purpose")
@@ -118,9 +109,9 @@ def body_a_failed_trial_discards_large_messages(comm):
         transport.all_gather_in_place(torch.ones(transport.size, LIMIT))
         await finish(transport, transport.all_reduce(torch.ones(LIMIT)))
 
-    world = TrialWorld(with_small_counts(comm))
+    world = TrialWorld(SmallCounts(comm))
     world.transport = "mpi"
-    with patch(MAX_BYTES, LIMIT), patch.object(liveness, "INTERVAL", 0.05):
+    with patch.object(large_messages, "MAX_BYTES", LIMIT), patch.object(liveness, "INTERVAL", 0.05):
         with pytest.raises(TrialFailed, match="on purpose"):
             world.run(main)
         world.run(bodies.groups_sum_among_themselves)
@@ -135,7 +126,7 @@ def without(module, name):
 
 def body_memory_is_shared_without_pythons_memfd_create(comm):
     with without(os, "memfd_create"):
-        make_world(comm, transport="shm").run(bodies.large_messages_cross)
+        MpiWorld(comm, transport="shm").run(bodies.large_messages_cross)
 
 
 def body_the_fall_back_to_messages_is_logged_once(comm):
@@ -144,9 +135,9 @@ def body_the_fall_back_to_messages_is_logged_once(comm):
     logs.WARNED_ONCE.clear()
     with without(select, missing), patch.object(logs, "LOG") as log:
         for _ in range(2):
-            make_world(comm).run(bodies.large_messages_cross)
+            MpiWorld(comm).run(bodies.large_messages_cross)
         with pytest.raises(OptionsError, match=r"--transport shm: .*has no epoll.*: give --transport auto"):
-            make_world(comm, transport="shm").run(bodies.large_messages_cross)
+            MpiWorld(comm, transport="shm").run(bodies.large_messages_cross)
     assert ["has no epoll" in call.args[1] for call in log.warning.mock_calls] == [True] * (comm.rank == 0)
 
 
@@ -167,4 +158,4 @@ def body_a_gloo_group_on_one_host_listens_on_loopback(comm):
         assert total.tolist() == [transport.size] * 3
         assert "GLOO_SOCKET_IFNAME" not in os.environ
 
-    make_world(comm).run(main)
+    MpiWorld(comm).run(main)

@@ -5,12 +5,9 @@ from __future__ import annotations
 import os
 import time
 import unittest
-from typing import TYPE_CHECKING
 
 import pytest
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
+from mpi4py import MPI
 
 
 def body_passes(comm: MPI.Comm) -> None:
@@ -35,7 +32,7 @@ def body_leaves_a_message(comm: MPI.Comm) -> None:
 
 def body_hears_nothing_of_it(comm: MPI.Comm) -> None:
     comm.Barrier()
-    assert not comm.Iprobe()
+    assert not comm.Iprobe(source=MPI.ANY_SOURCE, tag=MPI.ANY_TAG)
 
 
 def body_waits_for_ever(comm: MPI.Comm) -> None:

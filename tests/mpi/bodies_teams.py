@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 import torch
 import torch.distributed as dist
+from mpi4py import MPI
 
 from nnlo.errors import OptionsError
 from tests.mpi.bodies import bodies_test
 from tests.support.hierarchies import equals_virtual, trained
 from tests.support.jobs import same_bits
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
 
 test = bodies_test(ranks=(5,), seconds=60, sampled=True)
 

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from mpi4py import MPI
 
 from nnlo.comm.base import Transport
+from nnlo.comm.mpi.world import MpiWorld
 from tests.mpi.bodies import bodies_test
 from tests.support import transport_bodies as bodies
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
-
-    from nnlo.comm.mpi.world import MpiWorld
 
 test = bodies_test(ranks=(2, 3, 5), others=(3,))
 
@@ -20,20 +16,14 @@ def test_no_body_is_left_out() -> None:
     assert {f"body_{body.__name__}" for body in [*bodies.BODIES, *bodies.WALL_TIME_BODIES]} <= globals().keys()
 
 
-def make_world(comm: MPI.Intracomm, transport: str) -> MpiWorld:
-    from nnlo.comm.mpi.world import MpiWorld
-
-    return MpiWorld(comm, transport=transport)
-
-
 def run(comm: MPI.Intracomm, body: bodies.Body) -> None:
     """By MPI's messages, and by memory that the ranks share."""
     for transport in ("mpi", "shm"):
-        make_world(comm, transport).run(body)
+        MpiWorld(comm, transport=transport).run(body)
 
 
 def body_a_slot_is_where_the_peer_reads(comm: MPI.Intracomm) -> None:
-    make_world(comm, "shm").run(bodies.a_slot_is_where_the_peer_reads)
+    MpiWorld(comm, transport="shm").run(bodies.a_slot_is_where_the_peer_reads)
 
 
 def body_messages_outlive_their_memory(comm: MPI.Intracomm) -> None:
@@ -41,7 +31,7 @@ def body_messages_outlive_their_memory(comm: MPI.Intracomm) -> None:
 
 
 def body_what_one_writes_into_common_memory_all_read(comm: MPI.Intracomm) -> None:
-    make_world(comm, "shm").run(shares)
+    MpiWorld(comm, transport="shm").run(shares)
     run(comm, bodies.what_one_writes_into_common_memory_all_read)
 
 
