@@ -28,6 +28,7 @@ from nnlo.data.datasets.order_digest import OrderDigest
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
 from nnlo.data.shuffle import SampleOrder, WindowSlice
+from nnlo.runtime.forks import EndForks
 from nnlo.runtime.rng import RNG_LOCK, RngState, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.structure import Inputs, count_samples, is_array, map_leaves
@@ -109,7 +110,8 @@ class BatchLoader(ABC):
         return PendingBatch([task], task.result)
 
     def _read_and_preload(self, epoch: int, k: int, upcoming: Sequence[BatchSpan]) -> Batch | None:
-        with RNG_LOCK:  # a generator may draw from numpy, and must not get the stream of a validation
+        # A generator may draw from numpy, and must not get the stream of a validation.
+        with RNG_LOCK, EndForks():
             batch = self.read(epoch, k)
         self.preload(upcoming)
         return batch

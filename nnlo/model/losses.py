@@ -34,6 +34,7 @@ from nnlo.model.labels import (
 from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.model.user_code import load_function, user_code
 from nnlo.registry import Registry, closest_names
+from nnlo.runtime.forks import EndForks
 
 
 class _DefaultLossName(str):
@@ -71,7 +72,8 @@ class Loss:
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         if self.labels is None:
-            return self.function(output, target)
+            with EndForks():
+                return self.function(output, target)
         if isinstance(output, Tensor) and isinstance(target, Tensor):
             return self.function(output, self.labels.prepare(output, target))
         terms = [

@@ -35,6 +35,7 @@ from nnlo.model.scores.class_scores import F1, Auc, ScoreByLabels
 from nnlo.model.scores.whole_set import WholeSetMetric
 from nnlo.model.user_code import check_name, load_object, user_code
 from nnlo.registry import Registry
+from nnlo.runtime.forks import EndForks
 from nnlo.tensors.placement import copy_to
 
 #: The keys of an epoch or a validation in the history, which no metric may take.
@@ -97,7 +98,8 @@ class CustomMetric(Metric):
     """A user's function: (all outputs, all labels) -> number or scalar tensor, the mean over the samples."""
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
-        value = self.function(output, target)
+        with EndForks():
+            value = self.function(output, target)
         mean: Tensor = torch.tensor(value, dtype=torch.float64, device="cpu") if isinstance(value, Real) else value
         return mean * first_tensor(target).shape[0]
 

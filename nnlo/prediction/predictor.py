@@ -38,6 +38,7 @@ from nnlo.model.step import eval_without_grad
 from nnlo.prediction.inputs import Chunk, DatasetInputs, FileInputs, split_into_chunks
 from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.runtime.accelerator import use_device
+from nnlo.runtime.forks import EndForks
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors
@@ -234,7 +235,8 @@ class Predictor:
                 fix = "to choose the inputs, give a step such as step=lambda model, batch: model(batch[0])"
             advice = f"{dropped}: {fix}"
         try:
-            return self._forward(x, device)
+            with EndForks():
+                return self._forward(x, device)
         except NnloError:
             raise
         except Exception as error:

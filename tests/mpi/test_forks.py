@@ -32,6 +32,7 @@ def check_job(result, folder):
     ("place", "ranks"),
     [
         *((place, 1) for place in ("loop", "step", "data", "build", "search", "function")),
+        *((place, 1) for place in ("stream", "loop_data", "loss", "predict")),
         *((place, 2) for place in ("bare_loop", "callback", "validation", "afterwards")),
         ("search", 3),
     ],

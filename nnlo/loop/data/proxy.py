@@ -9,6 +9,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.reading import GetSamples, PartKeys
+from nnlo.runtime.forks import EndForks
 from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.torch_compat import set_worker_info
 
@@ -52,7 +53,7 @@ class DatasetProxy:
             return keys.read(self._wrapped, get_samples, self._collate)
         if threading.get_ident() != self._thread:  # a subclass's thread shares the generators with the training
             return self._collate(get_samples(list(keys)))
-        with RNG_LOCK, RngState():
+        with RNG_LOCK, RngState(), EndForks():
             return keys.read(self._wrapped, get_samples, self._collate)
 
 

@@ -1,6 +1,6 @@
 """Forks children of every kind within a training, and prints how they have ended.
 
-python forking.py FOLDER loop|bare_loop|callback|step|validation|data|build|search|function|afterwards
+python forking.py FOLDER PLACE, with one of the places at the end of this file
 """
 
 import json
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, TensorDataset, default_collate
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
 import nnlo
 
@@ -74,6 +74,23 @@ def forking_collate(samples):
     return default_collate(samples)
 
 
+class ForkingStream(IterableDataset):
+    def __iter__(self):
+        yield from (DATA[row] for row in range(len(DATA)))
+        fork_children()
+
+
+def forking_loss(output, labels):
+    fork_children()
+    return cross_entropy(output, labels)
+
+
+class ForkingLinear(torch.nn.Linear):
+    def forward(self, x):
+        fork_children()
+        return super().forward(x)
+
+
 def forking_build():
     fork_children()
     return build()
@@ -82,6 +99,18 @@ def forking_build():
 def forking_function(trial):
     fork_children()
     return 1.0
+
+
+def read_in_loop():
+    model = build()
+    run = nnlo.init(split_batches=True, **OPTIONS)
+    loader = DataLoader(DATA, 16, collate_fn=forking_collate)
+    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+    for _ in run.epochs():
+        for x, y in loader:
+            run.backward(cross_entropy(model(x), y))
+            optimizer.step()
+    run.finish()
 
 
 def train_without_context():
@@ -127,6 +156,15 @@ match sys.argv[2]:
         nnlo.fit(build(), DATA, DATA, batch=16, step=returning_step, validation_step=forking_step, **OPTIONS)
     case "data":
         nnlo.fit(build(), DataLoader(DATA, 16, collate_fn=forking_collate), **OPTIONS)
+    case "stream":
+        nnlo.fit(build(), ForkingStream(), batch=8, **OPTIONS)
+    case "loop_data":
+        read_in_loop()
+    case "loss":
+        nnlo.fit(build(), DATA, batch=16, loss=forking_loss, **OPTIONS)
+    case "predict":
+        nnlo.fit(build(), DATA, batch=8, **OPTIONS)
+        nnlo.predict(ForkingLinear(2, 2), DATA)
     case "build":
         nnlo.search(forking_build, {"lr": [0.1, 0.2]}, DATA, DATA, batch=8, trials=1, **OPTIONS)
     case "function":
