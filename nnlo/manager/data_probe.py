@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
@@ -32,7 +32,7 @@ from nnlo.data.loader import Batch, adopt_batch, join_sides, take_samples
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import FileLayout, Schema, describe_repeated_source
 from nnlo.errors import DataError, FileSystemError, OptionsError
-from nnlo.io_errors import report_io_error
+from nnlo.io_errors import report_io_error, suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.manager.setup.file_consistency import check_same_files
 from nnlo.model import user_code
@@ -207,10 +207,14 @@ def _read_first_part(data: DatasetData, keys: Any, shares: Shares, reading: Read
     part = cut_probe(len(keys), shares)
     if reading is None or not reading.has_own_collation:
         return data.read_batch(keys[part], 0), len(keys[part])
-    for rows in [*(reading.cut(len(keys)) if reading.size else [part]), slice(0, len(keys))]:
-        collations: Collations = data.read_batch(PartKeys(keys, rows, replace(reading, size=None), 0), 0)
-        if collations.batches:
-            break
+    whole = slice(0, len(keys))
+    for rows in [*(reading.cut(len(keys)) if reading.size else [part]), whole]:
+        # A collate_fn that fails on a micro-batch gets the whole batch, which shows any other error again.
+        may_fail = rows != whole and reading.size and not reading.is_fixed
+        with suppress_unless_io_error("collating a batch") if may_fail else nullcontext():
+            collations: Collations = data.read_batch(PartKeys(keys, rows, replace(reading, size=None), 0), 0)
+            if collations.batches:
+                break
     return collations.batches[0], collations.rows[0].stop
 
 
@@ -222,7 +226,8 @@ def choose_reading(job: Job, data: DatasetData) -> Reading | None:
         return None
     reads_apart = (has_own_collation or ranks.fixed_micro_batches) and not ranks.collate_whole
     size = ranks.micro_batch if reads_apart else None
-    return Reading(job.splits_batches, has_own_collation, data.takes_batches, has_getitems(data.dataset), size)
+    reading = Reading(job.splits_batches, has_own_collation, data.takes_batches, has_getitems(data.dataset), size)
+    return replace(reading, is_fixed=ranks.fixed_micro_batches)
 
 
 def cut_first_batch(

@@ -18,6 +18,8 @@ from nnlo.comm.base import Transport
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
 from nnlo.errors import OptionsError
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data
+from nnlo.manager.setup.collation import plan_validation_collation
+from nnlo.manager.setup.loss_rule import plan_joining
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.setup.probe import adapt_job, probe_validation
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights
@@ -86,7 +88,9 @@ def _validate(job: Job, val_data: ValidationDataPlan, module: nn.Module) -> dict
         job = adapter_of(module).adapt_job(job, sample)
         loss, metrics = place_objective(job.loss, job.metrics, device_of(module), module)
         job = replace(job, loss=loss, metrics=metrics)
-        job = adapt_job(job, probe_validation(job, module, sample))
+        facts = probe_validation(job, module, sample)
+        job = plan_joining(adapt_job(job, facts), [facts], facts.calls_gather)
+        val_data = plan_validation_collation(job, val_data)
     return Validator(module, job.loss, job.metrics, val_data.make_loader(dtype), None, True, job.seed).evaluate()
 
 

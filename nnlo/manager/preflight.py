@@ -23,6 +23,7 @@ from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.setup.agree import Agreement, agree
+from nnlo.manager.setup.collation import plan_training_collation, plan_validation_collation
 from nnlo.manager.setup.constants import warn_of_different_constants
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
 from nnlo.manager.setup.loss_rule import choose_loss_rule, count_global_batch, plan_gathers, with_one_batch
@@ -124,6 +125,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
             if job.needs_all_samples:
                 job = with_one_batch(job, max(train_data.samples, (val_data and val_data.samples) or 0))
                 train_data, val_data = await _plan_data(transport, job, validates)
+            train_data = plan_training_collation(job, train_data)
+            val_data = val_data and plan_validation_collation(job, val_data)
             agreement = replace(agreement, job=job)
     with report_if_slow("trying the optimizer, and connecting the ranks"):
         job, context = await build_rank(transport, agreement, module, train_data, val_data, place)

@@ -1,6 +1,7 @@
 """How `run.accumulate` cuts what a loop gives it, and what it returns, against plain torch on the whole batch."""
 
 import weakref
+from functools import partial
 
 import pytest
 import torch
@@ -10,7 +11,8 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate
 import nnlo
 from nnlo.errors import OptionsError
 from tests.mpi.bodies import bodies_test
-from tests.support import loops
+from tests.support import collations, loops
+from tests.support.collations import DOUBTFUL, EXACT, load
 from tests.support.loops import Alone, running
 from tests.support.micro_batches import SIZES, STEPS, Network, assert_exact, batches, make_optimizer
 from tests.support.micro_data import Graphs, X, Y, build_model, graph_loss, join_graphs
@@ -141,17 +143,82 @@ def shift_nodes(batch):
     return batch
 
 
-REFUSED = {
-    "cannot tell which belong together": (collated, lambda batch: [torch.cat([part, part]) for part in batch]),
-    "change it within the function": (lambda: [DataLoader(Graphs(), 14, collate_fn=join_graphs)], shift_nodes),
-}
+def graphs():
+    return [DataLoader(Graphs(), 14, collate_fn=join_graphs)]
 
 
-@pytest.mark.parametrize("text", REFUSED)
-def body_a_batch_without_known_samples_is_refused(comm, text):
-    make_loaders, convert = REFUSED[text]
-    with pytest.raises(OptionsError, match=text), running(comm.Split(comm.rank), micro_batch=2) as run:
-        train(run, make_loaders(), convert, graph_loss, build_model())
+def body_a_changed_batch_without_rows_is_refused(comm):
+    with (
+        pytest.raises(OptionsError, match="change it within the function"),
+        running(comm.Split(comm.rank), micro_batch=2) as run,
+    ):
+        train(run, graphs(), shift_nodes, graph_loss, build_model())
+
+
+def body_a_batch_without_rows_may_lose_an_entry(comm):
+    def collate(samples):
+        return {"graphs": join_graphs(samples), "names": list(map(str, samples))}
+
+    def drop_names(batch):
+        del batch["names"]
+        return batch
+
+    def step(model, batch):
+        return graph_loss(model, batch["graphs"])
+
+    texts = compare(comm, lambda: [DataLoader(Graphs(), 14, collate_fn=collate)], drop_names, step)
+    assert ["added or removed entries" in text for text in texts] == [True] * (comm.rank == 0)
+
+
+def body_two_views_may_be_joined_for_a_mean(comm):
+    def join_views(batch):
+        return torch.cat([batch[0], batch[0].flip(1)]), batch[1].repeat(2)
+
+    texts = compare(comm, collated, join_views)
+    assert max(SIZES) == 2
+    assert ["takes each row for a sample" in text for text in texts] == [True] * (comm.rank == 0)
+
+
+@pytest.mark.parametrize("case", EXACT)
+def body_a_collate_fn_trains_as_in_plain_torch(comm, case):
+    collate, step = EXACT[case]
+    assert not compare(comm.Split(comm.rank), lambda: [load(collate)], lambda batch: batch, step, 3)
+
+
+@pytest.mark.parametrize("text", DOUBTFUL)
+def body_a_collation_that_may_change_the_training_gets_a_warning(comm, text):
+    collate, step = DOUBTFUL[text]
+    with loops.warnings_of_nnlo() as texts, running(comm.Split(comm.rank), micro_batch=3) as run:
+        train(run, [load(collate)], lambda batch: batch, step)
+    assert [text in warning for warning in texts if "collate_whole" in warning] == [True]
+
+
+@pytest.mark.parametrize("other", ["by numbers", "after many gathers"])
+def body_each_function_gets_the_micro_batches_that_it_needs(comm, other):
+    def by_own_numbers(model, batch):
+        """Has the batch's loss only if the numbers begin with 0."""
+        return model(batch["x"]).square().mean() * (1 + batch["labels"][0])
+
+    steps = [collations.contrast, collations.by_numbers]
+    if other == "after many gathers":
+        steps = [*[collations.contrast] * 9, by_own_numbers]
+
+    def train_in_turn(run):
+        model = build_model()
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), load(collations.number))
+        for _ in run.epochs(2):
+            for batch in loader:
+                for step in steps:
+                    optimizer.zero_grad()
+                    if isinstance(run, Alone):
+                        step(model, batch).backward()
+                    else:
+                        run.accumulate(partial(step, model), batch)
+                    optimizer.step()
+        return model.state_dict()
+
+    with running(comm.Split(comm.rank), micro_batch=3) as run:
+        assert_exact(train_in_turn(run), train_in_turn(Alone()))
 
 
 def two_loaders(first, second):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
@@ -56,7 +56,7 @@ class BatchLayout:
                 lengths[place] = _PER_SAMPLE
                 return _slice(part, rows)
             if is_array(part) and not _is_one_value(part):
-                refuse(NO_ROWS, samples=samples, shape=tuple(part.shape), place=_name(batch, place), way=self.way)
+                refuse(NO_ROWS, samples=samples, shape=tuple(part.shape), place=name_entry(batch, place), way=self.way)
             if _is_list(part):
                 lengths[place] = len(part)
             return _map_children(place, part, cut)
@@ -115,7 +115,9 @@ class BatchLayout:
         has_more_rows = are_arrays and rows > len(items)
         way = self.way if self.way == BY_INDICES or rows != len(items) else f"choose another batch size, or {self.way}"
         shape = tuple(list_arrays(items)[0].shape)
-        doubt = f"{_name(batch, place)} may hold {len(items)} samples, or arrays like {shape} whose rows are samples"
+        doubt = (
+            f"{name_entry(batch, place)} may hold {len(items)} samples, or arrays like {shape} whose rows are samples"
+        )
         if len(items) > _FEW or not (is_usual or has_more_rows):
             refuse(TWO_READINGS, doubt=doubt, way=way)
         if self.warns and not (is_usual and has_more_rows and rows > _FEW):
@@ -131,6 +133,43 @@ def replace_entries(batch: Any, entries: list[Any]) -> Any:
     """A container like `batch`, with these in the places of `list_entries(batch)`."""
     remaining = iter(entries)
     return _map_children(_TOP, batch, lambda *_: next(remaining))
+
+
+def align_entries(whole: Any, parts: Sequence[Any], sizes: Sequence[int]) -> tuple[dict[str, list[Any]], bool]:
+    """Find what has a row for each sample, both in a batch and in its `parts`, which have so many samples.
+
+    Returns:
+        By their places, these arrays and lists: that of the batch, and then those of the parts. And whether all else
+        is without samples, such as a number, so that the batch can be cut.
+    """
+    found: dict[str, list[Any]] = {}
+    expected = [sum(sizes), *sizes]
+
+    def align(place: str, entries: list[Any]) -> bool:
+        if list(map(_count_rows, entries)) == expected and not _is_sparse(entries[0]):
+            found[place] = entries
+            return True
+        if any(map(is_array, entries)):
+            return all(is_array(entry) and _is_one_value(entry) for entry in entries)
+        children = [dict(_list_children(place, entry)) for entry in entries]
+        if len(set(map(len, children))) > 1:
+            return False
+        if not children[0]:  # an object that is not looked into may hold samples
+            return entries[0] is entries[1] or not hasattr(entries[0], "__dict__")
+        can_cut = [align(inner, [own[inner] for own in children]) for inner in children[0]]
+        return all(can_cut)
+
+    is_complete = len(parts) > 1 and align(_TOP, [whole, *parts])
+    return found, is_complete
+
+
+def take_entries(batch: Any, places: Collection[str], rows: slice) -> Any:
+    """A batch that has only these rows of the entries at `places`, as views."""
+
+    def cut(place: str, part: Any) -> Any:
+        return _slice(part, rows) if place in places else _map_children(place, part, cut)
+
+    return cut(_TOP, batch)
 
 
 def describe_batch(batch: Any) -> Hashable:
@@ -163,7 +202,7 @@ def _has_rows(part: Any, samples: int) -> bool:
     return any(list_arrays(child) and (is_array(child) or _are_alike(child)) for child in candidates)
 
 
-def _name(part: Any, place: str) -> str:
+def name_entry(part: Any, place: str) -> str:
     """The Python expression for a place in the batch `part`."""
     name = "batch"
     for number in map(int, place.split("/")[1:]):
@@ -180,6 +219,10 @@ def _is_list(part: Any) -> bool:
 
 def _is_one_value(array: Any) -> bool:
     return bool((array.numel() if isinstance(array, Tensor) else array.size) == 1)
+
+
+def _is_sparse(part: Any) -> bool:
+    return isinstance(part, Tensor) and part.layout is not torch.strided and not part.is_nested
 
 
 def _count_rows(part: Any) -> int | None:

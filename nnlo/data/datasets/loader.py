@@ -23,6 +23,7 @@ from nnlo.data.index import SampleIndex
 from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, join_sides, make_batch, mix_seed
 from nnlo.data.scheduler import BatchLocator, BatchSpan, interleave_shares
 from nnlo.data.shuffle import count_training_batches
+from nnlo.logs import warn_once
 
 #: The batches that are requested ahead from each loader process.
 PREFETCH_FACTOR = 2
@@ -152,7 +153,12 @@ class DatasetLoader(BatchLoader):
         position = self._position(epoch, k)
         rows = self.order.rows(epoch, position)
         own = self._own_rows(epoch, k, len(rows))
-        return PartKeys(rows, own, self.reading, self.order.seed(epoch, position)) if self.reading else rows[own]
+        if self.reading is None:
+            return rows[own]
+        reading = self.reading
+        if reading.compares and (epoch or position):  # the first batch is enough for a warning
+            reading = replace(reading, compares=False)
+        return PartKeys(rows, own, reading, self.order.seed(epoch, position))
 
     def _first_row(self, epoch: int, k: int) -> int:
         if self.cut is None:
@@ -193,6 +199,8 @@ class DatasetLoader(BatchLoader):
     def _join_collations(self, collations: Collations, given: int, first_row: int) -> Batch:
         """The batch of what the user's `collate_fn` has made of `given` samples, some of which it may have left out."""
         assert self.reading is not None
+        if collations.doubt:
+            warn_once(collations.doubt)
         sizes = [rows.stop - rows.start for rows in collations.rows]
         batches = list(map(self._make_batch, collations.batches, sizes))
         batch = batches[0] if batches else EMPTY_PART

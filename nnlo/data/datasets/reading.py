@@ -11,8 +11,11 @@ from torch.utils.data import Subset
 
 from nnlo.data.base import split_batch
 from nnlo.data.datasets.collate import Collate
-from nnlo.data.datasets.micro_batches import cut_micro_batches
+from nnlo.data.datasets.layout import BatchLayout
+from nnlo.data.datasets.micro_batches import cut_micro_batches, has_rows
+from nnlo.data.datasets.whole_collation import WholeCollation
 from nnlo.data.loader import mix_seed
+from nnlo.io_errors import raise_if_io_error
 from nnlo.observer import Observer
 from nnlo.runtime.rng import RngState
 from nnlo.tensors.placement import copy_samples
@@ -28,11 +31,13 @@ class Collations(NamedTuple):
         whole: The whole part, if `Reading.keeps_whole`.
         batches: The micro-batches that have a sample.
         rows: For each, its first row in the part, and as many rows as it has samples.
+        doubt: The warning that `Reading.compares` has led to, if any.
     """
 
     whole: Any
     batches: list[Any]
     rows: list[slice]
+    doubt: str = ""
 
 
 @dataclass(frozen=True)
@@ -46,6 +51,10 @@ class Reading:
         has_getitems: Whether the dataset has a method that reads several samples in one call.
         size: The most samples that such a dataset, or the user's `collate_fn`, gets at once; None for the whole part.
         keeps_whole: Whether the whole part is collated in any case, as a custom loop needs it.
+        is_fixed: The option `fixed_micro_batches`, with which each micro-batch has to be collated by itself.
+        is_joined: Whether the outputs of the micro-batches are joined for the loss.
+        cuts_rows: Whether the micro-batches are the rows of the whole part, if that has a row for each sample.
+        compares: Whether to find out if micro-batches that are collated apart differ from the whole part.
     """
 
     is_seeded: bool
@@ -54,6 +63,10 @@ class Reading:
     has_getitems: bool
     size: int | None = None
     keeps_whole: bool = False
+    is_fixed: bool = False
+    is_joined: bool = False
+    cuts_rows: bool = False
+    compares: bool = False
 
     @property
     def seeds_samples(self) -> bool:
@@ -103,21 +116,65 @@ class PartKeys(list[Any]):
         groups = [self._read_samples(get_samples, rows) for rows in cut]
         if not reading.has_own_collation:
             return collate(self._join(groups, get_samples))
-        whole = None
-        if reading.keeps_whole:
-            if len(cut) == 1:
-                return self._collate(collate, groups[0], cut[0])
-            samples = copy_samples(self._join(groups, get_samples))  # a collate_fn may change its samples
+        if len(cut) == 1 and reading.keeps_whole:
+            return self._collate(collate, groups[0], cut[0])
+        try:
+            return self._collate_micro_batches(get_samples, collate, groups, cut)
+        except Exception as error:
+            if len(cut) == 1 or reading.is_fixed:
+                raise
+            raise_if_io_error("collating a batch", error)
+            # A collate_fn may count on the size of its batch, as one that mixes pairs of samples does.
+            whole = self._collate(collate, self._read_samples(get_samples, slice(0, len(self))), cut[0])
+            if not has_rows(whole, len(self), BatchLayout(warns=False)):
+                raise
+            return whole
+
+    def _collate_micro_batches(
+        self, get_samples: GetSamples, collate: Collate, groups: list[Any], cut: list[slice]
+    ) -> Collations:
+        """Collate each group of samples, and also the whole part if the `Reading` has a use for it."""
+        reading = self.reading
+        present = sum(map(self._count_present, groups, cut))
+        can_join = len(cut) > 1 and present > 0
+        cuts_rows = can_join and reading.cuts_rows
+        # A worker's part differs from the global batch anyway, and `nnlo check` compares all draws of `collate_fn`.
+        compares = can_join and reading.compares and len(self) == self.global_samples and self._watcher is None
+        if not (reading.keeps_whole or cuts_rows or compares):
+            return self._collate_apart(collate, groups, cut)
+        samples = copy_samples(self._join(groups, get_samples))  # a collate_fn may change its samples
+        if reading.keeps_whole or cuts_rows:
             whole = self._collate(collate, samples, cut[0])
-        collations = Collations(whole, [], [])
+            apart = self._collate_apart(collate, groups, cut)
+        else:  # what trains is collated first, so that the comparison takes none of its random numbers
+            apart = self._collate_apart(collate, groups, cut)
+            whole = self._collate(collate, samples, cut[0])
+        if reading.keeps_whole:
+            return apart._replace(whole=whole)
+        collation = WholeCollation(whole, apart.batches, apart.rows)
+        if cuts_rows and collation.has_rows:
+            return apart._replace(batches=collation.take_rows())
+        if compares:
+            return apart._replace(doubt=collation.describe_doubt(reading.is_joined, reading.is_fixed))
+        return apart
+
+    def _collate_apart(self, collate: Collate, groups: list[Any], cut: list[slice]) -> Collations:
+        collations = Collations(None, [], [])
         for samples, rows in zip(groups, cut, strict=True):
             given = rows.stop - rows.start
-            present = given if reading.takes_batches else _count_present(samples, given)
+            present = self._count_present(samples, rows)
             if present or given == self.global_samples:
                 batch = self._collate(collate, samples, rows)
                 collations.batches.append(batch)
                 collations.rows.append(slice(rows.start, rows.start + _count_collated(batch, given, present or given)))
         return collations
+
+    def _count_present(self, samples: Any, rows: slice) -> int:
+        """The number of samples that the dataset has returned for these rows. It returns None for a missing sample."""
+        given: int = rows.stop - rows.start
+        if self.reading.takes_batches or type(samples) is not list or len(samples) != given:
+            return given
+        return sum(sample is not None for sample in samples)
 
     def _read_samples(self, get_samples: GetSamples, rows: slice) -> Any:
         first_seed = self.seed + self.first_row + rows.start
@@ -144,13 +201,6 @@ class PartKeys(list[Any]):
         if self.reading.takes_batches or sizes != [rows.stop - rows.start for rows in self.reading.cut(len(self))]:
             return get_samples(list(self))
         return [sample for samples in groups for sample in samples]
-
-
-def _count_present(samples: Any, given: int) -> int:
-    """The number of samples that the dataset has returned for `given` keys. It returns None for a missing sample."""
-    if type(samples) is not list or len(samples) != given:
-        return given
-    return sum(sample is not None for sample in samples)
 
 
 def _count_collated(batch: Any, given: int, present: int) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -10,6 +11,7 @@ from torch import Tensor
 
 from nnlo.data.datasets.layout import BatchLayout, describe_batch, fits, list_entries, replace_entries
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches, cut_micro_batches, has_rows, take_rows
+from nnlo.data.datasets.whole_collation import WholeCollation
 from nnlo.errors import OptionsError
 from nnlo.loop.data.iterators import Iterators, LoaderIterator
 from nnlo.loop.data.marks import mark_batch
@@ -48,26 +50,39 @@ class CutBatch(NamedTuple):
         micro_batches: With several loaders, their sizes and rows are those of the first.
         samples: The size of the batch, 0 for a padding batch; None if it is not known to be from a loader.
         is_proportional: Whether each loader has the same share of its samples in each micro-batch.
+        collations: For each loader whose `collate_fn` has made micro-batches, these beside the whole batch.
     """
 
     micro_batches: list[MicroBatch]
     samples: int | None
     is_proportional: bool
+    collations: list[WholeCollation]
 
 
 class BatchCutter:
     """Cuts each batch by what it is now, into micro-batches of at most `most` samples of each loader."""
 
-    def __init__(self, iterators: Iterators, most: int, warns: bool) -> None:
+    def __init__(self, iterators: Iterators, most: int, warns: bool, warn: Callable[[str], None]) -> None:
         self._iterators = iterators
         self._most = most
         self._warns = warns
+        self._warn = warn
         self._layouts: dict[object, BatchLayout] = {}
         self._held: list[FetchedBatch] = []
         self._stacks = False
+        self._prefers_rows = False
+        self._collations: list[WholeCollation] = []
 
-    def cut(self, batch: Any, reading: LoaderIterator | None) -> CutBatch:
-        """Cut `batch`; `reading` has yielded the script's latest batch. Raises OptionsError if it cannot be cut."""
+    def cut(self, batch: Any, reading: LoaderIterator | None, prefers_rows: bool) -> CutBatch:
+        """Cut `batch`, or raise OptionsError.
+
+        Args:
+            batch: What the script has given.
+            reading: What has yielded the script's latest batch.
+            prefers_rows: Whether to cut a batch with a row for each sample although its micro-batches were collated.
+        """
+        self._prefers_rows = prefers_rows
+        self._collations = []
         self._stacks = reading is not None and reading.source.stacks
         self._held = self._iterators.list_held(reading)
         entries = list_entries(batch) if len(self._held) > 1 else []
@@ -86,9 +101,15 @@ class BatchCutter:
     def _read(self, value: Any, fetched: FetchedBatch | None) -> _Piece:
         size = fetched.size if fetched else 0
         if fetched and fetched.collate and mark_batch(value) == fetched.marks:
-            return _Piece(value, fetched, size, size, fetched.collate())
+            return _Piece(value, fetched, size, size, self._choose_collation(value, fetched.collate()))
         if size and _has_rows(value, size):
             return _Piece(value, fetched, size, size)
+        if fetched and fetched.collate and value is fetched.yielded and _keeps_values(value, fetched):
+            self._warn(
+                "run.accumulate(): the loop has added or removed entries of a batch without a row for each sample, "
+                "and the function gets micro-batches as collate_fn has made them: change them within the function"
+            )
+            return _Piece(value, fetched, size, size, fetched.collate())
         rows = self._choose_layout(value).count(value, count_samples(value))
         if not fits(value, rows):  # it may need no cut
             return _Piece(value, fetched, size or rows, size or rows)
@@ -101,10 +122,20 @@ class BatchCutter:
             return _Piece(value, fetched, size, rows)
         if fetched not in waiting:
             return _Piece(value, None, rows, rows)
-        raise OptionsError(
-            f"run.accumulate() gets {rows} rows for a batch of {size} samples, and cannot tell which belong together: "
-            "give it the samples, and join or reshape them within the function"
+        self._warn(
+            "run.accumulate() gets more rows than the batch has samples, and takes each row for a sample: if the loss "
+            "relates rows to each other, such as two views of an image, join or reshape them within the function"
         )
+        return _Piece(value, fetched, rows, rows)
+
+    def _choose_collation(self, whole: Any, apart: CollatedMicroBatches) -> CollatedMicroBatches:
+        """The micro-batches that were collated `apart`, or the rows of `whole` that have the same samples."""
+        assert apart.rows is not None
+        collation = WholeCollation(whole, apart.batches, apart.rows)
+        self._collations.append(collation)
+        if self._prefers_rows and collation.has_rows:
+            return CollatedMicroBatches(collation.take_rows(), apart.rows)
+        return apart
 
     def _is_flattened(self, value: Any, rows: int, samples: int) -> bool:
         """Whether the arrays are those of a fetched batch with their first axes merged, as by `flatten(0, 1)`."""
@@ -147,13 +178,19 @@ class BatchCutter:
         is_proportional = len(shares) == 1 and not any(rows.start * size % largest for rows in cut for size in sizes)
         return self._number(pieces[first], parts, is_proportional)
 
-    @staticmethod
-    def _number(piece: _Piece, parts: list[tuple[Any, slice]], is_proportional: bool) -> CutBatch:
+    def _number(self, piece: _Piece, parts: list[tuple[Any, slice]], is_proportional: bool) -> CutBatch:
         fetched = piece.fetched
         first_row = fetched.rows.start if fetched else 0
         micro_batches = [MicroBatch(part, rows.stop - rows.start, first_row + rows.start) for part, rows in parts]
         samples = sum(micro_batch.samples for micro_batch in micro_batches)
-        return CutBatch(micro_batches, None if fetched is None else min(samples, fetched.samples), is_proportional)
+        known = None if fetched is None else min(samples, fetched.samples)
+        return CutBatch(micro_batches, known, is_proportional, self._collations)
+
+
+def _keeps_values(batch: Any, fetched: FetchedBatch) -> bool:
+    """Whether the entries that a batch has had since it was fetched are unchanged."""
+    before = dict(fetched.marks or ())
+    return all(before.get(path, mark) == mark for path, mark in mark_batch(batch))
 
 
 def _has_rows(value: Any, samples: int) -> bool:

@@ -408,7 +408,8 @@ class LoaderSource:
         may_train = torch.is_grad_enabled() if self.trains is None else self.trains
         collates_apart = is_own and may_train and not self._collates_whole
         size = options.micro_batch if collates_apart or is_fixed else None
-        return Reading(is_seeded, collates_apart, takes_batches, has_getitems(loader.dataset), size, keeps_whole=True)
+        reading = Reading(is_seeded, collates_apart, takes_batches, has_getitems(loader.dataset), size)
+        return replace(reading, keeps_whole=True, is_fixed=is_fixed)
 
     def _warn_of_fixed_reading(self, is_seeded: bool, has_own_collation: bool) -> None:
         if not is_seeded:

@@ -13,19 +13,22 @@ from torch.nn.parallel import DistributedDataParallel
 
 from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
-from nnlo.loop.data.cutting import BatchCutter
+from nnlo.loop.data.cutting import BatchCutter, CutBatch
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.stepping.base import Stepping
 from nnlo.loop.stepping.meters import Entries, Gathered, has_rows, merge_entries, read_entries
 from nnlo.model.batch_step import StepResult, read_result
 from nnlo.model.global_batch.step_group import GatherContext, find_gather
 from nnlo.model.micro_batches.accumulation import Accumulation, average
-from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, is_checked
+from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, Recut, is_checked
 from nnlo.model.micro_batches.state import ModelState, list_buffer_names
 from nnlo.observer import Observer
 from nnlo.runtime.rng import RngState
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import count_samples, list_arrays, map_tensors
+
+#: If the functions of so many batches have all gathered, the next is expected to. A loop may have several functions.
+_TRUSTED_BATCHES = 8
 
 
 class _Score(NamedTuple):
@@ -52,12 +55,14 @@ class Accumulator:
         self._most: int = collectives.options.get("micro_batch") or 0
         self._is_fixed: bool = collectives.options.get("fixed_micro_batches", False)
         worker = collectives.driver.worker
-        self._cutter = BatchCutter(self._iterators, self._most, warns=not worker.rank)
+        self._cutter = BatchCutter(self._iterators, self._most, not worker.rank, collectives.progress.warnings.warn)
         warns = worker.rank == (worker.world_size - 1 if self._is_fixed else 0)  # the one with the most micro-batches
         names = list_buffer_names if objects.distributed.is_sharded else None  # FSDP itself writes to its parameters
         self._state = ModelState(lambda: objects.modules, names, self._warn if warns else None)
         self._batches = 0
         self._gathered = Gathered.NOTHING
+        self._always_gathers = True
+        self._check_cut: Callable[[bool], None] | None = None
 
     def __call__(self, function: Callable[[Any], Any], batch: Any, return_dict: bool) -> Any:
         """Run `function` on each micro-batch, accumulate the gradients, and return the loss. See `Run.accumulate`."""
@@ -85,6 +90,7 @@ class Accumulator:
         gather = find_gather()
 
         def note_gather(value: Any) -> Any:
+            self._settle_cut(gathers=True)
             has_gradient = any(rows.requires_grad for rows in list_rows(value))
             self._gathered = max(self._gathered, Gathered.OUTPUTS if has_gradient else Gathered.CONSTANTS)
             return gather(value)
@@ -92,6 +98,7 @@ class Accumulator:
         within: Any = self._collectives.within_accumulation() if self._most else nullcontext({})
         with within as logged, GatherContext(note_gather):
             returned = function(batch)
+        self._settle_cut(gathers=False)
         entries = read_entries(returned) if return_dict else {}
         if any(map(has_rows, entries.values())):
             returned = {name: value for name, value in returned.items() if not has_rows(entries[name])}
@@ -106,10 +113,9 @@ class Accumulator:
         return result.loss.detach()
 
     def _accumulate(self, step: Callable[[Any], StepResult], batch: Any, named: Any) -> tuple[Tensor, list[_Score]]:
-        micro_batches, samples, is_proportional = self._cutter.cut(batch, self._collectives.fetcher.find_reading())
-        if named is None and self._is_padding(batch):
-            samples = 0
-        micro_batches = self._fill_up(micro_batches)
+        cut = self._cut(batch)
+        micro_batches = cut.micro_batches
+        samples = 0 if named is None and self._is_padding(batch) else cut.samples
         with self._stepping.accumulating(samples):
             if len(micro_batches) == 1 and not self._is_fixed:
                 result = step(micro_batches[0].batch)
@@ -126,20 +132,54 @@ class Accumulator:
                 scores = learner.scores
                 if restore := self._collectives.progress.final_buffers:  # of a training that has stopped
                     restore()
-        if not is_proportional and self._gathered < Gathered.OUTPUTS:
+        self._always_gathers &= self._gathered > Gathered.NOTHING
+        self._warn_of_collation(cut)
+        if not cut.is_proportional and self._gathered < Gathered.OUTPUTS:
             self._warn(
                 "run.accumulate(): the batches of two loaders do not divide alike among the workers and micro-batches, "
                 "so their losses are weighted only roughly: give each loader's loss its own run.accumulate()"
             )
         return loss, scores
 
-    def _fill_up(self, micro_batches: list[MicroBatch]) -> list[MicroBatch]:
-        """With DDP or FSDP, repeat a micro-batch with the weight 0 until there are as many as on any worker."""
-        if not self._objects.distributed.roots:
-            return micro_batches
-        answers = self._collectives.exchange("calls run.accumulate()", len(micro_batches))
-        missing = max(answer.value for answer in answers) - len(micro_batches)
-        return [*(micro_batches[-1]._replace(samples=0) for _ in range(missing)), *micro_batches]
+    def _cut(self, batch: Any) -> CutBatch:
+        """Cut the batch for the function, whose first run shows which micro-batches it needs.
+
+        A function that gathers needs the rows of the whole batch, and any other the micro-batches that `collate_fn`
+        has made. If the first run has had the others, the pass begins again. So earlier calls only save that run.
+        """
+        reading = self._collectives.fetcher.find_reading()
+        expects_gather = self._always_gathers and self._batches >= _TRUSTED_BATCHES and not self._is_fixed
+        cut = self._cutter.cut(batch, reading, expects_gather)
+        count = len(cut.micro_batches)
+        has_choice = any(collation.has_rows for collation in cut.collations) and not self._is_fixed
+        if self._objects.distributed.roots:  # DDP and FSDP need the same number of forward passes on all workers
+            answers = self._collectives.exchange("calls run.accumulate()", [count, has_choice])
+            count = max(answer.value[0] for answer in answers)
+            has_choice = any(answer.value[1] for answer in answers)
+
+        def check(gathers: bool) -> None:
+            if gathers != expects_gather:
+                raise Recut(_fill_up(self._cutter.cut(batch, reading, gathers).micro_batches, count))
+
+        self._check_cut = check if has_choice and count > 1 else None
+        return cut._replace(micro_batches=_fill_up(cut.micro_batches, count))
+
+    def _settle_cut(self, gathers: bool) -> None:
+        """Call this when the function gathers or returns. The first call for a batch may raise `Recut`."""
+        check, self._check_cut = self._check_cut, None
+        if check:
+            check(gathers)
+
+    def _warn_of_collation(self, cut: CutBatch) -> None:
+        """Warn if micro-batches were collated apart, and differ from a batch that this worker has read whole."""
+        is_part = self._collectives.fetcher.splitter and self._collectives.driver.worker.world_size > 1
+        if is_part or not is_checked(self._batches):
+            return
+        gathers = self._gathered > Gathered.NOTHING
+        for collation in cut.collations:
+            has_taken_rows = gathers and collation.has_rows and not self._is_fixed
+            if doubt := not has_taken_rows and collation.describe_doubt(gathers, self._is_fixed):
+                self._collectives.progress.warnings.warn(doubt)
 
     def _log(self, scores: list[_Score]) -> None:
         """Log the weighted mean of each number over the micro-batches that have reported it."""
@@ -161,6 +201,12 @@ class Accumulator:
             if isinstance(value, Tensor) and name in values:
                 values[name] = torch.as_tensor(values[name], device=value.device)
         return values
+
+
+def _fill_up(micro_batches: list[MicroBatch], count: int) -> list[MicroBatch]:
+    """Repeat a micro-batch with the weight 0 until there are `count`."""
+    fillers = [micro_batches[-1]._replace(samples=0) for _ in range(count - len(micro_batches))]
+    return [*fillers, *micro_batches]
 
 
 class _LoopLearner:

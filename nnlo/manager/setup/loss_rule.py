@@ -75,12 +75,19 @@ async def choose_loss_rule(
         can_cut = all(found.can_repeat for found in findings) and not any(step.failure_on_part for step in steps)
         if can_cut and job.earlier_loss != "unrecorded" and data.samples > DEFAULT_MICRO_BATCH:
             job = job.with_micro_batches(DEFAULT_MICRO_BATCH)
-    if cutter := job.loss.step.micro_batching:
-        is_mean = job.loss.reduction is LossReduction.MEAN or not all(_can_defer(job, step) for step in steps)
-        is_mean &= job.loss.step.reduction is None  # a mean of Keras may be masked
-        cutter = replace(cutter, needs_whole=rule.calls_gather or not is_mean)  # type: ignore[type-var]
-        job = replace(job, loss=job.loss.with_step(replace(job.loss.step, micro_batching=cutter)))
+    job = plan_joining(job, steps, rule.calls_gather)
     return replace(job, loss_rule=replace(rule, most_bytes=rule.most_bytes * growth))
+
+
+def plan_joining(job: Job, steps: Sequence[StepFacts], calls_gather: bool) -> Job:
+    """Return the job with a step that knows whether an evaluation has to join the outputs of its micro-batches."""
+    cutter = job.loss.step.micro_batching
+    if cutter is None:
+        return job
+    is_mean = job.loss.reduction is LossReduction.MEAN or not all(_can_defer(job, step) for step in steps)
+    is_mean &= job.loss.step.reduction is None  # a mean of Keras may be masked
+    cutter = replace(cutter, needs_whole=calls_gather or not is_mean)  # type: ignore[type-var]
+    return replace(job, loss=job.loss.with_step(replace(job.loss.step, micro_batching=cutter)))
 
 
 def count_global_batch(job: Job, data: TrainingDataPlan) -> int:

@@ -78,6 +78,13 @@ class _Pause(BaseException):
     """Leaves the user's step at a call of `gather`."""
 
 
+class Recut(BaseException):
+    """Raised by the first run of a step, before it gathers, to begin again with the same samples in another form."""
+
+    def __init__(self, micro_batches: Sequence[MicroBatch]) -> None:
+        self.micro_batches = micro_batches
+
+
 class MicroBatchPass:
     """The runs of the step on one batch. Call `start`, take the `results`, and `close` it after the last backward pass.
 
@@ -147,7 +154,11 @@ class MicroBatchPass:
         with RngState():
             result = None
             while result is None:
-                result = self._find_next_call()
+                try:
+                    result = self._find_next_call()
+                except Recut as recut:
+                    self._micro_batches = recut.micro_batches
+                    self.last = recut.micro_batches[-1]
         self._is_complete = True
         self._first = [result] if self.needs_row_gradients or not self._calls else []
         return result
@@ -179,7 +190,7 @@ class MicroBatchPass:
         if len(set(map(digest_rows, call.own))) > 1:
             raise OptionsError(
                 "--micro-batch: the micro-batches give a gather tensors that differ in more than their first axis: pad "
-                "them in collate_fn, and give --collate-whole with --fixed-micro-batches"
+                "them to one length, or give --collate-whole, with which collate_fn pads the whole batch"
             )
         self._is_in_step = False
         with torch.enable_grad():

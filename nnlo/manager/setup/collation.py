@@ -1,0 +1,59 @@
+"""Tells the loaders of `fit` how to make micro-batches, once it is known whether the loss gets the whole batch."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from nnlo.data.datasets.layout import fits
+from nnlo.data.datasets.loader import DatasetLoader
+from nnlo.data.loader import BatchLoader, join_sides
+from nnlo.data.plan import LoaderFactory, ProbeBatch, TrainingDataPlan, ValidationDataPlan
+from nnlo.training.job import Job
+
+
+def plan_training_collation(job: Job, plan: TrainingDataPlan) -> TrainingDataPlan:
+    """Return the plan with loaders that cut the whole part by rows for a loss that gets the whole batch."""
+    if job.loss.step.micro_batching is None:
+        return plan
+    is_joined = job.loss_rule.gathers or job.loss_rule.calls_gather
+    # Fixed micro-batches are the same on any ranks only if each is collated from its own samples.
+    cuts_rows = is_joined and not job.config.ranks.fixed_micro_batches and _may_have_rows(plan.sample)
+    compares = is_joined or not job.config.ranks.fixed_micro_batches
+    make_loader = _with_reading(plan.make_loader, is_joined=is_joined, cuts_rows=cuts_rows, compares=compares)
+    make_measured = _for_evaluation(job, plan.accuracy_batches.make_loader, plan.sample)
+    measured = replace(plan.accuracy_batches, make_loader=make_measured)
+    return replace(plan, make_loader=make_loader, accuracy_batches=measured)
+
+
+def plan_validation_collation(job: Job, plan: ValidationDataPlan) -> ValidationDataPlan:
+    """Return the plan with a loader that cuts whole batches by rows if their outputs are joined."""
+    return replace(plan, make_loader=_for_evaluation(job, plan.make_loader, plan.sample))
+
+
+def _for_evaluation(job: Job, make_loader: LoaderFactory, sample: ProbeBatch | None) -> LoaderFactory:
+    micro_batching = job.loss.step.micro_batching
+    if micro_batching is None or not micro_batching.needs_whole:
+        return make_loader
+    return _with_reading(make_loader, cuts_rows=_may_have_rows(sample))
+
+
+def _may_have_rows(sample: ProbeBatch | None) -> bool:
+    """False if a micro-batch lacks a row for each sample, as graphs do. That saves collating each batch twice."""
+    if sample is None or sample.batch is None:
+        return False
+    return fits(join_sides(sample.x, sample.y), sample.batch.samples)
+
+
+def _with_reading(make_loader: LoaderFactory, **changes: Any) -> LoaderFactory:
+    """Return a factory whose loaders have these changes in their `Reading`, if they read a dataset."""
+
+    def make_changed(dtype: torch.dtype, **keywords: Any) -> BatchLoader:
+        loader = make_loader(dtype, **keywords)
+        if isinstance(loader, DatasetLoader) and loader.reading:
+            loader.reading = replace(loader.reading, **changes)
+        return loader
+
+    return make_changed

@@ -1,0 +1,117 @@
+"""In `fit`, micro-batches are rows of the whole collation if the loss gets the whole batch, and else collated apart."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import DataLoader
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.data.datasets.whole_collation import WholeCollation
+from tests.support import collations, loops
+from tests.support.collations import DOUBTFUL, EXACT, load
+from tests.support.micro_data import BATCH, Damaged, build_model, drop_damaged
+from tests.support.split_cases import assert_same_weights
+
+TRAINING = {"optimizer": loops.momentum_sgd, "scheduler": loops.halving, "epochs": 2, "verbose": False}
+
+
+def train_plainly(loader, step):
+    def loss(model, batch):
+        result = step(model, batch)
+        return result["loss"] if isinstance(result, dict) else result
+
+    return loops.train(loops.Alone(), build_model(), loader, loss=loss)
+
+
+def fit(loader, val_loader=None, **options):
+    model = build_model()
+    history = nnlo.fit(model, loader, val_loader, **TRAINING | {"micro_batch": 3} | options)
+    return model, history
+
+
+@pytest.mark.parametrize("options", [{}, {"split_batches": True}], ids=str)
+@pytest.mark.parametrize("case", EXACT)
+def test_the_weights_are_those_of_plain_torch(case, options):
+    collate, step = EXACT[case]
+    model, history = fit(load(collate), step=step, **options)
+    assert_same_weights(model.state_dict(), train_plainly(load(collate), step))
+    assert not history.get("warnings")
+
+
+@pytest.mark.parametrize("processes", [0, 1])
+def test_a_loss_of_the_user_gets_padded_outputs_in_training_and_validation(processes):
+    loader = load(collations.pad, num_workers=processes)
+    val_loader = DataLoader(collations.SEQUENCES[:BATCH], BATCH, collate_fn=collations.pad)
+    model, history = fit(loader, val_loader, loss=collations.token_loss)
+    assert_same_weights(model.state_dict(), train_plainly(loader, collations.gathered_tokens))
+    expected = collations.gathered_tokens(model, next(iter(val_loader))).item()
+    assert history["validations"][-1]["val_loss"] == pytest.approx(expected, rel=1e-6)
+
+
+def test_a_resumed_run_cuts_its_batches_alike(tmp_path):
+    options = {"step": collations.contrast, "split_batches": True}
+    fit(load(collations.number), checkpoint=tmp_path, epochs=1, **options)
+    model, _ = fit(load(collations.number), restore=tmp_path, **options)
+    assert_same_weights(model.state_dict(), train_plainly(load(collations.number), collations.contrast))
+
+
+def test_a_mean_gets_indices_that_refer_to_its_micro_batch():
+    model, _ = fit(load(collations.number), step=collations.by_numbers)
+    assert_same_weights(model.state_dict(), train_plainly(load(collations.number), collations.by_numbers))
+
+
+def test_a_gathered_loss_goes_on_if_a_worker_has_lost_all_its_samples():
+    def step(model, batch):
+        return F.cross_entropy(*nnlo.gather((model(batch["x"]), batch["y"])))
+
+    loader = DataLoader(Damaged(), BATCH, collate_fn=drop_damaged)
+    model, _ = fit(loader, step=step, comm=VirtualWorld(4), split_batches=True, micro_batch=2)
+    assert_same_weights(model.state_dict(), train_plainly(loader, step))
+
+
+@pytest.mark.parametrize("text", DOUBTFUL)
+def test_a_collation_that_may_change_the_training_gets_a_warning(text):
+    collate, step = DOUBTFUL[text]
+    _, history = fit(load(collate), step=step)
+    assert [text in warning for warning in history["warnings"] if "collate_whole" in warning] == [True]
+
+
+@pytest.mark.parametrize("text", list(DOUBTFUL)[:-1])
+def test_the_cure_of_the_warning_gives_the_weights_of_plain_torch(text):
+    collate, step = DOUBTFUL[text]
+    model, history = fit(load(collate), step=step, collate_whole=True)
+    assert_same_weights(model.state_dict(), train_plainly(load(collate), step))
+    assert not history.get("warnings")
+
+
+def test_an_error_of_the_collate_fn_is_not_hidden():
+    def collate(samples):
+        if any(x is collations.PAIRS[BATCH + 1][0] for x, _ in samples) or len(samples) == 1:
+            raise KeyError("a damaged sample")
+        return collations.centre(samples)
+
+    with pytest.raises(Exception, match="a damaged sample"):
+        fit(load(collate), step=collations.classify, micro_batch=1)
+
+
+class Closed:
+    def __init__(self, samples):
+        self.samples = samples
+
+
+WITHOUT_ROWS = {
+    "time first": lambda lengths: pad_sequence([torch.ones(length) for length in lengths]),
+    "a table": lambda lengths: torch.ones(sum(length % 3 for length in lengths), 4),
+    "an object": lambda lengths: (torch.tensor(lengths), Closed(lengths)),
+    "a sparse tensor": lambda lengths: torch.tensor(lengths).to_sparse(),
+}
+
+
+@pytest.mark.parametrize("form", WITHOUT_ROWS)
+def test_a_batch_that_only_seems_to_have_rows_is_not_cut(form):
+    collate = WITHOUT_ROWS[form]
+    lengths = [4, 2, 3, 1]
+    batches = [collate(lengths[:2]), collate(lengths[2:])]
+    assert not WholeCollation(collate(lengths), batches, [slice(0, 2), slice(2, 4)]).has_rows
