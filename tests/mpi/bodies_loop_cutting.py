@@ -175,7 +175,7 @@ def body_two_views_may_be_joined_for_a_mean(comm):
         return torch.cat([batch[0], batch[0].flip(1)]), batch[1].repeat(2)
 
     texts = compare(comm, collated, join_views)
-    assert max(SIZES) == 2
+    assert max(SIZES) == (4 if comm.rank else 2)  # their parts of the last batch are too short to be cut
     assert ["takes each row for a sample" in text for text in texts] == [True] * (comm.rank == 0)
 
 

@@ -143,33 +143,31 @@ def align_entries(whole: Any, parts: Sequence[Any], sizes: Sequence[int]) -> tup
         is without samples, such as a number, so that the batch can be cut.
     """
     found: dict[str, list[Any]] = {}
-    expected = [sum(sizes), *sizes]
-
-    def align(place: str, entries: list[Any]) -> bool:
-        if list(map(_count_rows, entries)) == expected and not _is_sparse(entries[0]):
-            found[place] = entries
-            return True
-        if any(map(is_array, entries)):
-            return all(is_array(entry) and _is_one_value(entry) for entry in entries)
-        children = [dict(_list_children(place, entry)) for entry in entries]
-        if len(set(map(len, children))) > 1:
-            return False
-        if not children[0]:  # an object that is not looked into may hold samples
-            return entries[0] is entries[1] or not hasattr(entries[0], "__dict__")
-        can_cut = [align(inner, [own[inner] for own in children]) for inner in children[0]]
-        return all(can_cut)
-
-    is_complete = len(parts) > 1 and align(_TOP, [whole, *parts])
+    is_complete = len(parts) > 1 and _align(_TOP, [whole, *parts], [sum(sizes), *sizes], found)
     return found, is_complete
 
 
-def take_entries(batch: Any, places: Collection[str], rows: slice) -> Any:
-    """A batch that has only these rows of the entries at `places`, as views."""
+def _align(place: str, entries: list[Any], sizes: list[int], found: dict[str, list[Any]]) -> bool:
+    """Add what has rows within these entries of several batches to `found`. Return whether the entries can be cut."""
+    if list(map(_count_rows, entries)) == sizes and not _is_sparse(entries[0]):
+        found[place] = entries
+        return True
+    if any(map(is_array, entries)):
+        return all(is_array(entry) and _is_one_value(entry) for entry in entries)
+    children = [dict(_list_children(place, entry)) for entry in entries]
+    if len(set(map(len, children))) > 1:
+        return False
+    if not children[0]:  # an object that is not looked into may hold samples
+        return entries[0] is entries[1] or not hasattr(entries[0], "__dict__")
+    can_cut = [_align(inner, [own[inner] for own in children], sizes, found) for inner in children[0]]
+    return all(can_cut)
 
-    def cut(place: str, part: Any) -> Any:
-        return _slice(part, rows) if place in places else _map_children(place, part, cut)
 
-    return cut(_TOP, batch)
+def take_entries(batch: Any, places: Collection[str], rows: slice, place: str = _TOP) -> Any:
+    """A batch, or its part at `place`, that has only these rows of the entries at `places`, as views."""
+    if place in places:
+        return _slice(batch, rows)
+    return _map_children(place, batch, lambda inner, child: take_entries(child, places, rows, inner))
 
 
 def describe_batch(batch: Any) -> Hashable:

@@ -34,6 +34,7 @@ class _Piece(NamedTuple):
         samples: Their number.
         rows: The length of the first axis of `value`, which is a multiple of `samples`.
         collated: The micro-batches that the loader's `collate_fn` has made of them, if `value` is unchanged.
+        collation: These micro-batches beside `value`.
     """
 
     value: Any
@@ -41,6 +42,7 @@ class _Piece(NamedTuple):
     samples: int
     rows: int
     collated: CollatedMicroBatches | None = None
+    collation: WholeCollation | None = None
 
 
 class CutBatch(NamedTuple):
@@ -71,7 +73,6 @@ class BatchCutter:
         self._held: list[FetchedBatch] = []
         self._stacks = False
         self._prefers_rows = False
-        self._collations: list[WholeCollation] = []
 
     def cut(self, batch: Any, reading: LoaderIterator | None, prefers_rows: bool) -> CutBatch:
         """Cut `batch`, or raise OptionsError.
@@ -82,7 +83,6 @@ class BatchCutter:
             prefers_rows: Whether to cut a batch with a row for each sample although its micro-batches were collated.
         """
         self._prefers_rows = prefers_rows
-        self._collations = []
         self._stacks = reading is not None and reading.source.stacks
         self._held = self._iterators.list_held(reading)
         entries = list_entries(batch) if len(self._held) > 1 else []
@@ -90,7 +90,7 @@ class BatchCutter:
         if len(set(origins) - {None}) > 1:
             return self._cut_together(batch, entries, origins)
         piece = self._read(batch, self._find_origin(batch) or next(iter(self._held), None))
-        return self._number(piece, self._take(piece, cut_micro_batches(piece.samples, self._most)), True)
+        return self._number([piece], self._take(piece, cut_micro_batches(piece.samples, self._most)), True)
 
     def _find_origin(self, value: Any) -> FetchedBatch | None:
         """The fetched batch that `value` is from: by its tensors, or if these are converted, by its size."""
@@ -101,7 +101,11 @@ class BatchCutter:
     def _read(self, value: Any, fetched: FetchedBatch | None) -> _Piece:
         size = fetched.size if fetched else 0
         if fetched and fetched.collate and mark_batch(value) == fetched.marks:
-            return _Piece(value, fetched, size, size, self._choose_collation(value, fetched.collate()))
+            apart = fetched.collate()
+            assert apart.rows is not None
+            collation = WholeCollation(value, apart.batches, apart.rows)
+            batches = collation.take_rows() if self._prefers_rows and collation.has_rows else apart.batches
+            return _Piece(value, fetched, size, size, CollatedMicroBatches(batches, apart.rows), collation)
         if size and _has_rows(value, size):
             return _Piece(value, fetched, size, size)
         if fetched and fetched.collate and value is fetched.yielded and _keeps_values(value, fetched):
@@ -127,15 +131,6 @@ class BatchCutter:
             "relates rows to each other, such as two views of an image, join or reshape them within the function"
         )
         return _Piece(value, fetched, rows, rows)
-
-    def _choose_collation(self, whole: Any, apart: CollatedMicroBatches) -> CollatedMicroBatches:
-        """The micro-batches that were collated `apart`, or the rows of `whole` that have the same samples."""
-        assert apart.rows is not None
-        collation = WholeCollation(whole, apart.batches, apart.rows)
-        self._collations.append(collation)
-        if self._prefers_rows and collation.has_rows:
-            return CollatedMicroBatches(collation.take_rows(), apart.rows)
-        return apart
 
     def _is_flattened(self, value: Any, rows: int, samples: int) -> bool:
         """Whether the arrays are those of a fetched batch with their first axes merged, as by `flatten(0, 1)`."""
@@ -176,15 +171,17 @@ class BatchCutter:
             parts.append((replace_entries(batch, own), rows))
         shares = {round(origin.share, 9) for origin in origins if origin}
         is_proportional = len(shares) == 1 and not any(rows.start * size % largest for rows in cut for size in sizes)
-        return self._number(pieces[first], parts, is_proportional)
+        return self._number(list(pieces.values()), parts, is_proportional)
 
-    def _number(self, piece: _Piece, parts: list[tuple[Any, slice]], is_proportional: bool) -> CutBatch:
-        fetched = piece.fetched
+    @staticmethod
+    def _number(pieces: list[_Piece], parts: list[tuple[Any, slice]], is_proportional: bool) -> CutBatch:
+        fetched = pieces[0].fetched
         first_row = fetched.rows.start if fetched else 0
         micro_batches = [MicroBatch(part, rows.stop - rows.start, first_row + rows.start) for part, rows in parts]
         samples = sum(micro_batch.samples for micro_batch in micro_batches)
         known = None if fetched is None else min(samples, fetched.samples)
-        return CutBatch(micro_batches, known, is_proportional, self._collations)
+        collations = [piece.collation for piece in pieces if piece.collation]
+        return CutBatch(micro_batches, known, is_proportional, collations)
 
 
 def _keeps_values(batch: Any, fetched: FetchedBatch) -> bool:
