@@ -6,12 +6,13 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import nnlo
 from nnlo.errors import OptionsError
 from tests.mpi.bodies import bodies_test
-from tests.support import collations, loops
+from tests.support import collations, loops, sharded
 from tests.support.collations import DOUBTFUL, EXACT, load
 from tests.support.loops import Alone, running
 from tests.support.micro_batches import SIZES, STEPS, Network, assert_exact, batches, make_optimizer
@@ -219,6 +220,23 @@ def body_each_function_gets_the_micro_batches_that_it_needs(comm, other):
 
     with running(comm.Split(comm.rank), micro_batch=3) as run:
         assert_exact(train_in_turn(run), train_in_turn(Alone()))
+
+
+@pytest.mark.parametrize("wrap", ["ddp", "fsdp"])
+def body_distributed_models_begin_again_on_all_workers(comm, wrap):
+    """Only one worker's part has several micro-batches."""
+
+    def step(model, batch):
+        return F.cross_entropy(*nnlo.gather((model(batch[0]), batch[1])))
+
+    def loaders():
+        return [DataLoader(collations.PAIRS[:14], 7, collate_fn=lambda samples: default_collate(samples))]
+
+    expected, _ = train(Alone(), loaders(), tuple, step, build_model())
+    with sharded.running(comm, split_batches=True, micro_batch=2) as run:
+        model = (DistributedDataParallel if wrap == "ddp" else sharded.fully_shard)(build_model())
+        train(run, loaders(), tuple, step, model)
+        assert_exact(dict(sharded.whole_weights(model)), dict(expected))
 
 
 def two_loaders(first, second):

@@ -3,14 +3,17 @@
 import pytest
 import torch
 import torch.nn.functional as F
+from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.datasets.whole_collation import WholeCollation
+from nnlo.data.sources import as_data
 from tests.support import collations, loops
 from tests.support.collations import DOUBTFUL, EXACT, load
+from tests.support.jobs import Built
 from tests.support.micro_data import BATCH, Damaged, build_model, drop_damaged
 from tests.support.split_cases import assert_same_weights
 
@@ -48,6 +51,21 @@ def test_a_loss_of_the_user_gets_padded_outputs_in_training_and_validation(proce
     assert_same_weights(model.state_dict(), train_plainly(loader, collations.gathered_tokens))
     expected = collations.gathered_tokens(model, next(iter(val_loader))).item()
     assert history["validations"][-1]["val_loss"] == pytest.approx(expected, rel=1e-6)
+
+
+@pytest.mark.parametrize("is_mean", [False, True])
+def test_an_evaluation_alone_takes_padded_outputs(is_mean):
+    class PerToken(nn.Linear):
+        def forward(self, x):
+            return super().forward(x).transpose(1, 2)
+
+    model = PerToken(6, 3, dtype=torch.float64)
+    loader = DataLoader(collations.SEQUENCES[:BATCH], BATCH, collate_fn=collations.pad)
+    x, y = next(iter(loader))
+    algo = nnlo.Algo("sgd", loss=nn.CrossEntropyLoss() if is_mean else lambda output, y: F.cross_entropy(output, y))
+    options = {"output": None, "micro_batch": 3, "val_data": as_data(loader)}
+    manager = nnlo.MPIManager(VirtualWorld(2), as_data(loader), algo, Built(lambda: model), 1, [], None, **options)
+    assert manager.evaluate()["val_loss"] == pytest.approx(F.cross_entropy(model(x), y).item(), rel=1e-6)
 
 
 def test_a_resumed_run_cuts_its_batches_alike(tmp_path):
