@@ -116,6 +116,10 @@ class RoleDriver:
         self._coroutines = world.start(self._run_rank)
         self._early_warnings = self.at_end.enter_context(RunWarnings())
         self._send(None)
+        if not self._background.can_run:
+            # Only this thread may call MPI. But torch would run a device's part of a backward pass in a thread of its
+            # own, and any such pass of the script's may communicate: in a gather, in BatchNorm or in a hook.
+            self.at_close.enter_context(torch.autograd.set_multithreading_enabled(False))
 
     # The script's side.
 

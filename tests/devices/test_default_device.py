@@ -1,8 +1,5 @@
 """After `torch.set_default_device`, scripts that name no device train as in plain torch."""
 
-import sys
-from pathlib import Path
-
 import pytest
 import torch
 from torch.overrides import TorchFunctionMode
@@ -10,8 +7,8 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset,
 
 import nnlo
 from nnlo.data.datasets import generators
-from tests.mpi.launch import launch
 from tests.support import loops, pinn
+from tests.support.device_jobs import launch_on_devices
 
 
 @pytest.fixture(autouse=True)
@@ -153,6 +150,5 @@ def test_a_stream_draws_new_points_for_each_batch(way):
 def test_three_ranks(device):
     if device.type != "standin" and torch.accelerator.device_count() < 3:
         pytest.skip("needs three devices")
-    command = [sys.executable, "-m", "tests.support.pinn", device.type]
-    result = launch(3, command, timeout=100, cwd=Path(__file__).parents[2], forks=False)
+    result = launch_on_devices(3, "-m", "tests.support.pinn", device.type, timeout=100)
     assert result.code == 0, result

@@ -1,14 +1,11 @@
 """A custom loop on a device trains as on the CPU."""
 
-import sys
-from pathlib import Path
-
 import pytest
 import torch
 from torch.distributed.fsdp import fully_shard
 
-from tests.mpi.launch import launch
 from tests.support import sharded
+from tests.support.device_jobs import launch_on_devices
 from tests.support.loops import batches, classify, momentum_sgd, network, running, train, warnings_of_nnlo
 
 
@@ -55,6 +52,5 @@ def test_a_mesh_on_another_device_is_warned_of(is_on_cpu, device):
 def test_fully_shard_and_sync_batch_norm_on_two_workers(device):
     if device.type != "standin" and torch.accelerator.device_count() < 2:
         pytest.skip("needs two devices")
-    command = [sys.executable, "-m", "tests.support.device_loops", device.type]
-    result = launch(2, command, timeout=200, cwd=Path(__file__).parents[2], forks=False)
+    result = launch_on_devices(2, "-m", "tests.support.device_loops", device.type)
     assert result.code == 0, result

@@ -1,8 +1,6 @@
 """Peers on a device train as on the CPU, and a round blocks once and moves nothing but its exchange."""
 
-import sys
 from functools import partial
-from pathlib import Path
 
 import pytest
 import torch
@@ -12,7 +10,7 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.runtime.rng import has_random_draws, isolated_rng
-from tests.mpi.launch import launch
+from tests.support.device_jobs import launch_on_devices
 from tests.support.peer_runs import (
     BUFFER_BYTES,
     COLLECTIVES,
@@ -24,7 +22,6 @@ from tests.support.peer_runs import (
     run,
 )
 
-ROOT = Path(__file__).parents[2]
 SETUPS = COLLECTIVES | {
     "fp16 buckets": {"mode": "allreduce", "compress": "fp16", "bucket_mib": 1e-6},
     "sync-every": {"mode": "allreduce", "sync_every": 2},
@@ -132,9 +129,7 @@ def test_collectives_on_the_devices(device):
     """On the stand-in, each rank sees only its own device, as number 0, and what crosses is counted."""
     if device.type != "standin" and torch.accelerator.device_count() < 2:
         pytest.skip("needs two devices")
-    result = launch(
-        3, [sys.executable, "-m", "tests.support.peer_runs", device.type], timeout=200, cwd=ROOT, forks=False
-    )
+    result = launch_on_devices(3, "-m", "tests.support.peer_runs", device.type)
     assert result.code == 0, result
 
 

@@ -1,15 +1,13 @@
 """When the host waits for its device, and for whose work the device's time counts."""
 
 import re
-import sys
-from pathlib import Path
 
 import pytest
 import torch
 
 from nnlo.tensors.staging import Staging
-from tests.mpi.launch import launch
 from tests.support import loops
+from tests.support.device_jobs import launch_on_devices
 
 pytestmark = pytest.mark.standin
 
@@ -80,8 +78,7 @@ def test_a_loader_may_reuse_a_pinned_buffer(device):
 
 @pytest.mark.slow
 def test_three_workers_count_their_waits_and_find_a_slow_and_a_hanging_device():
-    command = [sys.executable, "-m", "tests.support.device_waits"]
-    result = launch(3, command, timeout=200, cwd=Path(__file__).parents[2], forks=False)
+    result = launch_on_devices(3, "-m", "tests.support.device_waits")
     assert result.code != 0, result
     assert "now the device of rank 1 hangs" in result.stderr, result
     assert re.findall(r"rank (\d) on \S+ hangs: (.*) for 4 s", result.stderr) == [

@@ -206,7 +206,8 @@ class AveragedStepping(Stepping):
         state.trains_in_eval_mode = not state.is_in_train_mode
         state.loss_weight = weight
         try:
-            with torch.autograd.set_multithreading_enabled(not state.has_gathered):  # MPI stays on this thread
+            # In one thread, the sums for tensors on the host and on a device have the same order on all workers.
+            with torch.autograd.set_multithreading_enabled(False) if state.has_gathered else nullcontext():
                 self.call_backward(differentiate, **keywords)
         finally:
             state.loss_weight = None

@@ -3,7 +3,8 @@
 As on a GPU, `.numpy()` fails, kernels refuse a mix of devices, backward runs on another thread, and the device has a
 random generator, pinned memory, streams and events of its own. `COUNT` has the bytes that cross and the calls that
 block. What is queued ends only when it is waited for, and `work` queues a kernel that takes time: see `streams`.
-Its backend of torch.distributed, in `distributed`, stands for NCCL.
+Its backend of torch.distributed, in `distributed`, stands for NCCL. At the thread level "funneled", a call of MPI from
+another thread than the main one ends the process: see `thread_level`.
 
 Importing this package registers the device with torch for the rest of the process, as the accelerator.
 `python -m tests.support.standin OPTIONS` runs TrainingDriver on it.
@@ -13,8 +14,10 @@ Not modelled: several devices, sparse or resized tensors, the device's memory li
 from tests.support.standin.distributed import register_backend
 from tests.support.standin.kernels import DEVICE, register
 from tests.support.standin.streams import COUNT, MissingWait, work
+from tests.support.standin.thread_level import check_mpi_calls
 
 __all__ = ["COUNT", "DEVICE", "MissingWait", "work"]
 
 register()
 register_backend()
+check_mpi_calls()
