@@ -144,12 +144,14 @@ def make_drifting(rank, kind):
     return DataLoader(CountingSamples(), BATCH, sampler=Drifting(rank))
 
 
-@pytest.mark.parametrize("kind", ["stream", "sampler"])
-def body_batches_that_differ_in_a_later_epoch_are_named(comm: MPI.Intracomm, kind) -> None:
+@pytest.mark.parametrize(
+    ("kind", "splits"), [("stream", False), ("stream", True), ("sampler", False), ("sampler", True)]
+)
+def body_batches_that_differ_in_a_later_epoch_are_named(comm: MPI.Intracomm, kind, splits) -> None:
     handler = logging.handlers.BufferingHandler(100)
     LOG.addHandler(handler)
     try:
-        fit(comm, make_model(), make_drifting(comm.rank, kind), split_batches=False, mode="allreduce")
+        fit(comm, make_model(), make_drifting(comm.rank, kind), split_batches=splits, mode="allreduce")
     finally:
         LOG.removeHandler(handler)
     texts = [record.getMessage() for record in handler.buffer]

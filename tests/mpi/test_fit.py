@@ -50,19 +50,6 @@ print("agrees")
 """
 
 
-@pytest.mark.parametrize("kind", ["stream", "sampler"])
-def test_split_batches_that_differ_in_a_later_epoch_are_refused(kind, tmp_path):
-    (tmp_path / "program.py").write_text(
-        f"import sys; sys.path.insert(0, {str(EXAMPLES.parent)!r})\n"
-        "from nnlo.comm import world_comm\n"
-        "from tests.mpi.bodies_own_reads import fit, make_drifting, make_model\n"
-        f"fit(None, make_model(), make_drifting(world_comm().rank, {kind!r}))\n"
-    )
-    result = launch(3, tmp_path / "program.py", cwd=tmp_path)
-    assert result.code == 1, result
-    assert "other batches on each worker in epoch 2" in result.stderr and "unseeded" in result.stderr, result
-
-
 def test_all_ranks_start_from_rank_0_and_end_with_the_trained_model(tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     result = launch(3, tmp_path / "program.py", cwd=tmp_path)

@@ -16,7 +16,6 @@ from nnlo.comm.sum_sizes import choose_bucket_bytes
 from nnlo.compress import Codec, Compressor, Reduction
 from nnlo.compress.identity import Identity
 from nnlo.data.scheduler import BatchSpan
-from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
@@ -204,20 +203,18 @@ class CollectiveWorker(PeerWorker):
             self.progress.epoch += 1
             self._partition.begin_epoch()
             if len({worker.order for worker in stats} - {-1}) > 1:
-                self._report_other_batches()
+                self._warn_of_other_batches()
 
-    def _report_other_batches(self) -> None:
-        """Raise DataError if batches are split. Else only warn, since samples that are made anew may differ."""
-        fault = (
-            f"the training data have yielded other batches on each worker in epoch {self.progress.epoch}, so sharding "
-            "them loses samples: shuffle with the global generator of torch, numpy or random, not with an unseeded "
-            "generator, nor by a state that validation changes"
-        )
-        if self._cut:
-            raise DataError(fault)
+    def _warn_of_other_batches(self) -> None:
+        """Warn once, and go on: batches may rightly differ, if their samples are made anew or augmented."""
         if self._workers.rank == 0 and not self._has_warned_of_batches:
             self._has_warned_of_batches = True
-            LOG.warning(fault)
+            LOG.warning(
+                "the training data have yielded other batches on each worker in epoch %d, so sharding them loses "
+                "samples, unless these are made anew: shuffle with the global generator of torch, numpy or random, not "
+                "with an unseeded generator, nor by a state that validation changes",
+                self.progress.epoch,
+            )
 
     # One round.
 
