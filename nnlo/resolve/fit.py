@@ -14,6 +14,7 @@ from nnlo.adapter import adapter_of, as_optimizer_function, as_torch_module
 from nnlo.compatibility import SHARDED_FIT, refuse
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from nnlo.manager import MPIManager
 from nnlo.manager.manager import keep_warnings
 from nnlo.model.label_weights import spell_class_weights
@@ -25,11 +26,12 @@ from nnlo.options import build_options
 from nnlo.resolve.compiled import optimizes_on_workers, select_compiled_optimizer
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig, Values, build_manager
+from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.sharded import has_shards
 from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings
 
 #: Options of TrainingDriver that name a model or data, or that make it do something other than train.
-DRIVER_OPTIONS = ("model_params", "data", "dataset", "evaluate", "predict", "dry_run", "check_data")
+DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")
 #: Options for which `Algo` and `MPIManager` take objects too.
 _ALGO_OBJECTS = ("loss", "metrics")
 _MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split")
@@ -74,6 +76,8 @@ def check_keywords(option_set: OptionSet, keywords: Values, function: str, is_of
     if refused := [name for name in DRIVER_OPTIONS if name in keywords]:
         raise OptionsError(f"{refused[0]} is an option of TrainingDriver that {function} does not have: drop it")
     options = {name: value for name, value in keywords.items() if value is not None}
+    if "dataset" in options and not launched_rank():  # another name of `data`, which released programs give
+        warn_once(f"{function} trains on the data that dataset= names, instead of train_data: drop it to use those")
     if is_of_keras:
         for word, name in (("sample_weight", "sample_weights"), ("class_weight", "class_weights")):
             if word in options and name not in options:

@@ -136,7 +136,7 @@ def test_the_generated_modules_are_up_to_date():
 def test_a_function_accepts_the_listed_keywords_and_no_others(function, calls):
     parameters = inspect.signature(getattr(nnlo, function.split()[0])).parameters
     aliases = {field.metadata["also"] for field in OPTIONS.fields().values()} - {None}
-    names = {*OPTIONS.fields(), *aliases, *OBJECT_KEYWORDS, *SAMPLES, *TYPES[function]} - set(parameters)
+    names = {*OPTIONS.fields(), *aliases, *OBJECT_KEYWORDS, *SAMPLES, *TYPES[function]} - {*parameters, "dataset"}
     assert {name for name in names if is_accepted(calls[function], name)} == set(TYPES[function])
 
 
