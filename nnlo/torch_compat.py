@@ -16,6 +16,7 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.forward_ad import unpack_dual
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
@@ -66,6 +67,7 @@ accumulation_hooks = _getter(Tensor, "_post_accumulate_grad_hooks")
 zero_all = _find("torch:_foreach_zero_", _zero_each)
 copy_all = _find("torch:_foreach_copy_", _copy_each)
 is_in_func_transform = _find("torch._C._functorch:is_functorch_wrapped_tensor", lambda tensor: False)
+is_in_vmap = _find("torch._C._functorch:is_batchedtensor", lambda tensor: False)
 has_storage = _find("torch._C:_has_storage", lambda tensor: tensor.layout is torch.strided)
 
 #: A module's own dicts, which also have the entries that are None or tied.
@@ -250,14 +252,24 @@ def operator_schema(operator: Any) -> Any:
     return _read(operator, "_schema")
 
 
+def read_backward_pass() -> int:
+    """The number of the backward pass that runs this code, which no other pass in this process has; -1 outside one."""
+    return int(_read(torch._C, "_current_graph_task_id")())
+
+
 def is_in_backward_pass() -> bool:
     """Whether autograd runs this code, as when activation checkpointing repeats a forward pass."""
-    return bool(_read(torch._C, "_current_graph_task_id")() != -1)
+    return read_backward_pass() != -1
 
 
 def is_in_autograd_function() -> bool:
     """Whether the `forward` of an autograd function runs this code, as that of a reentrant checkpoint does."""
     return not (_read(torch._C, "_is_fwd_grad_enabled")() or torch.is_inference_mode_enabled())
+
+
+def is_transformed(tensor: Tensor) -> bool:
+    """Whether `tensor` is within a transform of `torch.func`, or has the tangent of a forward-mode derivative."""
+    return is_in_func_transform(tensor) or unpack_dual(tensor).tangent is not None  # type: ignore[no-untyped-call]
 
 
 def is_input_of_grad(node: Any) -> bool:

@@ -14,7 +14,7 @@ import nnlo
 from nnlo.errors import DataError, OptionsError
 from tests.mpi.bodies import bodies_test
 from tests.support import loops
-from tests.support.derivatives import OWN_ROWS, REFUSED
+from tests.support.derivatives import OWN_ROWS, REFUSED, WARNED, take_jvp, take_tangent
 from tests.support.loops import Alone, running
 
 test = bodies_test(ranks=(3,), seconds=60, others=())
@@ -278,11 +278,54 @@ def body_a_derivative_of_own_rows_is_exact(comm, way):
     compare(comm, script, sync_batchnorm=None)
 
 
-@pytest.mark.parametrize("way", list(REFUSED))
+@pytest.mark.parametrize("way", [*WARNED, "forward mode"])
+def body_a_derivative_that_may_be_right_gets_one_warning(comm, way):
+    def loss(model, batch):
+        change = WARNED.get(way, take_tangent)(model, batch[0].clone().requires_grad_())
+        return loss_of(model(batch[0] + change), batch[1])
+
+    expected = loops.train(Alone(), network(Centred()), batches(27), loss=loss, epochs=1)
+    with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+        assert_exact(loops.train(run, network(Centred()), batches(27), loss=loss, epochs=1), expected)
+    assert ["leads through a gather" in text for text in texts] == [True] * (not comm.rank), texts
+
+
+@pytest.mark.parametrize("way", ["dual tensor", "jvp"])
+def body_forward_mode_gets_one_warning_in_fit(comm, way):
+    def loss(model, batch):
+        change = (take_jvp if way == "jvp" else take_tangent)(model, batch[0])
+        return loss_of(model(batch[0] + change), batch[1])
+
+    expected = loops.train(Alone(), network(), batches(27), loss=loss, epochs=1)
+    model = network()
+    options = {"optimizer": loops.momentum_sgd, "epochs": 1, "split_batches": True, "verbose": False}
+    with loops.warnings_of_nnlo() as texts:
+        nnlo.fit(model, batches(27), step=loss, comm=comm, **options)
+    assert_exact(model.state_dict(), expected)
+    assert comm.allreduce(sum("leads through a gather" in text for text in texts)) == 1
+
+
+def body_one_worker_may_gather_within_torch_func(comm):
+    x = torch.arange(3.0)
+    with running(comm.Split(comm.rank)) as run:
+        assert_exact(torch.func.grad(lambda x: run.gather(x).sin().sum())(x), x.cos())
+
+
+def body_a_step_after_a_plain_backward_is_refused(comm):
+    model = network(Centred())
+    with running(comm, split_batches=True) as run:
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), batches(8))
+        for x, y in loader:
+            loss_of(model(x), y).backward()
+            with pytest.raises(OptionsError, match=r"call run.backward\(loss\) instead"):
+                optimizer.step()
+
+
+@pytest.mark.parametrize("way", [*REFUSED, "jvp"])
 def body_other_derivatives_are_refused(comm, way):
     def loss(model, batch):
         with pytest.raises(OptionsError, match="before the gather"):
-            REFUSED[way](model, batch[0].clone().requires_grad_())
+            REFUSED.get(way, take_jvp)(model, batch[0].clone().requires_grad_())
         model.zero_grad()
         return loss_of(model(batch[0]), batch[1])
 

@@ -19,7 +19,6 @@ from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import Use
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.gather.whole_batch import BatchGatherer
-from nnlo.model.global_batch.step_group import check_untransformed
 from nnlo.tensors.structure import map_leaves
 
 #: Two workers' losses that are this close come from the same rows.
@@ -42,7 +41,6 @@ class AllGather:
         is_structure = not isinstance(value, Tensor)
         are_joined = [bool(leaf.dim()) or not (is_structure and leaf.requires_grad) for leaf in leaves]
         own = [leaf if leaf.dim() else leaf[None] for leaf in compress(leaves, are_joined)]
-        check_untransformed(own)
         is_padding = self._held.is_padding(own)
         exchanged = self._gatherer.exchange(own, is_padding)
         is_in_batch = self._held.evaluation or (torch.is_grad_enabled() and self._held.has_training_batch)

@@ -16,9 +16,9 @@ from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.gather.rows import TensorParts, interleave_samples
 from nnlo.loop.group import GATHER, Answer
 from nnlo.model.global_batch.backflow import Backflow, with_summed_gradients
-from nnlo.model.global_batch.step_group import describe_single_value, list_rows_to_gather
+from nnlo.model.global_batch.step_group import check_untransformed, describe_single_value, list_rows_to_gather
 from nnlo.tensors.rows import replace_rows
-from nnlo.torch_compat import is_in_autograd_function, is_in_backward_pass
+from nnlo.torch_compat import is_in_autograd_function, is_in_backward_pass, is_in_func_transform
 
 _BACKWARD = "differentiates the result of a gather"
 
@@ -85,6 +85,8 @@ class BatchGatherer:
 
     def exchange(self, own: list[Tensor], is_padding: bool) -> Exchanged:
         """All-gather the tensors `own`. Raise TrainingError if the workers give different numbers of tensors."""
+        if self._driver.worker.world_size > 1:
+            check_untransformed(own, is_in_func_transform)  # such a tensor has no storage to serialise
         answers = self._send(own, is_padding)
         if len(answers) == 1:
             return Exchanged(own, [], [])
@@ -164,7 +166,11 @@ class BatchGatherer:
         def is_counted() -> bool:
             return has_samples if state.loss_weight is None else state.loss_weight > 0
 
-        return Backflow(self._find_used, self._add_up, self._add_up, lambda: state.loss_weight is not None, is_counted)
+        def is_training() -> bool:
+            return state.loss_weight is not None
+
+        warn = self._collectives.progress.warnings.warn
+        return Backflow(self._find_used, self._add_up, self._add_up, is_training, warn, is_counted)
 
     def _find_used(self, are_used: list[bool]) -> list[bool]:
         if worker := self._driver.allreduce:

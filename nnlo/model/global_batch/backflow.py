@@ -10,15 +10,28 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
-from nnlo.torch_compat import hook_gradient, is_in_backward_pass, is_input_of_grad, will_get_gradient
+from nnlo.torch_compat import hook_gradient, is_in_backward_pass, is_input_of_grad, is_transformed, will_get_gradient
 
 T = TypeVar("T")
 #: Returns the sum of the workers' vectors, in the type and on the device of this worker's.
 AddUp = Callable[[Tensor], Tensor]
-_WRONG_DERIVATIVE = (
-    "autograd leads through a gather, so this derivative would not be that of one process: take it before the "
-    "gather, from this worker's own rows. Then gather a derivative by the inputs; of one by weights, take "
+_OF_GATHERED_ROWS = (
+    "a derivative of gathered rows alone leads through a gather, so it counts once for each worker, and is larger than "
+    "in one process: take it before the gather, from this worker's own rows, and gather the result"
+)
+_BY_WEIGHTS = (
+    "torch.autograd.grad() by weights leads through a gather, so each worker gets only the share of its own rows. For "
+    "the derivative of one process, take it before the gather, and then take "
     "nnlo.gather(derivative.expand(len(x), *derivative.shape)).mean(0) for a mean over the part x"
+)
+_BACKWARD_TO_WEIGHTS = (
+    "backward() leads through a gather to the weights, whose .grad then has only the share of this worker's rows: to "
+    "train, write run.backward(loss), or return the loss from the step; for the gradient of a tensor that enters after "
+    "the gather, write backward(inputs=[tensor])"
+)
+_TRANSFORMED = (
+    "torch.func or a forward-mode derivative leads through a gather, which sends only values, so the other workers' "
+    "rows count as constants: take the derivative before the gather, or with torch.autograd.grad()"
 )
 
 
@@ -30,6 +43,7 @@ class Backflow(NamedTuple):
         add_up: Sums a vector over the workers for a derivative that the step takes, which counts as forward pass.
         add_up_gradients: Sums a vector that is linear in each worker's gradient, in an ordinary backward pass.
         is_training: Tells whether a `backward()` that runs now is the training loss's, as in `run.backward`.
+        warn: Logs a warning once in a training, on one worker.
         is_counted: Tells whether this worker's gradient enters the sum.
     """
 
@@ -37,11 +51,14 @@ class Backflow(NamedTuple):
     add_up: AddUp
     add_up_gradients: AddUp
     is_training: Callable[[], bool]
+    warn: Callable[[str], None]
     is_counted: Callable[[], bool] = lambda: True
 
 
 def with_summed_gradients(tensors: Sequence[Tensor], flow: Backflow) -> list[Tensor]:
     """Return the all-gathered `tensors` unchanged, but such that backward sums their gradients over the workers."""
+    if any(map(is_transformed, tensors)):
+        flow.warn(_TRANSFORMED)
     tracked = [tensor for tensor in tensors if tensor.requires_grad]
     if not (tracked and torch.is_grad_enabled()):
         return list(tensors)
@@ -92,7 +109,7 @@ class _SummedGradients(torch.autograd.Function):
         for (number, (shape, dtype, device)), part in zip(used.items(), total.split(sizes), strict=True):
             results[number] = (part if dtype.is_complex else part.real).view(shape).to(device, dtype)
         if is_derivative:
-            _follow(context, results)
+            _follow(context, results, flow)
         return None, *results
 
 
@@ -109,7 +126,8 @@ class _VectorSum(torch.autograd.Function):
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
         flow: Backflow = context.flow
         flow.find_used([True])
-        is_derivative = torch.is_grad_enabled() or not (flow.is_training() and _is_backward(context))
+        trains = _is_backward(context) and (flow.is_training() or all(_mark_weights(context)))
+        is_derivative = torch.is_grad_enabled() or not trains
         return _VectorSum.apply(gradients[0].clone(), flow, is_derivative), None, None  # type: ignore[no-untyped-call]
 
 
@@ -126,52 +144,62 @@ def _is_backward(node: Any) -> bool:
     return leaf is not None and not is_input_of_grad(leaf)
 
 
-def _check_call(gather: Any) -> bool:
-    """Return whether the autograd call that has reached `gather` takes a derivative, instead of training.
+def _mark_weights(node: Any) -> list[bool]:
+    """Return for each leaf that the running autograd call reaches from `node` whether it is a weight."""
+    return [isinstance(leaf.variable, nn.Parameter) for leaf in _find_leaves(node)]
 
-    The gather's backward sums over the workers. That is right if each worker differentiates a term of its own rows by
-    its own inputs, as for a gradient penalty on a model that gathers within. A derivative by weights would lack the
-    other workers' rows, and raises OptionsError here. A value of gathered rows alone would count once for each worker,
-    which `_follow` refuses.
+
+def _check_call(gather: Any) -> bool:
+    """Return whether the autograd call that has reached `gather` takes a derivative by inputs, instead of by weights.
+
+    The gather's backward sums over the workers. That is exact if each worker differentiates a term of its own rows by
+    its own inputs, as for a gradient penalty on a model that gathers within. A value of gathered rows alone counts once
+    for each worker, which `_follow` finds.
+
+    By weights, a worker gets only its share of the derivative, as in training. That is right if the program averages
+    the shares, trains on them or drops them. Nothing here tells which it does, so the call gets a warning.
     """
+    flow: Backflow = gather.backflow
     is_backward = _is_backward(gather)
-    if gather.backflow.is_training() and (is_backward or gather.is_recomputed):
+    if flow.is_training() and (is_backward or gather.is_recomputed):
         return False
-    are_weights = [isinstance(node.variable, nn.Parameter) for node in _find_leaves(gather)]
-    if is_backward and all(are_weights):
-        raise OptionsError(
-            "loss.backward() leads through a gather: to train, write run.backward(loss), or return the loss from the "
-            "step; take any other derivative before the gather, from this worker's own rows, or give inputs= if it is "
-            "by a tensor after the gather"
-        )
+    are_weights = _mark_weights(gather)
+    if is_backward and all(are_weights):  # a backward() for an input reaches the weights too
+        flow.warn(_BACKWARD_TO_WEIGHTS)
+        return False
     if not is_backward and any(are_weights):
-        raise OptionsError(_WRONG_DERIVATIVE)
+        flow.warn(_BY_WEIGHTS)
+        return False
     return True
 
 
-def _follow(node: Any, gradients: Sequence[Tensor | None]) -> None:
+def _follow(node: Any, gradients: Sequence[Tensor | None], flow: Backflow) -> None:
     """Follow the `gradients` that `node` passes on, which have come through gathers alone, until another joins them."""
     for (earlier, number), gradient in zip(node.next_functions, gradients, strict=True):
         if gradient is None or earlier is None or hasattr(earlier, "backflow") or not will_get_gradient(earlier):
             continue
         if not isinstance(getattr(earlier, "variable", None), nn.Parameter):
-            arrivals = earlier.metadata.get(_Arrivals) or _Arrivals(earlier, number)
+            arrivals = earlier.metadata.get(_Arrivals) or _Arrivals(earlier, number, flow)
             arrivals.sent.setdefault(number, []).append(gradient)
 
 
 class _Arrivals:
-    """Waits for the gradient of `node`, and raises OptionsError if an input of the call gets one only through gathers.
+    """Waits for the gradient of `node`, and reports an input of the call that gets one only through gathers.
 
     torch does not tell a node what is differentiated. But the value depends on the worker's own rows by another way
     exactly if some node gets more than the gathers have sent it.
+
+    For a leaf among the inputs of `torch.autograd.grad`, the report is an OptionsError. Any other call may be a
+    `backward()`, of which a program may need only the sign or the gradient of another tensor, and gets a warning.
 
     Attributes:
         sent: For each output of the node, by its number, the gradients that have come through gathers alone.
     """
 
-    def __init__(self, node: Any, number: int) -> None:
+    def __init__(self, node: Any, number: int, flow: Backflow) -> None:
         self.sent: dict[int, list[Tensor]] = {}
         self._node = node
+        self._flow = flow
         self._is_input = not any(earlier and will_get_gradient(earlier) for earlier, _ in node.next_functions)
         node.metadata[_Arrivals] = self
         if self._is_input:
@@ -183,9 +211,12 @@ class _Arrivals:
         self._hook.remove()
         del self._node.metadata[_Arrivals]
         if all(total is None or _is_sum(total, self.sent.get(number, [])) for number, total in gradients.items()):
-            if self._is_input:
-                raise OptionsError(_WRONG_DERIVATIVE)
-            _follow(self._node, results)
+            if not self._is_input:
+                _follow(self._node, results, self._flow)
+            elif is_input_of_grad(self._node):
+                raise OptionsError(_OF_GATHERED_ROWS)
+            else:
+                self._flow.warn(_OF_GATHERED_ROWS)
 
 
 def _is_sum(total: Tensor, parts: list[Tensor]) -> bool:

@@ -36,11 +36,11 @@ _KERAS_BATCH_LOSSES = ("circle", "dice", "tversky")
 def find_reduction(function: Callable[..., Any]) -> LossReduction:
     """Return how a torch or Keras loss reduces over samples: MEAN, SUM or UNKNOWN. A custom loss is never MEAN."""
     keywords: dict[str, Any] = {}
-    if isinstance(function, partial):
+    if is_partial := isinstance(function, partial):
         keywords = function.keywords
         function = function.func
     reduction = keywords.get("reduction", getattr(function, "reduction", "mean"))
-    if reduction == "sum":
+    if reduction == "sum" and not is_partial:  # a SUM is refused, but released programs train with such a partial
         return LossReduction.SUM
     if keywords.keys() - {"reduction", "beta", "delta", "pos_weight"}:
         return LossReduction.UNKNOWN

@@ -10,13 +10,12 @@ from typing import Any, NoReturn, Protocol, Self, TypeVar
 import numpy as np
 import torch
 from torch import Tensor
-from torch.autograd.forward_ad import unpack_dual
 
 from nnlo.errors import OptionsError
 from nnlo.observer import Observer
 from nnlo.tensors.rows import list_rows, replace_rows
 from nnlo.tensors.structure import list_non_tensors, map_leaves
-from nnlo.torch_compat import is_in_func_transform, outside_compiler
+from nnlo.torch_compat import is_in_vmap, is_transformed, outside_compiler
 
 T = TypeVar("T")
 Gather = Callable[[Any], Any]
@@ -92,7 +91,8 @@ def gather(value: T) -> T:
     returns its argument wherever a rank has the whole batch: in one process, in the validation of `fit`, and on a
     loader that is not prepared.
 
-    Take derivatives, such as forces, first. A derivative of gathered rows alone, or by weights, is refused.
+    Take derivatives, such as forces, first. A derivative of gathered rows alone, or by weights, is not that of one
+    process, and is refused or gets a warning.
 
     Args:
         value: A tensor, or tensors in tuples, lists, dicts and dataclasses, with the samples along their first axis.
@@ -134,9 +134,10 @@ def list_rows_to_gather(value: Any) -> list[Tensor]:
     return rows
 
 
-def check_untransformed(tensors: Sequence[Tensor]) -> None:
-    """Raise OptionsError for tensors of `torch.func` or with a tangent, of which a gather would send only values."""
-    if any(is_in_func_transform(tensor) or unpack_dual(tensor).tangent is not None for tensor in tensors):  # type: ignore[no-untyped-call]
+def check_untransformed(tensors: Sequence[Tensor], is_unreadable: Callable[[Tensor], bool] = is_in_vmap) -> None:
+    """Raise OptionsError for transformed tensors that the caller cannot read, or whose gradient cannot flow back."""
+    tracked = [tensor for tensor in tensors if tensor.requires_grad and torch.is_grad_enabled()]
+    if any(map(is_unreadable, tensors)) or any(map(is_transformed, tracked)):
         raise OptionsError(
             "torch.func or a forward-mode derivative leads through a gather: apply it before the gather, or take the "
             "derivative with torch.autograd.grad()"

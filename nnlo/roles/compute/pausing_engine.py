@@ -31,6 +31,7 @@ from nnlo.runtime.accelerator import has_streams
 from nnlo.tensors.named import as_real
 from nnlo.tensors.placement import read_on_host
 from nnlo.tensors.rows import Parts, replace_rows
+from nnlo.torch_compat import read_backward_pass
 from nnlo.training.job import Job
 
 T = TypeVar("T")
@@ -64,7 +65,9 @@ class PausingEngine(GradientEngine):
         self._follows_batches = follows and job.splits_batches
         self._follows_rounds = follows and not job.splits_batches
         self._shared_weight = 0.0
+        self._derivative_pass: int | None = None  # the last backward pass in which a gather has taken a plain sum
         self._warns = context.local_state.warns
+        self._warnings: set[str] = set()
         includes_plain = bool(job.config.ranks.sync_batchnorm)
         self._counts = BatchCounts(list_norms(context.module, includes_plain) if context.plan.syncs_norms else [])
         self._saved_counts = self._counts.read()
@@ -173,7 +176,13 @@ class PausingEngine(GradientEngine):
         return self._call(layer, vector)
 
     def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
+        if read_backward_pass() == self._derivative_pass:  # its gradients have the same scale on all workers
+            return self._call(-layer, vector)
         return self._add_up_gradients(-layer, vector)
+
+    def _add_up_derivatives(self, vector: Tensor) -> Tensor:
+        self._derivative_pass = read_backward_pass()
+        return self._call(GATHER_BACKWARD, vector)
 
     def _add_up_gradients(self, call: float, vector: Tensor) -> Tensor:
         """Each worker's gradient is later multiplied by its share of the samples, and so must be this part of it."""
@@ -188,20 +197,24 @@ class PausingEngine(GradientEngine):
         own = list_rows_to_gather(value)
         if not self.step_samples:
             self._follow_one()
-            flow = Backflow(self._find_used, self._follow_one, self._follow_one, self._is_training)
+            flow = Backflow(self._find_used, self._follow_one, self._follow_one, self._is_training, self._warn)
             return replace_rows(value, with_summed_gradients(own, flow))
-        if self._warns and (text := describe_single_value(own, self.step_samples)):
-            LOG.warning("%s", text)
-            self._warns = False
+        if text := describe_single_value(own, self.step_samples):
+            self._warn(text)
         on_host = [read_on_host(tensor) for tensor in own]
         parts = self.wait_for(partial(self._calls.gather, on_host, self.step_samples, math.inf), is_device_idle=True)
         if isinstance(parts, Obstacle):
             raise TrainingError(f"nnlo.gather(): {describe_obstacle(parts, describe_shapes(own))}")
         assert parts is not None
-        add_up = partial(_add_on_host, partial(self._call, GATHER_BACKWARD))
+        add_up = partial(_add_on_host, self._add_up_derivatives)
         add_up_gradients = partial(_add_on_host, partial(self._add_up_gradients, GATHER_BACKWARD))
-        flow = Backflow(self._find_used, add_up, add_up_gradients, self._is_training)
+        flow = Backflow(self._find_used, add_up, add_up_gradients, self._is_training, self._warn)
         return replace_rows(value, with_summed_gradients(parts.join(own), flow))
+
+    def _warn(self, text: str) -> None:
+        if self._warns and text not in self._warnings:
+            self._warnings.add(text)
+            LOG.warning("%s", text)
 
     def _is_training(self) -> bool:
         """A step with optimizers of its own trains by any `backward()`, and micro-batches do so within the step."""

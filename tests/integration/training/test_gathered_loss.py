@@ -21,7 +21,7 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.manager.setup import loss_rule
 from tests.support import batch_losses
 from tests.support.batch_losses import LOSSES, SAMPLES, Centred, X, Y, assert_same_model, build, dice, train_plainly
-from tests.support.derivatives import OWN_ROWS, REFUSED
+from tests.support.derivatives import OWN_ROWS, REFUSED, WARNED
 
 NO_MEAN = "not a mean over samples"
 NOT_GATHERED = "may need the global batch"
@@ -409,7 +409,6 @@ def local_step(model, batch):
         ),
         (build, {"loss": LOSSES["sum"], "gather_loss": False}, "is a sum"),
         (build, {"loss": LOSSES["sum"], "sync_every": 2}, "is a sum"),
-        (build, {"loss": partial(F.multi_margin_loss, reduction="sum"), "sync_every": 2}, "is a sum"),
         (lambda: build(Centred), {"optimizer": "lbfgs"}, "choose an optimizer that needs no closure"),
         (lambda: build(Centred), {"split_batches": False, "n_processes": 3}, "cannot join the parts of `n_processes`"),
     ],
@@ -417,6 +416,20 @@ def local_step(model, batch):
 def test_what_cannot_be_kept_is_refused(model, options, text):
     with pytest.raises(OptionsError, match=text):
         fit(3, model(), **options)
+
+
+def test_a_partial_that_sums_is_averaged_on_request():
+    """Each of three equal parts has a third of the batch's sum, for which the learning rate makes up."""
+    loss = partial(F.multi_margin_loss, reduction="sum")
+    model, plain = build(), build()
+    fit(3, model, DataLoader(SAMPLES[:24], 12), loss=loss, gather_loss=False, lr=0.15)
+    train_plainly(plain, loss, DataLoader(SAMPLES[:24], 12))
+    assert_same_model(model, plain)
+
+
+def test_a_partial_that_sums_gets_a_warning_where_it_is_averaged(log):
+    fit(3, build(), loss=partial(F.multi_margin_loss, reduction="sum"), split_batches=False, mode="allreduce")
+    assert log.text.count(NO_MEAN) == 1
 
 
 def test_the_option_needs_a_batch_that_is_cut():
@@ -524,8 +537,50 @@ def test_a_derivative_of_own_rows_passes_through_gather(way):
     assert_same_model(*models)
 
 
+def compare_with_plain_torch(step, layer, **options):
+    """The three workers have unequal parts, and two of them get nothing of the last batch."""
+    model, plain = build(layer), build(layer)
+    fit(3, model, step=step, batch_shares=[1, 3, 1], epochs=1, **options)
+    optimizer = torch.optim.SGD(plain.parameters(), 0.05)
+    for batch in DataLoader(SAMPLES, 10):
+        optimizer.zero_grad()
+        step(plain, batch).backward()
+        optimizer.step()
+    assert_same_model(model, plain)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("way", WARNED)
+@pytest.mark.parametrize("layer", [Centred, nn.BatchNorm1d])
+def test_a_derivative_that_may_be_right_gets_one_warning(way, layer, log):
+    def step(model, batch):
+        change = WARNED[way](model, batch[0].clone().requires_grad_())
+        return mean_loss(model(batch[0] + change), batch[1])
+
+    compare_with_plain_torch(step, layer, sync_batchnorm=layer is nn.BatchNorm1d or None)
+    assert log.text.count("leads through a gather") == 1
+
+
+def test_batch_norm_sums_a_derivative_as_the_gather_after_it_does():
+    def step(model, batch):
+        x = batch[0].clone().requires_grad_()
+        dice(*nnlo.gather((model(x), batch[1]))).backward(inputs=[x])
+        return mean_loss(model(batch[0] + F.normalize(x.grad)), batch[1])
+
+    compare_with_plain_torch(step, nn.BatchNorm1d, sync_batchnorm=True)
+
+
+def test_the_shares_of_a_derivative_by_weights_have_the_right_mean():
+    def step(model, batch):
+        loss = dice(*nnlo.gather((model(batch[0]), batch[1])))
+        share = torch.autograd.grad(loss, model.parameters(), retain_graph=True)[0]
+        return loss / nnlo.gather(share.expand(len(batch[0]), *share.shape)).mean(0).norm()
+
+    compare_with_plain_torch(step, Centred)
+
+
 @pytest.mark.parametrize("way", REFUSED)
-def test_a_derivative_by_weights_or_of_gathered_rows_is_refused(way):
+def test_a_derivative_of_gathered_rows_is_refused(way):
     def step(model, batch):
         REFUSED[way](model, batch[0].clone().requires_grad_())
         model.zero_grad()
