@@ -4,11 +4,15 @@
     FOLDER/NAME/train_000.h5, ..., FOLDER/NAME/test_000.h5, ...
 
 Everything is written to a temporary folder and moved into place file by file, the lists last. So both lists
-exist only if all pieces are complete, even while two processes prepare the same set.
+exist only if all pieces are complete.
+
+At the first use of a set, all ranks of a job write it at once, and the first to finish begins to read it. The others
+must not remove or replace its files then. They need no lock for that, which not every shared file system has.
 """
 
 from __future__ import annotations
 
+import filecmp
 import itertools
 import os
 import re
@@ -111,7 +115,7 @@ def write_data_set(name: str, folder: Path, split: Split, pieces: tuple[int, int
             for part, samples, count in zip(Split._fields, split, pieces, strict=True):
                 write_part(name, part, scratch.path, samples, count)
             if overwrite or prepared(name, folder) is None:
-                publish(name, scratch.path, folder)
+                publish(name, scratch.path, folder, overwrite)
         finally:
             scratch.remove()
     except (OSError, RuntimeError) as error:  # HDF5 reports a full disk as either
@@ -150,18 +154,27 @@ def _sync_to_disk(path: Path) -> None:
         os.fsync(file.fileno())
 
 
-def publish(name: str, scratch: Path, folder: Path) -> None:
-    """Move everything in `scratch` to its final place, replacing an existing set."""
+def publish(name: str, scratch: Path, folder: Path, overwrite: bool = False) -> None:
+    """Move everything in `scratch` to its final place. Files with the same contents stay there, unless `overwrite`."""
     lists = list_paths(name, folder)
     target = folder / name
-    for path in lists:
-        path.unlink(missing_ok=True)
     target.mkdir(exist_ok=True)
-    new_pieces = {path.name for path in scratch.glob("*.h5")}
-    for piece in new_pieces:
-        os.replace(scratch / piece, target / piece)
-    for old in target.iterdir():
-        if _PIECE_NAME.fullmatch(old.name) and old.name not in new_pieces:
-            old.unlink(missing_ok=True)
-    for path in lists:
-        os.replace(scratch / path.name, path)
+    pieces = [target / path.name for path in scratch.glob("*.h5")]
+    outdated = [path for path in target.iterdir() if _PIECE_NAME.fullmatch(path.name) and path not in pieces]
+    for path in (*pieces, *lists):
+        if path.exists() and (overwrite or not filecmp.cmp(scratch / path.name, path, shallow=False)):
+            outdated.append(path)
+    if outdated:
+        for path in (*lists, *outdated):  # the lists go first, so that they never name a mix of two sets
+            path.unlink(missing_ok=True)
+    for path in (*pieces, *lists):
+        _move_unless_present(scratch / path.name, path)
+
+
+def _move_unless_present(source: Path, destination: Path) -> None:
+    """Give a file its final name, unless that is taken. Unlike a rename, a link never replaces a file."""
+    try:
+        os.link(source, destination)
+    except OSError:
+        if not destination.exists():  # the file system has no hard links
+            os.replace(source, destination)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import hashlib
 import http.server
+import itertools
 import os
 import struct
 import subprocess
@@ -18,7 +19,7 @@ import h5py
 import numpy as np
 import pytest
 
-from nnlo.data.prepare import Images, Split, data_home, mnist, prepare, prepared, preparers
+from nnlo.data.prepare import Images, Split, data_home, mnist, prepare, prepared, preparers, writer
 from nnlo.data.prepare.home import listed_files
 from nnlo.data.prepare.mnist import parse_idx, read_decompressed
 from nnlo.data.prepare.writer import publish, write_data_set, write_part
@@ -249,18 +250,78 @@ def test_publishing_cut_short_counts_as_not_prepared(tmp_path, monkeypatch):
     scratch.mkdir()
     for part in Split._fields:
         write_part("x", part, scratch, small_split().train, 2)
-    real, calls = os.replace, []
+    real, calls = os.link, []
 
     def failing(source, target):
         calls.append(target)
-        if len(calls) == 5:
+        if len(calls) >= 6:
             raise OSError(28, "No space left on device")
         real(source, target)
 
+    monkeypatch.setattr("os.link", failing)
     monkeypatch.setattr("os.replace", failing)
     with pytest.raises(OSError, match="No space"):
         publish("x", scratch, tmp_path)
     assert prepared("x", tmp_path) is None
+
+
+def describe_files(folder):
+    """What changes if a published file of the set x is removed or replaced."""
+    paths = [*folder.glob("*.list"), *folder.glob("x/*")]
+    return {path: (path.stat().st_ino, path.stat().st_mtime_ns) for path in paths}
+
+
+@pytest.mark.parametrize("overtaken_at", range(6))
+def test_a_slower_process_leaves_the_files_alone_that_a_faster_one_reads(overtaken_at, tmp_path, monkeypatch):
+    """Both have found no set. The faster one publishes all of it before a chosen move of the slower one's six."""
+    for process in ("slow", "fast"):
+        (tmp_path / process).mkdir()
+        for part in Split._fields:
+            write_part("x", part, tmp_path / process, small_split().train, 2)
+    move = writer._move_unless_present
+    moves = itertools.count()
+    being_read = {}
+
+    def overtaken_move(source, destination):
+        if source.parent.name == "slow" and next(moves) == overtaken_at:
+            publish("x", tmp_path / "fast", tmp_path)
+            being_read.update(describe_files(tmp_path))
+        move(source, destination)
+
+    monkeypatch.setattr(writer, "_move_unless_present", overtaken_move)
+    publish("x", tmp_path / "slow", tmp_path)
+    assert len(being_read) == 6
+    assert describe_files(tmp_path) == being_read
+
+
+def test_a_set_that_appears_after_the_last_look_is_left_alone(tmp_path, monkeypatch):
+    being_read = {}
+
+    def look_too_early(name, folder):
+        monkeypatch.setattr(writer, "prepared", prepared)
+        write_data_set(name, folder, small_split(), (2, 2))
+        being_read.update(describe_files(folder))
+
+    monkeypatch.setattr(writer, "prepared", look_too_early)
+    write_data_set("x", tmp_path, small_split(), (2, 2))
+    assert len(being_read) == 6
+    assert describe_files(tmp_path) == being_read
+
+
+def test_an_incomplete_set_in_other_pieces_is_replaced(tmp_path):
+    write_data_set("x", tmp_path, small_split(), (2, 2))
+    (tmp_path / "x/train_000.h5").unlink()
+    write_data_set("x", tmp_path, small_split(), (3, 2))
+    assert read(tmp_path / "train_x.list")[2] == [3, 3, 4]
+
+
+def test_a_file_system_without_hard_links(tmp_path, monkeypatch):
+    def refuse(source, target):
+        raise PermissionError(1, "Operation not permitted")
+
+    monkeypatch.setattr("os.link", refuse)
+    write_data_set("x", tmp_path, small_split(), (2, 2))
+    assert read(tmp_path / "train_x.list")[2] == [5, 5]
 
 
 def test_a_set_made_meanwhile_stays(tmp_path):
