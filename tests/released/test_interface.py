@@ -20,6 +20,7 @@ RELEASES = [
     FORMAT1.with_name("release5"),
     FORMAT1.with_name("release6"),
     FORMAT1.with_name("release7"),
+    FORMAT1.with_name("release8"),
 ]
 NAMES = interface.read_names(RELEASES)
 FLAGS = json.loads((FORMAT1 / "flags.json").read_text())
