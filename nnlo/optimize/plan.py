@@ -47,6 +47,8 @@ from nnlo.training.signals import SignalCatcher
 
 #: The setting of a journal whose trials take synchronous steps for a recipe; see `nnlo.training.scale`.
 SYNCHRONOUS_RECIPES = "synchronous_recipes"
+#: The setting with the version of nnlo that has begun the search of a function.
+RELEASE = "nnlo"
 
 SearchFactory = Callable[[Callable[[], float]], tuple[Search, SearchObserver]]
 
@@ -280,7 +282,8 @@ class SearchPlan:
                 settings.setdefault("objectives", [settings.pop("figure_of_merit", None)])
         current["rank_by"] = self.rank_by or previous.get("rank_by", LAST)
         previous.setdefault("rank_by", LAST)
-        current[SYNCHRONOUS_RECIPES] = previous.get(SYNCHRONOUS_RECIPES)
+        for name in (SYNCHRONOUS_RECIPES, RELEASE):
+            current[name] = previous.get(name)
         differences += _compare_provenance(current.pop("provenance", {}), previous.pop("provenance", {}))
         differences += _describe_changes(current, previous)
         if differences:

@@ -33,6 +33,7 @@ class RngState:
     """A snapshot of the global generators of torch, its started devices, NumPy and Python.
 
     As a context, it restores them at the end. No method starts a device, so all work in forked processes.
+    Those that cover torch do ask whether there is a device, which starts CUDA's driver.
     """
 
     def __init__(self) -> None:
@@ -68,9 +69,12 @@ class RngState:
                 weights, datasets, orders and fingerprints again.
         """
         RngState.seed_torch(seed, later_devices=later_devices)
-        # NumPy makes the same state of a number as torch does, whereas Python scrambles the number first.
-        scrambled = (seed + 1) * _GOLDEN_RATIO >> 32
-        np.random.seed((seed if as_stored else scrambled) % 2**32)
+        RngState.seed_numpy_and_python(seed, as_stored=as_stored)
+
+    @staticmethod
+    def seed_numpy_and_python(seed: int, *, as_stored: bool = False) -> None:
+        """Seed only the generators of NumPy and Python, as `seed` does."""
+        np.random.seed(seed % 2**32 if as_stored else derive_numpy_seed(seed))
         random.seed(seed)
 
     @staticmethod
@@ -100,6 +104,11 @@ class RngState:
         version, words, gauss = state["python"]
         snapshot._python = (version, tuple(words.tolist()), gauss)
         return snapshot
+
+
+def derive_numpy_seed(seed: int) -> int:
+    """A seed that gives NumPy a stream of its own: it makes the same state of a number as torch does."""
+    return ((seed + 1) * _GOLDEN_RATIO >> 32) % 2**32
 
 
 def _encode_numpy_state(state: dict[str, Any]) -> Any:

@@ -106,7 +106,8 @@ class FunctionTrainer(TrialTrainer):
         if call is not None:
             call.on_wait.append(interrupter.raise_if_due)
         shared = self._outside_modules if link else []
-        RngState.seed(self.seed, later_devices=True)
+        # The function builds models and datasets, which must be the same in the trials after a resume.
+        RngState.seed(self.seed, later_devices=True, as_stored=True)
         try:
             with warn_if_trained(shared), scope, outside_job(), chdir(Path.cwd()), self.end_runs():
                 reports.began = running_time()

@@ -19,7 +19,7 @@ from nnlo.errors import OptionsError, Preempted, TrainingError
 from nnlo.logs import WARNED_ONCE, warn_once
 from nnlo.optimize.function import interrupter
 from nnlo.optimize.journal import TrialJournal, read_trial_journal
-from tests.support.loops import Alone, batches, classify, dataset, network, train
+from tests.support.loops import Alone, batches, classify, dataset, network, train, warnings_of_nnlo
 from tests.support.manual_clock import replace_clock
 
 POINTS = [{"x": x} for x in range(3)]
@@ -249,6 +249,18 @@ def test_an_interrupted_trial_begins_again_with_an_empty_folder():
     assert caught.value.result.best_value == 0
     result = search(objective, checkpoint="search", opt_restore=True)
     assert (calls, column(result, "value"), column(result, "epochs")) == ([0, 1, 1, 2], [0, 1, 2], [1, 1, 1])
+
+
+def draw(trial):
+    return np.random.rand()
+
+
+def test_numpy_gets_the_seed_itself_also_after_a_resume():
+    search(draw, trials=1, seed=7, points_to_evaluate=None, checkpoint="search")
+    with warnings_of_nnlo() as warnings:
+        result = search(draw, trials=2, points_to_evaluate=None, checkpoint="search", opt_restore=True)
+    assert column(result, "value") == [np.random.RandomState(7).rand()] * 2
+    assert not [text for text in warnings if "NumPy" in text]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,44 @@
+"""The search of a function that draws from NumPy. Versions 0.5.0 and 0.6.0 each have written a journal with it:
+
+python -m tests.released.numpy_search release7    # with commit 5d267e45
+python -m tests.released.numpy_search release8    # with commit 950c759b
+"""
+
+import shutil
+import sys
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+
+import nnlo
+from tests.released.make_format1 import check_release, scratch_folder
+from tests.released.trainings import FORMAT1
+
+RELEASES = {"release7": "5d267e45", "release8": "950c759b"}
+
+
+def find_journal(release):
+    return FORMAT1.with_name(release) / "numpy_search.jsonl"
+
+
+def search(trials, numpy_seed=None):
+    """Start or resume the search in the folder `stored`; returns the number that each trial has drawn."""
+
+    def draw(trial):
+        if numpy_seed is not None:
+            np.random.seed(numpy_seed)
+        return np.random.rand()
+
+    options = {"hyper_opt": "random", "seed": 7, "checkpoint": "stored", "opt_restore": True, "verbose": False}
+    with patch("nnlo.optimize.files.draw", return_value=[]):
+        result = nnlo.search(draw, {"x": (0.0, 1.0)}, trials=trials, **options)
+    return [row["value"] for row in result.trials]
+
+
+if __name__ == "__main__":
+    (release,) = sys.argv[1:]
+    check_release(RELEASES[release])
+    with scratch_folder():
+        search(trials=1)
+        shutil.copy(Path("stored", "trials.jsonl"), find_journal(release))
