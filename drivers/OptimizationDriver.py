@@ -19,7 +19,9 @@ from nnlo.optimize.config import SINGLE_TRAINING_OPTIONS, SearchConfig
 from nnlo.optimize.launch import assign_device, launch_search, report_to_supervisor
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import space_from_json
+from nnlo.resolve.early_device import take_device_early
 from nnlo.resolve.foreign_flags import ForeignArguments
+from nnlo.runtime.accelerator import count_devices
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     DataArguments,
@@ -29,7 +31,7 @@ from nnlo.training.config.core import (
     ScheduleArguments,
     TrainingArguments,
 )
-from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.legacy import LegacyArguments
 from nnlo.training.config.ranks import RanksArguments
@@ -58,13 +60,18 @@ def search(argv: Sequence[str] | None = None) -> None:
     parser = command()
     user_options = run_on_all_sync(lambda: parser.parse(argv), undo=lambda _: None)
     comm = world_comm()
-    config = run_on_all_sync(lambda: SearchConfig(parser, user_options, comm), undo=lambda _: None)
+    config = run_on_all_sync(
+        lambda: SearchConfig(parser, user_options, comm, waits_for_device=True), undo=lambda _: None
+    )
     config.follow_rank_zero(comm)
-    run_on_all_sync(lambda: config.complete() if comm.rank else None, undo=lambda _: None)
-    space = config.space = _load_space(config)
-    plan = run_on_all_sync(lambda: config.build_plan(space), undo=lambda _: None)
     if config.blocks is not None:
         config.device_options = assign_device(comm, config.blocks, config.devices, config.servers)
+    elif count_devices():
+        take_device_early(comm, config.resolved.layers)
+    selects_compiled = _ask_for_compiled_optimizer(comm, config)
+    run_on_all_sync(lambda: config.complete(selects_compiled), undo=lambda _: None)
+    space = config.space = _load_space(config)
+    plan = run_on_all_sync(lambda: config.build_plan(space), undo=lambda _: None)
     if config.output.dry_run:
         print_dry_run(comm, config, space, plan.trials)
         return
@@ -76,6 +83,17 @@ def search(argv: Sequence[str] | None = None) -> None:
         result = launch_search(comm, config.blocks, plan, config.build_manager, checkpoints)
     if result is not None and plan.files is not None:
         print_summary(result, plan.files)
+
+
+def _ask_for_compiled_optimizer(comm: Any, config: SearchConfig) -> bool:
+    """Whether trials take the optimizer of `compile()`. One rank builds a model to find out; all ranks call this.
+
+    get_model() may use the current GPU, and rank 0 has none. So the first rank with a GPU builds, if there is one.
+    """
+    has_gpu = comm.allgather(config.device_options.get("device", CPU) != CPU)
+    builder = has_gpu.index(True) if any(has_gpu) else 0
+    answer = run_on_all_sync(lambda: comm.rank == builder and config.file_compiles_optimizer(), undo=lambda _: None)
+    return bool(comm.bcast(answer, builder))
 
 
 def _load_space(config: SearchConfig) -> Space:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
@@ -18,8 +19,10 @@ from nnlo.manager.restore import earlier_fingerprint
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options, flag_of
 from nnlo.reporting.loggers.run_log import log_command
+from nnlo.resolve.early_device import take_device_early
 from nnlo.resolve.stored_model import StoredModel
-from nnlo.resolve.training import Values, build_manager
+from nnlo.resolve.training import ResolvedConfig, Values, build_manager, load_config, may_compile_optimizer
+from nnlo.runtime.accelerator import count_devices
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.watchdog import SET_UP, Watchdog, watched
 from nnlo.text.formatting import format_metric_short, pluralize
@@ -27,6 +30,7 @@ from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     OutputArguments,
 )
+from nnlo.training.config.devices import CPU
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.replay import ReplayArguments
 
@@ -64,14 +68,42 @@ def may_select_compiled(user_options: Values) -> bool:
 
 
 def make_manager(command_line: Command, user_options: Values, selects_compiled: bool = False) -> MPIManager:
-    """Set up logging, and build the manager of a training on all ranks; see `build_manager` for `selects_compiled`."""
-    start_log(user_options)
+    """Set up logging, and build the manager of a training. All ranks call this, and all raise the same error.
+
+    With `selects_compiled`, options that name no optimizer get that of a Keras model's `compile()`.
+    """
     comm = world_comm()
+
+    def load() -> ResolvedConfig:
+        start_log(user_options)
+        with _watch_set_up(user_options):  # runs the model file, and its get_datasets
+            return load_config(command_line, user_options, comm)
+
+    with RunWarnings() as warnings:
+        resolved = run_on_all_sync(load, undo=lambda _: None)
+    builds_ahead = selects_compiled and may_compile_optimizer(command_line, user_options, resolved.source)
+    device = CPU
+    if any(comm.allgather(builds_ahead and count_devices() > 0)):
+        device = take_device_early(comm, resolved.layers)
+
+    def build() -> MPIManager:
+        with _watch_set_up(user_options):
+            build_ahead_on = device if builds_ahead else None
+            return build_manager(command_line, user_options, comm, resolved, build_ahead_on=build_ahead_on)
+
+    manager = run_on_all_sync(build, undo=MPIManager.close)
+    manager.build_warnings.prepend(warnings.texts)
+    return manager
+
+
+@contextmanager
+def _watch_set_up(user_options: Values) -> Iterator[None]:
+    """A context that ends the job if the user's code hangs for longer than --stall-timeout."""
     watchdog = Watchdog(build_options(FaultToleranceArguments, user_options).stall_timeout, f"rank {launched_rank()}")
     watchdog.start()
     try:
-        with watched(SET_UP):  # runs the model file, and its get_datasets
-            return build_manager(command_line, user_options, comm, selects_compiled=selects_compiled)
+        with watched(SET_UP):
+            yield
     finally:
         watchdog.stop()
 
@@ -124,8 +156,7 @@ def train(argv: Sequence[str] | None = None, command_line: Command | None = None
     if user_options.get("predict") is not None:
         predict(command_line, user_options)
         return
-    selects_compiled = may_select_compiled(user_options)
-    manager = run_on_all_sync(lambda: make_manager(command_line, user_options, selects_compiled), undo=MPIManager.close)
+    manager = make_manager(command_line, user_options, may_select_compiled(user_options))
     manager.build_warnings.prepend(warnings.texts)
     if user_options.get("check_data"):
         manager.check_data()

@@ -131,6 +131,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         set_priority(item.nodeid)
 
 
+@pytest.fixture(autouse=True)
+def forget_standin_use(request: pytest.FixtureRequest) -> None:
+    """Each test has to choose the stand-in anew before nnlo's commands may use it."""
+    if request.config.getoption("--device") == "standin":
+        importlib.import_module("tests.support.standin.first_use").forget_use()
+
+
 @pytest.fixture(autouse=True, scope="session")
 def share_alarm_process() -> Iterator[None]:
     """Thousands of trainings need not start a process each: test_process_state.py checks that it ends."""

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import psutil
+import torch
 
 from nnlo.check.draws import make_seed
 from nnlo.check.mode import enter_everywhere
@@ -39,7 +40,10 @@ def run_script(script: Sequence[str], recorder: Recorder, rank: int) -> NoReturn
         os.dup2(nothing.fileno(), 1)
     sys.dont_write_bytecode = True
     # Ranks differ, as if unseeded; the single process has rank 0's seed.
-    RngState.seed(make_seed(f"rank {rank}"), later_devices=True)
+    seed = make_seed(f"rank {rank}")
+    # `RngState.seed` would ask for a GPU. CUDA then reads CUDA_VISIBLE_DEVICES, which the script may be about to set.
+    torch.manual_seed(seed)
+    RngState.seed_numpy_and_python(seed)
     enter_everywhere()
     recorder.install()
     is_module = script[0] == "-m"

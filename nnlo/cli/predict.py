@@ -15,8 +15,10 @@ from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.manager.checks import choose_masterless_world
+from nnlo.manager.devices import take_devices
 from nnlo.manager.provenance import describe_params
 from nnlo.model import load_model
+from nnlo.model.spec import ModelSpec
 from nnlo.options import build_options
 from nnlo.prediction.noise import seed_rank
 from nnlo.prediction.predictor import Predictor, prediction_paths
@@ -41,9 +43,13 @@ def write_predictions(command_line: Command, user_options: Values, comm: Any) ->
     Raises:
         OptionsError, DataError: On every rank.
     """
+    world = choose_masterless_world(comm)
 
     async def run(transport: Transport) -> list[Path]:
-        prepare = partial(_prepare, command_line, user_options, transport.rank)
+        source = await run_on_all(transport, lambda: load_model(build_options(ModelArguments, user_options).model))
+        devices = await run_on_all(transport, partial(build_options, DeviceArguments, user_options))
+        await take_devices(world, transport, devices, range(transport.size))  # get_model() may use the current GPU
+        prepare = partial(_prepare, command_line, user_options, source, transport.rank)
         predictor, paths, attributes = await run_on_all(transport, prepare)
         names = await all_gather_object(transport, Path(attributes[0]["weights"]).name)
         if len(set(names)) > 1:  # a training may be writing them
@@ -54,15 +60,14 @@ def write_predictions(command_line: Command, user_options: Values, comm: Any) ->
         await predictor.write(transport, paths, attributes)
         return paths
 
-    return choose_masterless_world(comm).run(run)
+    return world.run(run)
 
 
 def _prepare(
-    command_line: Command, user_options: Values, rank: int
+    command_line: Command, user_options: Values, source: ModelSpec, rank: int
 ) -> tuple[Predictor, list[Path], list[dict[str, str]]]:
     weights = build_options(WeightsArguments, user_options)
     output = build_options(OutputArguments, user_options)
-    source = load_model(build_options(ModelArguments, user_options).model)
     layers = resolve_layers(command_line, source, {}, user_options)
     data = build_options(DataArguments, *layers)
     features = choose_dataset("features", data.features_name, source.features, user_options, rank == 0)

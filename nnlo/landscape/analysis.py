@@ -34,6 +34,7 @@ from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import check_fit, load_weights, user_code
 from nnlo.model.replica import batch_on_device, place_model, place_objective, try_on_device
 from nnlo.reporting.loggers.progress import QuietTqdm
+from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads
@@ -79,6 +80,7 @@ class Analysis:
         """The contents of landscape.json. Raises OptionsError or DataError, on all ranks."""
         with deterministic_kernels(self.devices.deterministic):
             device = (await assign_devices(transport, self.devices, range(transport.size))).devices[transport.rank]
+            use_device(device)
             with redirect_default_device(device):
                 return await self._measure(transport, torch.device(device))
 

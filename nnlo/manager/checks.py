@@ -56,6 +56,14 @@ def check_split(train_split: float | Fold | None, val_list: FileList, val_data: 
 
 def make_topology(world: World, algo: Algo, ranks: RanksArguments) -> Topology:
     """Assign roles to the ranks of `world`. Raises OptionsError if their number or `algo` does not allow it."""
+    topology = assign_roles(world, ranks)
+    if ranks.n_masters > 1:
+        _check_aggregators(topology, algo)
+    return topology
+
+
+def assign_roles(world: World, ranks: RanksArguments) -> Topology:
+    """The roles of the ranks of `world`, in any mode. Raises OptionsError if their number does not allow them."""
     is_tree = (ranks.n_masters, ranks.n_processes) != (1, 1)
     if isinstance(world, LocalWorld) and (is_tree or ranks.n_servers > 1):
         least = Topology.least(ranks.n_masters, ranks.n_processes, 1 if is_tree else ranks.n_servers)
@@ -65,10 +73,7 @@ def make_topology(world: World, algo: Algo, ranks: RanksArguments) -> Topology:
         raise OptionsError(
             f"{flags}: needs {least} or more ranks, but this is one process: start mpirun -np {least} ..."
         )
-    topology = Topology.of(world.size, ranks.n_masters, ranks.n_processes, ranks.n_servers)
-    if ranks.n_masters > 1:
-        _check_aggregators(topology, algo)
-    return topology
+    return Topology.of(world.size, ranks.n_masters, ranks.n_processes, ranks.n_servers)
 
 
 def _check_aggregators(topology: Topology, algo: Algo) -> None:

@@ -56,6 +56,7 @@ async def take_devices(
     options: DeviceArguments,
     gpu_ranks: Collection[int],
     validators: Collection[int] = (),
+    warns: bool = True,
 ) -> DeviceAssignment:
     """Choose the device of each rank and make it the current one; ranks in one process all share one GPU."""
     if isinstance(world, VirtualWorld):
@@ -65,16 +66,23 @@ async def take_devices(
             devices * transport.size, describe_devices([visible], devices, transport.job_ranks[:1])
         )
     else:
-        assignment = await assign_devices(transport, options, gpu_ranks, validators)
+        assignment = await assign_devices(transport, options, gpu_ranks, validators, warns)
     if assignment.description:
         await run_on_all(transport, partial(use_device, assignment.devices[transport.rank]))
     return assignment
 
 
 async def assign_devices(
-    transport: Transport, options: DeviceArguments, gpu_ranks: Collection[int], validators: Collection[int] = ()
+    transport: Transport,
+    options: DeviceArguments,
+    gpu_ranks: Collection[int],
+    validators: Collection[int] = (),
+    warns: bool = True,
 ) -> DeviceAssignment:
-    """Choose each rank's device by its own `options`; they may differ between ranks. Raises OptionsError on all."""
+    """Choose each rank's device by its own `options`; they may differ between ranks. Raises OptionsError on all.
+
+    With `warns`, rank 0 warns of ranks that share a GPU.
+    """
     visible_by_rank = [VisibleDevices(*fields) for fields in await all_gather_object(transport, VisibleDevices.own())]
     required = await all_gather_object(transport, options.requires_gpu)
     if not any(required) and not any(visible.gpus for visible in visible_by_rank):
@@ -86,7 +94,8 @@ async def assign_devices(
         transport, lambda: choose_devices(options, visible_by_rank, gpu_ranks, validators, transport.job_ranks)[rank]
     )
     devices = await all_gather_object(transport, own_device)
-    await _warn_of_shared_gpus(transport, own_device if transport.rank in gpu_ranks else CPU)
+    if warns:
+        await _warn_of_shared_gpus(transport, own_device if transport.rank in gpu_ranks else CPU)
     return DeviceAssignment(devices, describe_devices(visible_by_rank, devices, transport.job_ranks))
 
 

@@ -46,9 +46,9 @@ from nnlo.optimize.training.stored import (
 )
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
-from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
+from nnlo.resolve.compiled import select_compiled_optimizer
 from nnlo.resolve.option_set import OptionSet
-from nnlo.resolve.training import ResolvedConfig, build_manager, model_defaults
+from nnlo.resolve.training import ResolvedConfig, build_manager, may_compile_optimizer
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status
@@ -76,6 +76,7 @@ class SearchConfig:
         user_options: The options that the user has given, by name.
         comm: The communicator of all ranks of the search.
         source: The model and its data, unless the options name them.
+        waits_for_device: Whether the caller calls `complete`, once this rank has its device.
 
     Attributes:
         blocks: The division of the ranks; None for a search in one process.
@@ -91,7 +92,12 @@ class SearchConfig:
     _keeps_mode = False
 
     def __init__(
-        self, option_set: OptionSet, user_options: Mapping[str, Any], comm: Any, source: ModelSpec | None = None
+        self,
+        option_set: OptionSet,
+        user_options: Mapping[str, Any],
+        comm: Any,
+        source: ModelSpec | None = None,
+        waits_for_device: bool = False,
     ) -> None:
         self._option_set = option_set
         self.rank: int = getattr(comm, "rank", 0)
@@ -120,16 +126,16 @@ class SearchConfig:
         self.blocks = divide_ranks(comm, self.search.block_size)
         self.devices = build_options(DeviceArguments, user_options)
         self.device_options: dict[str, Any] = {}
-        self._selects_compiled = source is None and self.rank == 0 and self._file_compiles_optimizer()
-        if self.rank == 0 or source is not None:
-            self.complete()
+        if not waits_for_device:
+            self.complete(source is None and self.file_compiles_optimizer())
 
-    def complete(self) -> None:
-        """Choose the optimizer and the objectives. Raises OptionsError.
+    def complete(self, selects_compiled: bool) -> None:
+        """Choose the optimizer and the objectives, which may build a model. Raises OptionsError.
 
-        Only rank 0 builds a file's model to ask for its optimizer, so the others call this after `follow_rank_zero`.
+        `selects_compiled` is what `file_compiles_optimizer` has returned, on any rank.
         """
-        if self._selects_compiled:
+        self._selects_compiled = selects_compiled
+        if selects_compiled:
             selection = select_compiled_optimizer(self.resolved.training.mode)
             self.resolved = self.resolved.with_options(self._option_set, self._options | selection)
         default = self.source.figure_of_merit or DEFAULT_OBJECTIVE
@@ -207,11 +213,9 @@ class SearchConfig:
         self._shared.note_outputs(model)
         return hasattr(model, "compute_metrics")
 
-    def _file_compiles_optimizer(self) -> bool:
+    def file_compiles_optimizer(self) -> bool:
         """Whether the model file compiles an optimizer of Keras that trials are to use, since no other is named."""
-        source = self.source
-        is_named = (self._options.keys() | model_defaults(self._option_set, source).keys()) & {*OPTIMIZER_OPTIONS}
-        if is_named or source.is_ready_made:
+        if not may_compile_optimizer(self._option_set, self._options, self.source):
             return False
         if self._resumed_settings is not None and COMPILED_OPTIMIZER not in self._resumed_settings:
             return False
@@ -392,10 +396,9 @@ class SearchConfig:
         return None
 
     def follow_rank_zero(self, comm: Any) -> None:
-        """Adopt rank 0's choice of the optimizer, and the rules that a resumed search began with. All ranks call it."""
+        """Adopt the rules that a resumed search began with, which rank 0 reads. All ranks of `comm` call this."""
         if self.blocks is not None:
-            known = (self._resumed_settings, self._selects_compiled) if self.rank == 0 else None
-            self._resumed_settings, self._selects_compiled = comm.bcast(known)
+            self._resumed_settings = comm.bcast(self._resumed_settings if self.rank == 0 else None)
         self._keeps_mode = self._resumed_settings is not None and SYNCHRONOUS_RECIPES not in self._resumed_settings
 
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:

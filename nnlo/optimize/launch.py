@@ -15,7 +15,7 @@ from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.fold import Fold
 from nnlo.errors import OptionsError
 from nnlo.manager import MPIManager
-from nnlo.manager.devices import assign_devices, log_assignment
+from nnlo.manager.devices import log_assignment, take_devices
 from nnlo.optimize.plan import SearchPlan, run_search
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
@@ -120,15 +120,15 @@ def report_to_supervisor(rank: int, stall_timeout: float) -> Iterator[None]:
 
 
 def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: int = 1) -> dict[str, Any]:
-    """The device of this rank, as arguments for its trials' managers; blocks on one host take its GPUs in turn.
+    """Make this rank's device the current one, and return it as arguments for its trials' managers.
 
-    The first `servers` ranks of a block are no workers. Every rank of `comm` calls this, and all raise the same
-    OptionsError.
+    Blocks on one host take its GPUs in turn. The first `servers` ranks of a block are no workers. Every rank of `comm`
+    calls this, and all raise the same OptionsError.
     """
     masters = [blocks.head(number) for number in range(1, blocks.count + 1)]
     workers = [rank for rank in range(1, comm.size) if rank - blocks.head(blocks.block(rank)) >= servers]
     world = search_world(comm)
-    assignment = run_everywhere(world, lambda transport: assign_devices(transport, options, workers, masters))
+    assignment = run_everywhere(world, lambda transport: take_devices(world, transport, options, workers, masters))
     if comm.rank == 0:
         log_assignment(options, assignment)
     device = assignment.devices[comm.rank]

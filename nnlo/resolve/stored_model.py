@@ -10,7 +10,6 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.adapter import adapter_of
 from nnlo.compatibility import WHOLE_WEIGHTS, refuse
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_bad_file
@@ -21,7 +20,6 @@ from nnlo.model import ModelPytorch
 from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
-from nnlo.runtime.accelerator import is_accelerator_in_use
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.store import SHARDED_FORMAT, SavedCheckpoint, find_latest_checkpoint
@@ -34,6 +32,7 @@ from nnlo.storage.provenance import (
     list_layers,
     read_literals,
 )
+from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.earlier_digests import had_digest
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import named_tensors, saved_name
@@ -63,16 +62,15 @@ class StoredModel(ModelPytorch):
         """The checkpoint or file that the weights are from; None if they are those of get_model()."""
         return self.checkpoint.folder if self.checkpoint else self.weights
 
-    def build_ahead(self, seed: int) -> nn.Module:
+    def build_ahead(self, seed: int, device: str) -> nn.Module:
         """Build the model of a training with this seed before its set-up. The next `build_model` returns that model.
 
-        A torch model that may lie on a GPU is built again instead, since the rank has not chosen its own GPU yet.
+        The rank must have taken its `device`, since get_model() may put the model on the current GPU.
         """
-        with RngState():
+        with RngState(), redirect_default_device(device):
             seed_construction(seed)
             model = self.build_model()
-            if adapter_of(model).is_keras or not is_accelerator_in_use():
-                self._built_ahead = model, RngState()
+            self._built_ahead = model, RngState()
         return model
 
     def build_model(self) -> nn.Module:

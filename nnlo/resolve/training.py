@@ -330,6 +330,24 @@ class ResolvedConfig:
         return data, val_data
 
 
+def load_config(option_set: OptionSet, user_options: Values, comm: Any) -> ResolvedConfig:
+    """Load the model that the options name, and find its data. Raises OptionsError."""
+    _check_sections(user_options)  # reports a wrong option before the model is loaded
+    with announce_if_slow("loading the model's file and its data", getattr(comm, "rank", 0)):
+        return ResolvedConfig.of(option_set, user_options)
+
+
+def _check_sections(user_options: Values) -> None:
+    for section in (*_RECORDED, RanksArguments, DeviceArguments, LegacyArguments):
+        build_options(section, user_options)
+
+
+def may_compile_optimizer(option_set: OptionSet, user_options: Values, source: ModelSpec) -> bool:
+    """Whether the optimizer may be that of a Keras model's `compile()`, which only building the model can tell."""
+    is_named = {*user_options, *model_defaults(option_set, source)} & {*OPTIMIZER_OPTIONS}
+    return not is_named and not source.is_ready_made
+
+
 @keep_warnings
 def build_manager(
     option_set: OptionSet,
@@ -338,7 +356,7 @@ def build_manager(
     resolved: ResolvedConfig | None = None,
     is_batch_searched: bool = False,
     keeps_mode: bool = False,
-    selects_compiled: bool = False,
+    build_ahead_on: str | None = None,
     **changes: Any,
 ) -> MPIManager:
     """Build the manager of a training.
@@ -350,16 +368,15 @@ def build_manager(
         resolved: The model and its data, if the options do not name them.
         is_batch_searched: Whether this is a trial whose batch size is meant to replace that of a DataLoader.
         keeps_mode: Whether the default mode stays asynchronous for a recipe, as if it were named.
-        selects_compiled: Whether options that name no optimizer get that of a Keras model's `compile()`.
+        build_ahead_on: The device that this rank has taken, if the model is to be built now. The training then gets
+            the optimizer of a Keras model's `compile()`.
         changes: Arguments of `MPIManager` that override the options; `callbacks` add to them.
 
     Raises:
         OptionsError: If the options cannot work.
     """
-    for section in (*_RECORDED, RanksArguments, DeviceArguments, LegacyArguments):
-        build_options(section, user_options)  # reports a wrong option before the model is loaded
-    with announce_if_slow("loading the model's file and its data", getattr(comm, "rank", 0)):
-        resolved = resolved or ResolvedConfig.of(option_set, user_options)
+    _check_sections(user_options)
+    resolved = resolved or load_config(option_set, user_options, comm)
     layers = resolved.layers
     is_rank_zero = getattr(comm, "rank", 0) == 0
     reading = build_options(DataLoadingArguments, user_options)
@@ -376,9 +393,8 @@ def build_manager(
     params = found | build_options(ModelArguments, *layers).model_params
     arguments["model_params"] = found | arguments["model_params"]
     builder = make_builder(comm, resolved.source, user_options, params)
-    is_named = {*user_options, *model_defaults(option_set, resolved.source)} & {*OPTIMIZER_OPTIONS}
-    if selects_compiled and not is_named and not resolved.source.is_ready_made:
-        model = builder.build_ahead(resolved.training.seed)
+    if build_ahead_on is not None:
+        model = builder.build_ahead(resolved.training.seed, build_ahead_on)
         if adapter_of(model).compiled.get("optimizer") is not None:
             selection = select_compiled_optimizer(resolved.training.mode)
             resolved = resolved.with_options(option_set, {**user_options, **selection})

@@ -28,12 +28,6 @@ def count_devices() -> int:
     return int(torch.get_device_module(kind).device_count()) if kind else 0
 
 
-def is_accelerator_in_use() -> bool:
-    """Whether this process has a context on a device."""
-    kind = accelerator_type()
-    return kind is not None and bool(getattr(torch.get_device_module(kind), "is_initialized", bool)())
-
-
 def visibility_mask() -> str:
     """How the launcher has limited the devices of this process; empty if it has not."""
     return ";".join(os.environ[name] for name in _MASKS if name in os.environ)

@@ -3,7 +3,8 @@
 As on a GPU, `.numpy()` fails, kernels refuse a mix of devices, backward runs on another thread, and the device has a
 random generator, pinned memory, streams and events of its own. `COUNT` has the bytes that cross and the calls that
 block. What is queued ends only when it is waited for, and `work` queues a kernel that takes time: see `streams`.
-Its backend of torch.distributed, in `distributed`, stands for NCCL.
+Its backend of torch.distributed, in `distributed`, stands for NCCL. It fails a test in which nnlo touches it before
+the rank has chosen it: see `first_use`.
 
 Importing this package registers the device with torch for the rest of the process, as the accelerator.
 `python -m tests.support.standin OPTIONS` runs TrainingDriver on it.

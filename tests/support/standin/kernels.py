@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from tests.support.standin import streams
+from tests.support.standin import first_use, streams
 from tests.support.standin.streams import COUNT
 
 NAME = "standin"
@@ -92,6 +92,7 @@ def _describe(op):
 
 
 def _kernel(op, *args, **kwargs):
+    first_use.note_kernel()
     name, is_view, context = _describe(op)
     if is_view:
         return op.redispatch(_CPU_KEYS, *args, **kwargs)
@@ -204,7 +205,8 @@ def _resize_storage(storage, nbytes, original=torch.UntypedStorage.resize_):
 
 def register():
     module = SimpleNamespace(
-        is_available=lambda: True,
+        is_available=first_use.is_available,
+        set_device=first_use.set_device,
         is_initialized=lambda: True,
         _is_in_bad_fork=lambda: False,
         device_count=lambda: 1,
