@@ -12,7 +12,7 @@ from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command, run
 from nnlo.cli.search import ONE_PROCESS, print_dry_run, print_summary
 from nnlo.comm import world_comm
-from nnlo.comm.agreement import broadcast_result, run_on_all_sync
+from nnlo.comm.agreement import all_gather_sync, broadcast_result, run_on_all_sync
 from nnlo.logs import LOG
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments
 from nnlo.optimize.config import SINGLE_TRAINING_OPTIONS, SearchConfig
@@ -68,7 +68,7 @@ def search(argv: Sequence[str] | None = None) -> None:
         config.device_options = assign_device(comm, config.blocks, config.devices, config.servers)
     elif count_devices():
         take_device_early(comm, config.resolved.layers)
-    selects_compiled = _ask_for_compiled_optimizer(comm, config)
+    selects_compiled = _ask_for_compiled_optimizer(config)
     run_on_all_sync(lambda: config.complete(selects_compiled), undo=lambda _: None)
     space = config.space = _load_space(config)
     plan = run_on_all_sync(lambda: config.build_plan(space), undo=lambda _: None)
@@ -85,15 +85,14 @@ def search(argv: Sequence[str] | None = None) -> None:
         print_summary(result, plan.files)
 
 
-def _ask_for_compiled_optimizer(comm: Any, config: SearchConfig) -> bool:
+def _ask_for_compiled_optimizer(config: SearchConfig) -> bool:
     """Whether trials take the optimizer of `compile()`. One rank builds a model to find out; all ranks call this.
 
     get_model() may use the current GPU, and rank 0 has none. So the first rank with a GPU builds, if there is one.
     """
-    has_gpu = comm.allgather(config.device_options.get("device", CPU) != CPU)
+    has_gpu = all_gather_sync(config.device_options.get("device", CPU) != CPU)
     builder = has_gpu.index(True) if any(has_gpu) else 0
-    answer = run_on_all_sync(lambda: comm.rank == builder and config.file_compiles_optimizer(), undo=lambda _: None)
-    return bool(comm.bcast(answer, builder))
+    return broadcast_result(config.file_compiles_optimizer, builder)
 
 
 def _load_space(config: SearchConfig) -> Space:

@@ -12,7 +12,7 @@ from nnlo.cli.command import Command, run
 from nnlo.cli.predict import write_predictions
 from nnlo.cli.training import PROG, command
 from nnlo.comm import world_comm
-from nnlo.comm.agreement import broadcast_result, run_on_all_sync
+from nnlo.comm.agreement import all_gather_sync, broadcast_result, run_on_all_sync
 from nnlo.errors import OptionsError
 from nnlo.logs import RunWarnings, configure_logging
 from nnlo.manager.restore import earlier_fingerprint
@@ -83,7 +83,7 @@ def make_manager(command_line: Command, user_options: Values, selects_compiled: 
         resolved = run_on_all_sync(load, undo=lambda _: None)
     builds_ahead = selects_compiled and may_compile_optimizer(command_line, user_options, resolved.source)
     device = CPU
-    if any(comm.allgather(builds_ahead and count_devices() > 0)):
+    if any(all_gather_sync(builds_ahead and count_devices() > 0)):
         device = take_device_early(comm, resolved.layers)
 
     def build() -> MPIManager:

@@ -119,20 +119,31 @@ def run_on_all_sync(work: Callable[[], T], undo: Callable[[T], None]) -> T:
     return results[0]
 
 
-def broadcast_result(work: Callable[[], T]) -> T:
-    """Run `work` on rank 0, and return its result (plain JSON) on all ranks that the launcher started.
+def broadcast_result(work: Callable[[], T], root: int = 0) -> T:
+    """Run `work` on rank `root`, and return its result (plain JSON) on all ranks that the launcher started.
 
     If it fails, all raise, as in `raise_on_all`.
     """
     shared: list[T] = []
 
     async def share(transport: Transport) -> None:
-        results, fault = ([None], None) if transport.rank else try_call(work)
+        results, fault = try_call(work) if transport.rank == root else ([None], None)
         await raise_on_all(transport, fault)
         shared.extend(await all_gather_object(transport, results[0]))
 
     _on_all_ranks(share)
-    return shared[0]
+    return shared[root]
+
+
+def all_gather_sync(value: T) -> list[T]:
+    """Like `all_gather_object`, but a plain function, for all ranks that the launcher started."""
+    values: list[T] = []
+
+    async def gather(transport: Transport) -> None:
+        values.extend(await all_gather_object(transport, value))
+
+    _on_all_ranks(gather)
+    return values
 
 
 def _on_all_ranks(main: Main[None], fault: Exception | None = None) -> None:
