@@ -79,6 +79,6 @@ def test_drivers_on_two_ranks(driver, words):
 @pytest.mark.slow
 def test_the_check_asks_for_no_device_before_the_script():
     Path("train.py").write_text("open('has_begun', 'w').close()")
-    result = launch_on_standin(2, "nnlo.main", ["check", "train.py"])
+    result = launch_on_standin(2, "nnlo.main", ["check", "--timeout", "20", "train.py"])
     assert Path("has_begun").exists(), result
     assert "EarlyUse" not in str(result)
