@@ -6,6 +6,7 @@ They are not copied, since a callback may refer to the very loss or layer that t
 from __future__ import annotations
 
 import inspect
+import operator
 import random
 import sys
 from collections import deque
@@ -77,7 +78,7 @@ class ObjectState:
         elif isinstance(value, dict):
             self._undo.append(partial(_restore_dict, value, dict(iterate_items(value))))
         elif isinstance(value, list | deque | set):
-            self._undo.append(partial(refill, value, list(iterate_items(value))))
+            self._undo.append(partial(_restore_items, value, list(iterate_items(value))))
         elif is_holder(value):
             self._undo += [partial(object.__setattr__, value, *slot) for slot in list_slots(value).items()]
 
@@ -88,6 +89,13 @@ class ObjectState:
             self._undo.append(partial(tensor.requires_grad_, tensor.requires_grad))
         if tensor.requires_grad or not isinstance(tensor, nn.Parameter):  # frozen weights do not change
             self._undo.append(partial(_restore_tensor, tensor, tensor.detach().to("cpu", copy=True)))
+
+
+def _restore_items(container: Any, items: list[Any]) -> None:
+    """Leave an unchanged container alone: Keras' list of layers forgets them when cleared, and refuses them after."""
+    present = list(iterate_items(container))
+    if len(present) != len(items) or any(map(operator.is_not, present, items)):
+        refill(container, items)
 
 
 def _restore_dict(mapping: dict[Any, Any], items: dict[Any, Any]) -> None:

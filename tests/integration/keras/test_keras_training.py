@@ -445,3 +445,22 @@ def test_several_binary_outputs_get_a_binary_accuracy(from_logits, loss):
 def test_the_refusal_of_tensorboard_names_the_option():
     with pytest.raises(OptionsError, match="give tensorboard="):
         nnlo.fit(make(), (X, CLASSES), callbacks=[keras.callbacks.TensorBoard()])
+
+
+def test_the_trials_of_the_set_up_keep_a_list_of_layers():
+    class Stack(keras.Model):
+        def __init__(self):
+            super().__init__()
+            self.blocks = [layers.Dense(3, "tanh", kernel_initializer=keras.initializers.Identity()) for _ in range(2)]
+
+        def call(self, x):
+            for block in self.blocks:
+                x = block(x)
+            return x
+
+    expected, model = Stack(), Stack()
+    train_in_keras(expected, X, ONE_HOT, "mse")
+    model(X)
+    model.compile(keras.optimizers.SGD(0.1), "mse")
+    nnlo.fit(model, (X, ONE_HOT), split_batches=True, comm=VirtualWorld(3), **QUIET)
+    assert_same(model, expected)
