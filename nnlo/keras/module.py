@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from nnlo.adapter import WrappedModel, is_keras
 from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras, suspend_swaps, swap_values
+from nnlo.keras.seeds import TorchSeeds
 from nnlo.model.inputs import list_input_keys
 from nnlo.torch_compat import own_buffers, own_parameters
 
@@ -39,8 +40,7 @@ class _SharedModel:
         self.variables: dict[str, Any] = {}
         self.own_tensors: dict[str, Tensor] = {}
         self.layers: list[Any] = []
-        self._generators: list[Any] = []
-        self._global_generator = self.keras.random.SeedGenerator(0)
+        self.seeds = TorchSeeds()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> _SharedModel:
         return self
@@ -50,33 +50,11 @@ class _SharedModel:
         self.layers = self.model._flatten_layers()
         for layer in self.layers:
             _check_layer(layer)
-        self._generators = [generator for layer in self.layers for generator in layer._seed_generators]
+        self.seeds.add_layers(self.layers)
         for position, variable in enumerate(self.model.weights):
             name = f"{position}_{re.sub(r'_[0-9]+$', '', variable.name).replace('.', '_')}"
             self.variables[name] = variable
             self.own_tensors[name] = variable._value
-
-    @contextmanager
-    def seed_from_torch(self) -> Iterator[None]:
-        """Have Keras draw its seeds from torch's generator, which differs between workers and is in checkpoints."""
-        from keras.src.backend.common import global_state
-
-        generators = [*self._generators, self._global_generator]
-        unpatched = [generator for generator in generators if "next" not in vars(generator)]
-        previous = global_state.get_global_attribute("global_seed_generator")
-        global_state.set_global_attribute("global_seed_generator", self._global_generator)
-        for generator in unpatched:
-            generator.next = _draw_seed
-        try:
-            yield
-        finally:
-            for generator in unpatched:
-                del generator.next
-            global_state.set_global_attribute("global_seed_generator", previous)
-
-
-def _draw_seed(ordered: bool = True) -> Tensor:
-    return torch.randint(1 << 30, (2,), dtype=torch.int32, device="cpu")
 
 
 def _check_layer(layer: Any) -> None:
@@ -174,7 +152,7 @@ class KerasModule(WrappedModel):
         shared = self._shared
         tensors = self._tensors() | dict(replacements or {})
         device = str(next(iter(tensors.values())).device) if tensors else "cpu"
-        with shared.lock, shared.keras.device(device), shared.seed_from_torch():
+        with shared.lock, shared.keras.device(device), shared.seeds.drawing():
             try:
                 with swap_values([shared.variables[name] for name in tensors], list(tensors.values())):
                     yield shared.model
