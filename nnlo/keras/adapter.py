@@ -23,7 +23,7 @@ from nnlo.keras.files import load_keras_weights, read_model
 from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, make_keras_step, uses_compiled_loss
 from nnlo.keras.module import KerasModule
 from nnlo.keras.norms import PooledMoments
-from nnlo.keras.optimizer import CompiledOptimizer, read_settings, write_settings
+from nnlo.keras.optimizer import CompiledOptimizer, list_parts, read_numbers, write_settings
 from nnlo.model.inspect.walker import is_users
 from nnlo.optim.scheduler_length import SchedulerLength
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
@@ -122,15 +122,18 @@ class KerasAdapter(ModelAdapter):
         state = compiled.stepped if has_trained else []  # the steps of the set-up are only trials
         state = state or [variable.value.detach() for variable in optimizer.variables]
         compiled.stepped = []
-        numbers = {name: value for name, value in read_settings(optimizer).items() if type(value) is float}
+        numbers = [read_numbers(part) for part in list_parts(optimizer)]
         gathered = await all_gather_object(transport, [int(state[0]), transport.id, numbers])
         steps, source, _ = max(gathered)
         message = b"".join(
             await transport.all_gather_bytes(serialize(state) if steps and transport.id == source else b"")
         )
         if message:
-            optimizer.set_weights(deserialize(message, f"peer {source}"))
-        write_settings(optimizer, gathered[0][2])
+            # The `set_weights` of a MultiOptimizer fails if one of its optimizers has no variables to train.
+            for variable, value in zip(optimizer.variables, deserialize(message, f"peer {source}"), strict=True):
+                variable.assign(value)
+        for part, settings in zip(list_parts(optimizer), gathered[0][2], strict=True):
+            write_settings(part, settings)
 
     def describe_build(self) -> dict[str, Any]:
         return {_BUILD_KEY: self.module.shared_model.get_build_config() or {}}

@@ -15,7 +15,7 @@ from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras, swap_values
 from nnlo.keras.callback_state import CallbackState
 from nnlo.keras.module import KerasModule
-from nnlo.keras.optimizer import read_settings, write_settings
+from nnlo.keras.optimizer import list_parts, read_settings, write_settings
 from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback, Logs
@@ -175,11 +175,13 @@ class KerasCallbacks(Callback):
         manager = self.manager
         module = manager.model
         optimizer = self._optimizer
-        group = manager.optimizer.param_groups[0]
+        parts = list_parts(optimizer)
+        groups = manager.optimizer.param_groups[: len(parts)]
         binding = module.bound() if isinstance(module, KerasModule) else nullcontext()
         with binding:
-            write_settings(optimizer, group)
-            before = read_settings(optimizer)
+            for part, group in zip(parts, groups, strict=True):
+                write_settings(part, group)
+            before = list(map(read_settings, parts))
             state = self._read_optimizer_state()
             versions = [tensor_version(tensor) for tensor in state.values()]
             with swap_values([optimizer.variables[position] for position in state], list(state.values())):
@@ -192,27 +194,37 @@ class KerasCallbacks(Callback):
                         getattr(callback, hook)(*arguments)
                     if self._view.stop_training and not was_stopping:
                         manager.stop(type(callback).__name__, at_once=True)
-            changed = {name: value for name, value in read_settings(optimizer).items() if value != before.get(name)}
+            after = list(map(read_settings, parts))
         if hook != "on_train_end" and versions != [tensor_version(tensor) for tensor in state.values()]:
             raise OptionsError("the optimizer's variables were changed, which would not reach the workers: leave them")
+        for group, old, new in zip(groups, before, after, strict=True):
+            self._change_group(group, {name: value for name, value in new.items() if value != old.get(name)})
+
+    def _change_group(self, group: dict[str, Any], changed: dict[str, Any]) -> None:
         for name, value in changed.items():
             if name not in group or not isinstance(value, Real):
                 raise OptionsError(f"the optimizer's {name} cannot become {value!r}: give it a number from the start")
-            if name == "lr":
-                manager.lr = value
+            if name == "lr" and self._compiled is None:  # Keras' one rate stands for all groups of torch's optimizer
+                self.manager.lr = value
             else:
                 group[name] = value
 
     def _read_optimizer_state(self) -> dict[int, Tensor]:
-        """The optimizer's variables but the rate, by position: its steps so far, and the rest if rank 0 takes them."""
+        """The optimizer's variables but the rates, by position: its steps so far, and the rest if rank 0 takes them."""
         job = self.manager.job
         variables = self._optimizer.variables
         steps = self.manager.recorder.total_steps
         if job.algorithm.worker_optimizer is not None:
             steps = steps * job.round_batches // job.topology.workers
         values = (self._compiled and self._compiled.stepped) or [variable._value for variable in variables]
-        state = {i: value for i, value in enumerate(values) if variables[i] is not self._optimizer._learning_rate}
-        return state | {0: variables[0]._value + steps}
+        owners = [self._optimizer, *list_parts(self._optimizer)]
+        state = {}
+        for position, variable in enumerate(variables):
+            if any(variable is owner.variables[0] for owner in owners):
+                state[position] = variable._value + steps
+            elif not any(variable is owner._learning_rate for owner in owners):
+                state[position] = values[position]
+        return state
 
     def state_dict(self) -> dict[str, Any]:
         states = [[state.name, state.save()] for state in self._states]

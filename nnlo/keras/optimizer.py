@@ -34,14 +34,15 @@ class CompiledOptimizer(WrappedOptimizer):
         """Take those of these settings that the object has as 0 or None, since they decide which state it builds."""
         if self.optimizer.built:
             return
-        for name in settings.keys() & {"momentum", "weight_decay"}:
-            if not getattr(self.optimizer, name, True):
-                setattr(self.optimizer, name, float(settings[name]))
+        for part in list_parts(self.optimizer):
+            for name in settings.keys() & {"momentum", "weight_decay"}:
+                if not getattr(part, name, True):
+                    setattr(part, name, float(settings[name]))
 
     def find_schedule_length(self) -> SchedulerLength | None:
         """When the rate's schedule ends; None if it states no end. In other schedules, decay_steps is a period."""
         schedules = import_keras().optimizers.schedules
-        rate = read_settings(self.optimizer)["lr"]
+        rate = self._read_first_rate()
         if type(rate) is schedules.CosineDecay:
             start = 0 if rate.warmup_target is None else int(rate.warmup_steps)
         elif type(rate) is schedules.PolynomialDecay and not rate.cycle:
@@ -53,53 +54,79 @@ class CompiledOptimizer(WrappedOptimizer):
 
     def find_rate_schedule(self) -> Callable[[int], float] | None:
         """The rate after a number of further steps; None if the rate is a number."""
-        rate = read_settings(self.optimizer)["lr"]
+        rate = self._read_first_rate()
         if not is_keras(rate, "LearningRateSchedule"):
             return (lambda steps: float(rate())) if callable(rate) else None
         taken = self.optimizer.variables[0].value.detach().clone()
         return lambda steps: float(rate(taken + steps))
 
+    def _read_first_rate(self) -> Any:
+        """The rate or the schedule that logs show: as with torch's optimizers, that of the first group."""
+        return read_settings(list_parts(self.optimizer)[0])["lr"]
+
     def __call__(self, module: nn.Module) -> KerasOptimizer:
         if not isinstance(module, KerasModule):
             raise OptionsError("a Keras optimizer needs a Keras model: give an optimizer from torch.optim")
-        if self.optimizer.use_ema:
-            raise OptionsError("the Keras optimizer has use_ema: drop it, and give ema= instead")
         with module.bound() as model:
             if not self.optimizer.built:
                 self.optimizer.build(model.trainable_variables)
+        if any(part.use_ema for part in list_parts(self.optimizer)):
+            raise OptionsError("the Keras optimizer has use_ema: drop it, and give ema= instead")
         return KerasOptimizer(module, self)
 
 
 class KerasOptimizer(torch.optim.Optimizer):
     """Calls a Keras optimizer on a module's variables, with a state of its own that starts as the object's.
 
-    Its group has the object's settings that are numbers, with "lr" unless the rate is a schedule.
+    It has a group for each of `list_parts`, with that optimizer's `read_numbers`.
     """
 
     def __init__(self, module: KerasModule, compiled: CompiledOptimizer) -> None:
         self.compiled = compiled
         self._module = module
         self._names = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
-        numbers = {name: value for name, value in read_settings(compiled.optimizer).items() if type(value) is float}
-        super().__init__([module.get_parameter(name) for name in self._names], numbers)
+        parts = list_parts(compiled.optimizer)
+        groups = [{"params": self._list_parameters(part), **read_numbers(part)} for part in parts]
+        super().__init__(groups, {})
+        self.defaults = read_numbers(parts[0])  # afterwards, or the other groups would inherit them
+
+    def _list_parameters(self, part: Any) -> list[Tensor]:
+        names = self._names
+        if part is not self.compiled.optimizer:
+            own = {id(variable) for variable in part._trainable_variables}
+            names = [name for name in names if id(self._module.variables_by_name[name]) in own]
+        return [self._module.get_parameter(name) for name in names]
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Apply the gradients in `grad`; returns the loss of `closure`, if there is one."""
         loss = closure() if closure else None
         optimizer = self.compiled.optimizer
-        group = self.param_groups[0]
-        state = self.state[group["params"][0]]
+        first = self._module.get_parameter(self._names[0])
+        state = self.state[first]
         with self._module.bound(), torch.no_grad():
             if not state:  # its keys are part of the format of checkpoints
                 for position, variable in enumerate(optimizer.variables):
-                    state[str(position)] = variable._value.to(group["params"][0].device, copy=True)
+                    state[str(position)] = variable._value.to(first.device, copy=True)
             self.compiled.stepped = [state[str(position)] for position in range(len(state))]
             variables = [self._module.variables_by_name[name] for name in self._names]
-            variables = [variable for variable in variables if variable._value.grad is not None]
+            if not is_keras(optimizer, "MultiOptimizer"):  # which wants all variables; Keras warns of the unused ones
+                variables = [variable for variable in variables if variable._value.grad is not None]
+            gradients = [variable._value.grad for variable in variables]
             with swap_values(optimizer.variables, self.compiled.stepped):
-                write_settings(optimizer, group)
-                optimizer.apply([optimizer.scale_loss(variable._value.grad) for variable in variables], variables)
+                for part, group in zip(list_parts(optimizer), self.param_groups, strict=True):
+                    write_settings(part, group)
+                optimizer.apply([None if one is None else optimizer.scale_loss(one) for one in gradients], variables)
         return loss
+
+
+def list_parts(optimizer: Any) -> list[Any]:
+    """The optimizers that have the settings: the object itself, or those among which a `MultiOptimizer` divides.
+
+    Once a `MultiOptimizer` is built, those of its optimizers that have got no variables are left out.
+    """
+    if not is_keras(optimizer, "MultiOptimizer"):
+        return [optimizer]
+    return [part for part in optimizer.optimizers if part.built or not optimizer.built]
 
 
 def read_settings(optimizer: Any) -> dict[str, Any]:
@@ -108,6 +135,11 @@ def read_settings(optimizer: Any) -> dict[str, Any]:
     settings = {name: value for name, value in vars(optimizer).items() if type(value) in plain and name[0] != "_"}
     rate = optimizer._learning_rate
     return {"lr": float(rate.numpy()) if is_keras(rate, "Variable") else rate, **settings}
+
+
+def read_numbers(optimizer: Any) -> dict[str, float]:
+    """Those settings of a Keras optimizer that are floats; "lr" is among them unless the rate is a schedule."""
+    return {name: value for name, value in read_settings(optimizer).items() if type(value) is float}
 
 
 def write_settings(optimizer: Any, group: dict[str, Any]) -> None:

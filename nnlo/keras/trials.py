@@ -12,7 +12,7 @@ from typing import Any
 from nnlo.adapter import WrappedOptimizer
 from nnlo.keras.backend import import_keras
 from nnlo.keras.counterparts import translate_optimizer
-from nnlo.keras.optimizer import CompiledOptimizer, write_settings
+from nnlo.keras.optimizer import CompiledOptimizer, list_parts, write_settings
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER
 
@@ -99,7 +99,8 @@ def compile_as_trained(model: Any, spec: OptimizerSpec | None, loss: Any) -> Non
         compiled = CompiledOptimizer(optimizer)
         compiled.switch_on(spec.settings)
         settings = {"epsilon" if name == "eps" else name: value for name, value in spec.settings.items()}
-        write_settings(compiled.optimizer, {name: float(value) for name, value in settings.items()})
+        for part in list_parts(compiled.optimizer):
+            write_settings(part, {name: float(value) for name, value in settings.items()})
     elif spec is not None:
         optimizer = translate_optimizer(spec, model) or present
     if loss is not None:

@@ -23,6 +23,7 @@ ATTRIBUTES = {
     "_compile_metrics": "model",
     "_compute_loss": "model",
     "_direction": "metric",
+    "_flat_losses": "compiled loss",
     "_flatten_layers": "model",
     "_fn_kwargs": "loss",
     "_functional": "model",
@@ -35,6 +36,7 @@ ATTRIBUTES = {
     "_reduction_axes": "norm",
     "_seed_generators": "model",
     "_trainable": "model",
+    "_trainable_variables": "optimizer",
     "_value": "variable",
 }
 IMPORTS = {
@@ -56,6 +58,7 @@ def objects():
     return {
         "model": model,
         "graph": keras.Model(inputs, norm(inputs)),
+        "compiled loss": model._compile_loss,
         "norm": norm,
         "optimizer": model.optimizer,
         "variable": norm.gamma,

@@ -1,0 +1,45 @@
+"""Every optimizer of Keras trains as under `model.fit`."""
+
+import pytest
+
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError
+
+pytest.importorskip("keras")
+
+from tests.support.keras_models import keras, optimizers
+from tests.support.keras_optimizers import (
+    OPTIMIZERS,
+    assert_same_state,
+    build,
+    train_in_keras,
+    train_in_nnlo,
+    two_optimizers,
+)
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_a_resumed_training_ends_with_the_state_of_keras(name):
+    make = OPTIMIZERS[name]
+    train_in_nnlo(build(make), VirtualWorld(3), epochs=1, checkpoint="saved")
+    resumed = train_in_nnlo(build(make, seed=1), VirtualWorld(3), restore="saved")
+    assert_same_state(resumed, train_in_keras(build(make)))
+
+
+def test_a_callback_changes_one_of_several_optimizers():
+    class Slower(keras.callbacks.Callback):
+        def on_epoch_end(self, epoch, logs=None):
+            last = self.model.optimizer.optimizers[-1]
+            last.learning_rate = 0.1 / int(last.iterations.numpy())
+            last.momentum = 0.5
+
+    model = train_in_nnlo(build(two_optimizers), VirtualWorld(3), callbacks=[Slower()])
+    assert_same_state(model, train_in_keras(build(two_optimizers), callbacks=[Slower()]))
+
+
+def test_a_moving_average_within_a_multi_optimizer_is_refused():
+    model = build(lambda: optimizers.MultiOptimizer(lambda _: optimizers.SGD(use_ema=True)))
+    with pytest.raises(OptionsError, match="use_ema"):
+        train_in_nnlo(model, None)
