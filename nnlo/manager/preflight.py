@@ -39,7 +39,7 @@ from nnlo.manager.setup.probe import (
 )
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers
-from nnlo.manager.setup.step_kinds import plan_steps
+from nnlo.manager.setup.step_kinds import plan_shared_weights, plan_steps
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
 from nnlo.model.checks import ModelError
@@ -228,6 +228,7 @@ async def build_rank(
     job, plan = await run_on_all(transport, partial(plan_steps, job, agreement.plan, model, module, train_data, node))
     plan = await run_on_all(transport, partial(plan_norms, job, plan, module, warns=transport.rank == 0))
     plan = await run_on_all(transport, partial(plan_gathers, job, plan, module))
+    plan = await run_on_all(transport, partial(plan_shared_weights, job, plan, module))
     plan = replace(plan, may_pace=_may_pace(job, train_data) and not transport.is_one_process)
     plan = replace(plan, idles_at_sync_points=job.loop is not None)
     leader = transport.peers[node.team[0]] if node.team else transport.id

@@ -92,6 +92,11 @@ class Loss:
         return self.step.weight is not BatchWeight.SAMPLES
 
     @property
+    def has_weightless_terms(self) -> bool:
+        """Whether labels without weight may add to the total of the loss all the same."""
+        return False
+
+    @property
     def reduction(self) -> LossReduction:
         """What is known of how the function, or a loss that the step can defer, combines the samples."""
         if self.step.reduction:

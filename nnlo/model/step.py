@@ -73,6 +73,18 @@ class GradientStep:
             self._weight = float(self._weighted_sums[len(self._weighted_sums) // 2])
         return self._weight
 
+    @property
+    def divisor(self) -> float | None:
+        """What the total of the batch's losses was divided by for the backward pass.
+
+        That is `batch_weight`, unless the batch has no weight and yet a total, which is then differentiated as it is.
+        """
+        return self._divisor_for(self.batch_weight)
+
+    def _divisor_for(self, weight: float | None) -> float | None:
+        is_total = weight == 0 and self._weighted_sums is not None and self.loss.has_weightless_terms
+        return 1.0 if is_total else weight
+
     def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
         """Run the forward pass of a batch ahead; the next call goes on from its result."""
         if not self.module.training:

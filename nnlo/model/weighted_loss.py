@@ -60,7 +60,10 @@ class WeightedLoss(Loss, ABC):
         value, sums = self.measure(result.output, result.labels, metrics)
         if result.penalty is None:
             return value, sums
-        sums[0] += result.penalty.detach() * sums[len(sums) // 2]
+        weight = sums[len(sums) // 2]
+        sums[0] += result.penalty.detach() * weight
+        if self.has_weightless_terms:  # the gradient of a batch without weight counts then, but its penalty must not
+            return value + result.penalty * (weight != 0), sums
         return value + result.penalty, sums
 
     def weigh_on_host(self, target: Tensors) -> float | None:
@@ -157,6 +160,13 @@ class ModuleWeightedLoss(WeightedLoss):
     def weighs_batches(self) -> bool:
         return True
 
+    @property
+    def has_weightless_terms(self) -> bool:
+        """Label smoothing gives a label of a class with the weight 0 a share of the other classes' terms."""
+        weights = self.function.weight
+        is_smoothed = getattr(self.function, "label_smoothing", 0) > 0
+        return is_smoothed and weights is not None and not read_on_host(weights).all()
+
     @staticmethod
     def can_wrap(loss: Loss) -> bool:
         """Whether `loss` is such an instance, which takes the mean as torch does."""
@@ -206,11 +216,9 @@ class ModuleWeightedLoss(WeightedLoss):
             else:
                 weight = (counts * class_weights[labels.long()].unsqueeze(1)).sum()
             host_weight = weight if target.is_cpu else self.weigh_on_host(target)
-            if host_weight == 0:  # torch gives 0 / 0
-                value = output.clamp(0, 0).sum() * 0
-                summing = copy.copy(self.function)  # with label smoothing, labels without weight add to the total
-                summing.reduction = "sum"
-                total = summing(output.detach(), target).to(dtype)
+            if host_weight == 0:  # torch divides by 0; see `GradientStep.divisor`
+                value = self._add_up(output, target) if self.has_weightless_terms else output.clamp(0, 0).sum() * 0
+                total = value.to(dtype)
         terms = [(value.to(dtype) * weight if total is None else total, weight)]
         for metric in metrics:
             if counts is None or isinstance(metric, CustomMetric):
@@ -218,6 +226,12 @@ class ModuleWeightedLoss(WeightedLoss):
             else:
                 terms.append(_weighted_term(metric.scores(output.detach(), labels), counts))
         return value, _as_sums(terms)
+
+    def _add_up(self, output: Tensor, target: Tensor) -> Tensor:
+        summing = copy.copy(self.function)
+        summing.reduction = "sum"
+        total: Tensor = summing(output, target)
+        return total
 
 
 def apply_weighting(loss: Loss, metrics: Sequence[Metric], weighting: Weighting) -> Loss:

@@ -95,6 +95,7 @@ class ExchangePlan:
         step: How batches lead to new weights.
         syncs_norms: `SyncBatchNorm` layers normalise with the samples of all workers.
         calls_gather: The step calls `nnlo.gather` on a part of a batch.
+        shares_weights: The workers add up the weights of their labels before each backward pass.
     """
 
     pattern: Pattern
@@ -127,6 +128,7 @@ class ExchangePlan:
     step: StepKind = StepKind.GRADIENT
     syncs_norms: bool = False
     calls_gather: bool = False
+    shares_weights: bool = False
 
     @classmethod
     def of(cls, algorithm: Algorithm, workers: int) -> ExchangePlan:

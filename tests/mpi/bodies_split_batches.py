@@ -14,6 +14,7 @@ from tests.combinations.oracles import wait_for_all
 from tests.mpi.bodies import bodies_test
 from tests.support.rank_files import on_rank_0, shared_folder
 from tests.support.split_cases import FIXED, FORMS, Case, WholeBatchCase, assert_same_training, assert_same_weights
+from tests.support.torch_losses import LOSSES, check_loss
 
 test = bodies_test(ranks=(5,), seconds=90, sampled=True)
 
@@ -85,3 +86,8 @@ def body_all_ranks_of_a_block_train_and_outlive_errors(comm, block_size, transpo
 
     weights = search(comm, block_size=block_size, transport=transport)
     assert_same_weights(weights, search(comm.Split(comm.rank)))
+
+
+@pytest.mark.parametrize("micro_batch", [None, 1])
+def body_label_smoothing_counts_in_a_part_without_weight(comm, micro_batch):
+    check_loss(*LOSSES["CrossEntropyLoss smoothed"], comm=comm, split_batches=True, micro_batch=micro_batch)

@@ -71,6 +71,17 @@ def list_fixes_for_pausing(job: Job, plan: ExchangePlan, module: nn.Module) -> l
     return [fix for fix, applies in obstacles.items() if applies]
 
 
+def plan_shared_weights(job: Job, plan: ExchangePlan, module: nn.Module) -> ExchangePlan:
+    """Return the plan, adapted if the gradient of a worker has to count even though its labels have no weight.
+
+    A weighted mean of gradients would drop it, so each worker needs the weight of the global batch for its loss.
+    """
+    is_one_batch = job.splits_batches or (isinstance(job.algorithm, Allreduce) and job.algorithm.sync_every == 1)
+    is_needed = job.loss.has_weightless_terms and job.topology.workers > 1 and is_one_batch
+    can_pause = job.topology.processes == 1 and not list_fixes_for_pausing(job, plan, module)
+    return replace(plan, shares_weights=is_needed and can_pause and plan.step is StepKind.GRADIENT)
+
+
 def _prepare_manual_step(job: Job, step: TrialStep, model: OptimizedModel, lacks_samples: bool) -> Job:
     spec = job.torch_optimizer
     assert spec is not None

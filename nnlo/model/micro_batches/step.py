@@ -73,18 +73,24 @@ class MicroBatchStep(GradientStep):
         self._pass: MicroBatchPass | None = None
         self._sums: Tensor | None = None
         self._given: float | None = None  # the weight that the latest micro-batch has stated
+        self._all_given: list[float] = []
         self._total: float | None = None
+        self._divisor: float | None = None
 
     @property
     def batch_weight(self) -> float | None:
         return super().batch_weight if self._total is None else self._total
+
+    @property
+    def divisor(self) -> float | None:
+        return super().divisor if self._divisor is None else self._divisor
 
     def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
         """Run the first pass; for a loss that gets all outputs, the result has those of this worker's whole batch."""
         assert self.loss.step.micro_batching is not None
         plan = self._plan
         parts = self.loss.step.micro_batching.cut(x, y, samples)
-        self._total = None
+        self._total = self._divisor = None
         if len(parts) == 1 and parts[0][0] is x and not plan.is_fixed:
             return super().start(x, y)
         if not self.module.training:
@@ -126,17 +132,24 @@ class MicroBatchStep(GradientStep):
     def _accumulate(self, current: MicroBatchPass, sums: Tensor | None, scale: float) -> Tensor:
         self._sums = sums
         self._given = None
+        self._all_given = []
         earlier_sum = 0.0 if sums is None else sums[0].clone()
         self._gradients.hold()
         accumulation = Accumulation(current, self, scale)
         accumulation.begin()
         counts_terms = self._given is not None and not self._plan.is_weighted
-        if current.needs_row_gradients or (self._given is not None and self._plan.is_weighted):
+        factor = 1.0
+        if current.needs_row_gradients:
             self._total = accumulation.weight
-        accumulation.finish(self.weigh(torch.ones((), dtype=torch.float64, device="cpu")) if self.weigh else 1.0)
+        elif self._given is not None and self._plan.is_weighted:
+            self._total = sum(self._all_given)
+            self._divisor = accumulation.weight
+            if self._total and self._divisor:  # they differ if a micro-batch without weight has a total
+                factor = self._divisor / self._total
+        accumulation.finish(self.weigh(torch.ones((), dtype=torch.float64, device="cpu")) if self.weigh else factor)
         if sums is not None and counts_terms:  # the batch counts by its samples, not by its terms
             sums[0] = accumulation.loss.to(sums.dtype) * current.samples + earlier_sum
-        return accumulation.loss
+        return accumulation.loss * factor
 
     # As a `Learner`.
 
@@ -157,7 +170,9 @@ class MicroBatchStep(GradientStep):
             self.weigh = weigh
             self._differentiate = self._gradients.backward
         self._given = super().batch_weight if self._plan.is_weighted else result.terms
-        return losses.pop(), samples if self._given is None else self._given
+        self._all_given.append(self._given or 0.0)
+        divisor = self._divisor_for(self._given)
+        return losses.pop(), samples if divisor is None else divisor
 
     def add_gradient(self, loss: Tensor, factor: Tensor | float) -> None:
         self._gradients.backward(loss * factor)

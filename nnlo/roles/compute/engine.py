@@ -50,6 +50,10 @@ T = TypeVar("T")
 BatchHook: TypeAlias = Callable[[Any], None]
 #: The updates before which what is taken for constant is checked, so that a warning comes early and costs little.
 _STATE_CHECKS = frozenset(8**power for power in range(2, 9))
+_WEIGHTLESS = (
+    "a batch has only labels with the weight 0, so what label smoothing adds for them is left out of the gradient: "
+    "give each class of the loss a weight above 0"
+)
 
 
 @dataclass(slots=True)
@@ -138,6 +142,7 @@ class GradientEngine:
         self._waited_seconds = 0.0
         self._weight_index = job.weight_index
         self._least_weight = job.least_weight
+        self._warns_of_weightless = job.loss.has_weightless_terms
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
         self._accumulation = None if job.loop else _plan_accumulation(job, context)
@@ -384,6 +389,9 @@ class GradientEngine:
             return samples
         weight = self._read_weight(sums)
         if not weight:  # a mean over nothing
+            if self._warns_of_weightless:
+                LOG.warning(_WEIGHTLESS)
+                self._warns_of_weightless = False
             self.before_discard()
             self._gradient.zero_()
             if isinstance(self._step, BatchGradient):

@@ -1,4 +1,4 @@
-"""The engine for steps that need the other workers: manual steps, BatchNorm over all workers, and `nnlo.gather`."""
+"""The engine for steps that need the other workers: manual steps, BatchNorm, `nnlo.gather` and shared weights."""
 
 from __future__ import annotations
 
@@ -154,9 +154,11 @@ class PausingEngine(GradientEngine):
         own = torch.tensor([weight, self.step_samples], dtype=torch.float64, device="cpu")
         total_weight, total_samples = self._call(WEIGHTS, own).tolist()
         self._shared_weight = total_weight * self.step_samples / total_samples
-        if not weight:
+        divisor = self.batch_gradient.step.divisor
+        if not (divisor and self._shared_weight):
             stop_nan(loss)
-        return loss * (weight and weight / self._shared_weight)
+            return loss * 0.0
+        return loss * (divisor / self._shared_weight)
 
     def get_batch_weight(self) -> float | None:
         return self._shared_weight if self._follows_batches or self._follows_rounds else super().get_batch_weight()

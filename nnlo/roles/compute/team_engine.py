@@ -248,7 +248,7 @@ def engine_class(context: RankContext) -> type[GradientEngine]:
     """The engine of a worker: it computes on this rank alone or, if the worker has a team, as its leader."""
     if context.plan.step is StepKind.CLOSURE:
         return RepeatingEngine
-    if context.plan.syncs_norms or context.plan.calls_gather:
+    if context.plan.syncs_norms or context.plan.calls_gather or context.plan.shares_weights:
         return PausingEngine
     if context.plan.averages_in_step and context.exchange_group and context.exchange_group.size > 2:
         return PausingEngine
