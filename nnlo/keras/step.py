@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import partial, reduce
+from operator import getitem
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -17,6 +18,7 @@ from nnlo.keras.backend import import_keras
 from nnlo.keras.metrics import KerasMetrics
 from nnlo.keras.module import KerasModule, call_model, name_outputs
 from nnlo.model.batch_step import BatchStep, BatchWeight, Criterion, StepResult
+from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inputs import split_labels
 from nnlo.model.label_weights import Weighting
 
@@ -39,7 +41,6 @@ class KerasStep(BatchStep):
         weighting: The weights that the data ask for.
         label_order: For each output, the position of its labels in a list; empty if that is its own.
         constrains: The forward pass applies the constraints, as no optimizer does; gradients pass through unchanged.
-        counts_terms: Gradients of several batches are averaged, so each counts with what its loss is the mean over.
         defers_validation: The compiled loss is returned as a `Criterion` in validation.
     """
 
@@ -49,7 +50,6 @@ class KerasStep(BatchStep):
     weighting: Weighting = field(default_factory=Weighting)
     label_order: tuple[int, ...] = ()
     constrains: bool = False
-    counts_terms: bool = False
     defers_validation: bool = False
     tracker: KerasMetrics | None = None
 
@@ -165,6 +165,8 @@ class KerasStep(BatchStep):
             result = result._replace(weight=_count_terms(model.loss, output, labels, weights))
         elif self.micro_batching and self.reduction is not None and not validates:
             result = result._replace(terms=_count_terms(model.loss, output, labels, weights))
+        if self.reduction is LossReduction.MEAN and len(_flatten(output)) > 1:
+            result = result._replace(has_several_means=_has_uneven_loss(model, output, weights))
         if self.tracker:
             with torch.no_grad():
                 model.compute_metrics(x, y, output, weights)
@@ -212,6 +214,16 @@ def find_ignored_class(loss: Any) -> int | None:
     """The `ignore_class` of a Keras loss, which keeps it among the arguments of its function."""
     ignored: int | None = getattr(loss, "_fn_kwargs", {}).get("ignore_class")
     return ignored
+
+
+def _has_uneven_loss(model: Any, outputs: Any, weights: Any) -> bool:
+    """Whether Keras divides the compiled loss of any output by a count of tokens or a sum of weights."""
+    for path, loss, *_ in model._compile_loss._flat_losses or ():
+        output = reduce(getitem, path, outputs)
+        is_masked = getattr(output, "_keras_mask", None) is not None or find_ignored_class(loss) is not None
+        if is_masked or (weights is not None and loss.reduction == "mean_with_sample_weight"):
+            return True
+    return False
 
 
 def _count_terms(losses: Any, outputs: Any, labels: Any, weights: Any) -> float | None:

@@ -62,6 +62,7 @@ class StepResult(NamedTuple):
         squeezed: The output as the model gave it, for a user's loss function, if `output` has got an axis back.
         criterion: Gives the loss, if the step has deferred a loss of its own.
         terms: What the loss is the mean over, if micro-batches count by that although the batch has no `weight`.
+        has_several_means: The step's own loss is of the kind `LossReduction.SEVERAL_MEANS`.
     """
 
     output: Any
@@ -74,6 +75,7 @@ class StepResult(NamedTuple):
     squeezed: Any = None
     criterion: Criterion | None = None
     terms: float | None = None
+    has_several_means: bool = False
 
     @property
     def loss_input(self) -> Any:
@@ -123,6 +125,8 @@ class BatchStep:
         loss_scale: The first factor for the loss, if the model computes in float16 by itself.
         reduction: That of a loss which the step computes and can defer, as the compiled loss of Keras; else None.
         defers_loss: In training, such a loss is returned as a `Criterion`.
+        counts_terms: The weight of a batch holds only among the batches or parts behind one optimizer step. In the
+            means of an epoch, each optimizer step counts by its samples, as in Keras.
         micro_batching: With `micro_batch`, what cuts the batches for `run_in_micro_batches`, and for training.
     """
 
@@ -140,6 +144,7 @@ class BatchStep:
     loss_scale: float | None = None
     reduction: LossReduction | None = None
     defers_loss: bool = False
+    counts_terms: bool = False
     micro_batching: MicroBatching | None = None
 
     def __post_init__(self) -> None:

@@ -68,6 +68,19 @@ def compute_means(names: Sequence[str], sums: Sequence[float], samples: float) -
     return {name: sum(means) if means else math.nan for name, means in means_by_name.items()}
 
 
+def count_step_by_samples(names: Sequence[str], updates: Sequence[Sequence[float]], samples: int) -> list[list[float]]:
+    """The weighted sums of one step's `updates`, scaled so that the total weight of their loss is the step's `samples`.
+
+    The means of the step stay as they are. A step without weight counts with the loss 0, as in Keras.
+    """
+    index = weight_index(names)
+    weight = sum(sums[index] for sums in updates)
+    if not weight:
+        return [[*sums[:index], samples / len(updates), *sums[index + 1 :]] for sums in updates]
+    end = 2 * index
+    return [[total * samples / weight for total in sums[:end]] + list(sums[end:]) for sums in updates]
+
+
 def with_unit_weights(names: Sequence[str], sums: Sequence[float], samples: int) -> list[float]:
     """Unweighted `sums` over so many `samples` as the weighted sums of these `names`, each sample with the weight 1."""
     further = [0.0] * (len(names) // 2 - len(sums))

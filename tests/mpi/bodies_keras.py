@@ -13,8 +13,10 @@ import nnlo
 pytest.importorskip("keras")
 
 from tests.mpi.bodies import bodies_test
+from tests.support.keras_masks import check_masked
 from tests.support.keras_models import CASES, callbacks_that_change_things, check_against_keras, keras, two_outputs
 from tests.support.keras_norms import NORM_MODELS, check_batch_normalization
+from tests.support.keras_optimizers import assert_same_state, build, train_in_keras, train_in_nnlo, two_optimizers
 from tests.support.keras_terms import check_added_term, gathered_sparsity, gathered_sum, sparsity
 
 test = bodies_test(ranks=(2,), seconds=300, others=())
@@ -61,16 +63,16 @@ def body_split_batches_give_the_weights_of_keras(comm: Any, form) -> None:
         def __getitem__(self, number):
             return x[7 * number :][:7], y[7 * number :][:7]
 
-    def build():
+    def make_model():
         keras.utils.set_random_seed(0)
         model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(3, "softmax", kernel_regularizer="l2")])
         rate = keras.optimizers.schedules.CosineDecay(0.05, 8)
         model.compile(keras.optimizers.Adam(rate), "sparse_categorical_crossentropy")
         return model
 
-    plain = build()
+    plain = make_model()
     losses = plain.fit(x, y, batch_size=7, epochs=2, shuffle=False, verbose=0).history["loss"]
-    model = build()
+    model = make_model()
     data = Batches() if form == "PyDataset" else DataLoader(list(zip(x, y, strict=True)), 7)
     shuffle = False if form == "PyDataset" else None
     history = nnlo.fit(model, data, epochs=2, shuffle=shuffle, split_batches=True, comm=comm, verbose=False)
@@ -91,3 +93,12 @@ def body_added_terms_of_gathered_rows_are_those_of_the_global_batch(comm: Any, l
 
 def body_a_term_of_gathered_rows_replaces_an_activity_regulariser(comm: Any) -> None:
     check_added_term(comm, {"loss": "mse", "activity_regularizer": sparsity}, loss="mse", term=gathered_sparsity)
+
+
+@pytest.mark.parametrize("name", ["a mask and two outputs", "an ignored class"])
+def body_means_over_tokens_are_those_of_the_global_batch(comm: Any, name) -> None:
+    check_masked(name, comm=comm, split_batches=True)
+
+
+def body_every_rank_gets_the_state_of_a_multi_optimizer(comm: Any) -> None:
+    assert_same_state(train_in_nnlo(build(two_optimizers, seed=comm.rank), comm), train_in_keras(build(two_optimizers)))

@@ -114,6 +114,8 @@ def _try_loss(job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFa
         whole = repeat_samples(data.sample, module, count_global_batch(job, data)) if facts.failure_on_part else None
         findings = observe_joining(job, module, data, facts, whole)
         findings = replace(findings, can_repeat=job.data.is_full_batch and _can_repeat(job, module, data))
+    elif job.loss.reduction is LossReduction.SEVERAL_MEANS:
+        findings = LossFindings(is_mean=False)
     # A model's loss with an unknown weight has its own warning.
     elif not is_known_mean and not isinstance(job.loss.step.training, TrialStep) and facts.is_weight_known:
         findings = LossFindings(observe_mean(job, module, data, trains=False))

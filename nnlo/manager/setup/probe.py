@@ -19,6 +19,7 @@ from nnlo.model import GradientStep, Loss, Metric, check_amp
 from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
 from nnlo.model.checks import check_result, require_gradient, run_step, trial_mode, with_input_names
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
+from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inspect.state import find_state_changes, preserve_state
 from nnlo.model.labels import ClassLabels
@@ -57,6 +58,7 @@ class StepFacts:
         has_single_value: Whether the output for several samples has a tensor of the shape (1,).
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
         failure_on_part: The error on one worker's part of a batch, if the step works only on a whole batch.
+        has_several_means: Whether the step's own loss is of the kind `LossReduction.SEVERAL_MEANS`.
     """
 
     input_names: Collection[str] = ()
@@ -75,6 +77,7 @@ class StepFacts:
     has_single_value: bool = False
     calls_gather: bool = False
     failure_on_part: str = ""
+    has_several_means: bool = False
 
 
 @dataclass(frozen=True)
@@ -223,6 +226,8 @@ def adapt_job(job: Job, facts: StepFacts) -> Job:
     """Return the job with its step configured from the trial's `facts`, and without default metrics that fail."""
     step = replace(job.loss.step, input_names=tuple(facts.input_names), names=tuple(facts.names))
     step = replace(step, label_name=facts.label_name, weight=BatchWeight(facts.weight), classes=facts.classes)
+    if facts.has_several_means:
+        step = replace(step, reduction=LossReduction.SEVERAL_MEANS)
     if job.has_default_metrics:
         metrics = tuple(map(make_lenient, job.metrics)) if facts.fits_default_metrics else ()
         job = replace(job, metrics=metrics)
@@ -301,6 +306,7 @@ def _read_result(
     outputs = list_rows(result.output)
     has_single_value = batch.samples > 1 and any(tensor.numel() == 1 for tensor in outputs)
     facts = replace(facts, gives_loss=result.loss is not None, has_single_value=has_single_value)
+    facts = replace(facts, has_several_means=result.has_several_means)
     has_rows = all(tensor.size(0) == batch.samples for tensor in list_loss_rows(result))
     values = {"output": result.output, "labels": result.labels}
     was_local = job.earlier_loss == "unrecorded" and list_non_tensors(values)  # version 0.4.0 let none of them pass

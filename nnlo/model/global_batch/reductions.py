@@ -16,6 +16,7 @@ class LossReduction(StrEnum):
 
     MEAN = "mean"
     SUM = "sum"
+    SEVERAL_MEANS = "several means"  # added up, and not all over samples, so that no one weight suits a part of a batch
     UNKNOWN = "unknown"
 
 

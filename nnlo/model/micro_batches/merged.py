@@ -65,6 +65,7 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> S
         penalty=average([result.penalty for result in results], sizes),
         state=torch.stack(states).sum(0) if states else None,
         criterion=criterion,
+        has_several_means=last.has_several_means,
     )
 
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from nnlo.algos import UpdateInfo
 from nnlo.comm.messages import Flag, Header
 from nnlo.logs import LOG
+from nnlo.model.metric_sums import count_step_by_samples
 from nnlo.roles.coordinator.step_log import StepLog
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
@@ -37,7 +38,10 @@ class StepRecorder:
     Attributes:
         around_hooks: Makes the context in which the callbacks are called.
         step_log: That of --log-every; None without it.
+        counts_samples: Whether a step with weighted sums counts by its samples; see `BatchStep.counts_terms`.
     """
+
+    counts_samples = False
 
     def __init__(self, recorder: EpochRecorder, callbacks: CallbackList, epoch_samples: int) -> None:
         self.around_hooks: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -48,6 +52,8 @@ class StepRecorder:
 
     def record(self, updates: Sequence[ReceivedUpdate], step: int, samples_done: int) -> None:
         """Record step number `step`, from 0, which has applied these updates and brought the run to `samples_done`."""
+        if self.counts_samples:
+            updates = self._count_by_samples(updates)
         for update in updates:
             peer, _, staleness, samples = update.info
             self._recorder.record_update(peer, samples, update.sums, staleness, update.header.busy_us * 1e-6)
@@ -57,6 +63,11 @@ class StepRecorder:
         if self._callbacks.has_batch_hooks:
             with self.around_hooks():
                 self._callbacks.on_train_batch_end(step, self._logs(updates, samples_done))
+
+    def _count_by_samples(self, updates: Sequence[ReceivedUpdate]) -> list[ReceivedUpdate]:
+        samples = sum(update.info.samples for update in updates)
+        scaled = count_step_by_samples(self._recorder.metric_names, [update.sums for update in updates], samples)
+        return [update._replace(sums=sums) for update, sums in zip(updates, scaled, strict=True)]
 
     def _count_step(self, step: int) -> None:
         self._recorder.record_step()

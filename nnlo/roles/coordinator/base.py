@@ -87,6 +87,7 @@ class Coordinator(ABC):
         seconds = self._stopwatch.seconds
         self.recorder = context.choose(EpochRecorder)(job.sum_names, seconds, job.loss.step.tracker)
         self._step_recorder = context.choose(StepRecorder)(self.recorder, callbacks, self._epoch_samples)
+        self._step_recorder.counts_samples = job.loss.step.counts_terms and job.loss.weighs_batches
         self._failure_detector = context.choose(FailureDetector)(
             transport, job.config.fault_tolerance, self.plan.sync_every, history, seconds
         )
