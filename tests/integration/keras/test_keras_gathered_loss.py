@@ -24,10 +24,10 @@ def relative_error(labels, output):
     return keras.ops.square(output - labels) / (1 + keras.ops.sum(labels))
 
 
-def make_model(loss, outputs):
+def make_model(loss, outputs, has_mask=True):
     keras.utils.set_random_seed(0)
     tokens = keras.Input((5,), dtype="int32")
-    hidden = keras.layers.Embedding(4, 3, mask_zero=True, embeddings_regularizer="l2")(tokens)
+    hidden = keras.layers.Embedding(4, 3, mask_zero=has_mask, embeddings_regularizer="l2")(tokens)
     heads = [keras.layers.Dense(1, "sigmoid", name=name)(hidden) for name in "ab"[:outputs]]
     model = keras.Model(tokens, heads if outputs > 1 else heads[0])
     model.compile(keras.optimizers.SGD(0.1), loss)
@@ -62,8 +62,9 @@ def test_weights_and_figures_are_those_of_keras(name, caplog):
 def test_means_of_keras_stay_local(loss, caplog):
     outputs = 2 if isinstance(loss, list) else 1
     data = DataLoader(list(zip(X, zip(Y, Y, strict=True) if outputs > 1 else Y, strict=True)), 10)
+    model = make_model(loss, outputs, has_mask=outputs == 1)  # several masked outputs need the global batch
     with caplog.at_level(logging.INFO, "nnlo"):
-        nnlo.fit(make_model(loss, outputs), data, epochs=1, split_batches=True, comm=VirtualWorld(3))
+        nnlo.fit(model, data, epochs=1, split_batches=True, comm=VirtualWorld(3))
     assert "in 2 parts" in caplog.text
     assert "the loss gets" not in caplog.text
 
