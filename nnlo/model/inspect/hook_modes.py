@@ -37,7 +37,7 @@ class HookModes:
         if model is None:
             yield
             return
-        if may_change_training:
+        if may_change_training and self._trained:  # watching takes a global hook, with which torch.export fails
             with self._refuse_single_layers(model):
                 yield
         else:

@@ -106,6 +106,19 @@ def test_modes_that_are_set_for_the_hook_alone_change_nothing(use):
     assert same_bits(learn("one process", [callback]).state, learn("one process", []).state)
 
 
+@pytest.mark.slow
+def test_the_last_hook_may_export_the_model():
+    x = torch.as_tensor(X)
+    outputs = []
+
+    def export(model, hook, logs):
+        if hook == "on_train_end":
+            outputs.extend([torch.export.export(model, (x,), strict=True).module()(x), model(x)])
+
+    learn("one process", [in_all_hooks(export)])
+    torch.testing.assert_close(*outputs)
+
+
 class MergingAdapter(nn.Linear):
     """As LoRA is often written: `eval()` adds the update to the frozen weight, and `train()` takes it out again."""
 
