@@ -368,6 +368,7 @@ class Fetcher:
                 self._state.generators.hold(iterator)
                 self._leave_batch(iterator)
                 iterator.queue.release_batches(bool(iterator.source.trains))
+            iterator.queue.release_unused()
             iterator.source.count_fetch(iterator.seeds, iterator.queue.fetched, step_batches, iterator.is_trained)
             is_halted = iterator.is_trained and self._progress.is_halted and not self._progress.is_finished
             taken = None if is_halted else iterator.shard.take() or self._take_padding(iterator)

@@ -18,7 +18,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Any
 
 import torch
@@ -42,10 +41,11 @@ class FetchedBatch:
         share: The size relative to the mean of all workers in the same step.
         yielded: The object that the loader has yielded, by which the script may name a training batch. It is dropped
             once the script has dropped it, or has gone on to another batch.
+        tensors: Weak references to its tensors.
         storages: Weak references to its tensors' storages, for `guess_prefetch_depth`.
         rows: With `split_batches`, its rows in the global batch; a padding batch has rows too.
         collate: Returns its micro-batches, if the user's `collate_fn` has made them; else None. It holds memory, so
-            it is dropped once the script has gone on to another batch.
+            it is dropped once the script has dropped one of the tensors, or has gone on to another batch.
         marks: With `collate`, the `mark_batch` of the batch as it was yielded.
     """
 
@@ -54,6 +54,7 @@ class FetchedBatch:
     samples: int = 0
     share: float = 1.0
     yielded: Any = None
+    tensors: list[weakref.ref[Any]] = field(default_factory=list)
     storages: list[weakref.ref[Any]] = field(default_factory=list)
     rows: slice = field(default_factory=lambda: slice(0, 0))
     collate: Callable[[], CollatedMicroBatches] | None = None
@@ -64,8 +65,19 @@ class FetchedBatch:
         """The number of its samples, also for a padding batch; 0 if that is not known."""
         return int(self.rows.stop - self.rows.start)
 
+    @property
+    def holds_memory(self) -> bool:
+        return self.yielded is not None or self.collate is not None
+
     def release(self) -> None:
         self.yielded = self.collate = self.marks = None
+
+    def release_unused(self) -> None:
+        """Drop what the script can no longer name. Dicts and lists have no weak references."""
+        if sys.getrefcount(self.yielded) <= 2:  # the attribute, and the argument
+            self.yielded = None
+        if any(tensor() is None for tensor in self.tensors):  # no batch can have the `marks` any more
+            self.collate = self.marks = None
 
 
 class BatchQueue:
@@ -91,14 +103,17 @@ class BatchQueue:
         self.is_advanced = True
         self._has_taken = False
         self._removed: deque[FetchedBatch] = deque(maxlen=WATCHED_BATCHES)
+        self._holding: deque[FetchedBatch] = deque(maxlen=ANY_DEPTH)  # used only by the thread that fetches
 
     def append(self, arrays: list[Any], samples: int, share: float) -> FetchedBatch:
         """Add a batch that the script is about to get; `arrays` are the tensors in it."""
         entry = FetchedBatch(self, self.fetched, samples, share)
+        tensors = [array for array in arrays if getattr(array, "layout", None) is torch.strided]
+        entry.tensors = list(map(weakref.ref, tensors))
         if not self._has_taken and len(self.waiting) < WATCHED_BATCHES:
-            tensors = [array for array in arrays if getattr(array, "layout", None) is torch.strided]
             entry.storages = [weakref.ref(tensor.untyped_storage()) for tensor in tensors]
         self.waiting.append(entry)
+        self._holding.append(entry)
         self.fetched += 1
         self.samples += samples
         self.largest = max(self.largest, samples)
@@ -126,15 +141,14 @@ class BatchQueue:
     def release_batches(self, trains: bool) -> None:
         """Before a fetch, free the last used batch's memory. An evaluation frees that of an older batch."""
         self.taken.release()
-        self._release_unused()
         if not trains and len(self.waiting) >= WATCHED_BATCHES:
             self.waiting[-WATCHED_BATCHES].release()
 
-    def _release_unused(self) -> None:
-        """Drop the yielded objects that the script has dropped. Dicts and lists have no weak references."""
-        for batch in islice(reversed(self.waiting), WATCHED_BATCHES):
-            if sys.getrefcount(batch.yielded) <= 2:  # the attribute, and the argument
-                batch.yielded = None
+    def release_unused(self) -> None:
+        """Before a fetch, free the batches that the script has dropped. This is safe in a prefetcher's thread."""
+        for batch in self._holding:
+            batch.release_unused()
+        self._holding = deque((batch for batch in self._holding if batch.holds_memory), maxlen=ANY_DEPTH)
 
     def put_back(self, count: int) -> None:
         """Return the last `count` batches that `take` has removed to the front of the queue."""
@@ -159,7 +173,8 @@ class BatchQueue:
         """
         if not 1 < len(self.waiting) <= WATCHED_BATCHES:
             return 0
-        self._release_unused()
+        for batch in list(self.waiting):
+            batch.release_unused()
         parts = None if trains else 1  # an evaluation may collect its labels
         held = [any(storage() is not None for storage in batch.storages[:parts]) for batch in list(self.waiting)]
         if any(held):
