@@ -1,23 +1,33 @@
-"""Samples/s of this checkout relative to another one, which needs a .venv of its own (`make demo` there).
+"""Speed and memory of this checkout relative to another one, which needs a .venv (`make demo` there).
 
     git worktree add ../before COMMIT && make -C ../before demo
     python benchmarks/regression.py ../before --workloads tiny --only downpour allreduce
+    python benchmarks/regression.py ../before --parts buffers
 
-Both train the workloads of `throughput.py` with the same flags, in turns of 0.1 s (`turns.py`).
+Both checkouts run the same programs, in turns of 0.1 s (`turns.py`). The part `throughput` compares the samples/s of
+the workloads of `throughput.py`. The part `buffers` compares the time of a step and the peak memory of a custom loop
+with a constant buffer of 95 MiB (`contenders/table.py`): persistent or not, and with or without micro-batches.
 """
 
 from __future__ import annotations
 
 import argparse
+import re
+import statistics
 import tempfile
+from itertools import product
 from pathlib import Path
 
+from contenders.table import BATCH
+from launch import PYTHON
 from quick import parse_with_quick
-from throughput import MODES, training
-from turns import median_ratio, started, take_turns
+from throughput import MODES, SCRIPTS, training
+from turns import Contender, median_ratio, started, take_turns
 from workloads import WORKLOADS, Workload
 
 DEFAULT_MODES = ["downpour", "downpour --transport mpi", "downpour --synchronous", "allreduce"]
+PARTS = ["throughput", "buffers"]
+BUFFERS = ["persistent", "non-persistent"]
 
 
 def compare(workload: Workload, listed: Path, mode: str, arguments: argparse.Namespace) -> tuple[float, float]:
@@ -32,6 +42,46 @@ def compare(workload: Workload, listed: Path, mode: str, arguments: argparse.Nam
     return median_ratio(speeds["this"], speeds["other"])
 
 
+def report_throughput(arguments: argparse.Namespace) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        for name in arguments.workloads:
+            listed = WORKLOADS[name].write(Path(folder))
+            for mode in arguments.only:
+                ratio, error = compare(WORKLOADS[name], listed, mode, arguments)
+                print(f"| {name} | {mode} | {ratio:.3f} ±{error:.3f} |", flush=True)
+
+
+def read_peak_mib(contender: Contender) -> float:
+    """The most memory that the contender's only process has held."""
+    [pid] = contender.pids()
+    [kib] = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(kib) / 1024
+
+
+def compare_table(flags: list[str], arguments: argparse.Namespace) -> str:
+    """The cells of a row for `contenders/table.py` with these flags."""
+    pythons = {"this": PYTHON, "other": str(arguments.checkout.resolve() / ".venv/bin/python")}
+    script = [str(SCRIPTS / "table.py"), "--rows", str(arguments.rows), *flags]
+    commands = {name: ([python, *script], 1) for name, python in pythons.items()}
+    with started(commands, arguments.rounds * arguments.seconds) as contenders:
+        speeds = take_turns(contenders, arguments.rounds, arguments.seconds / 2)  # four loops share the time
+        peak = {name: read_peak_mib(contender) for name, contender in contenders.items()}
+    step = {name: 1000 * BATCH / statistics.median(rounds) for name, rounds in speeds.items()}
+    ratio, error = median_ratio(speeds["other"], speeds["this"])
+    times = f"{step['this']:.1f} | {step['other']:.1f} | {ratio:.3f} ±{error:.3f}"
+    return f"{times} | {peak['this']:.0f} | {peak['other']:.0f} | {peak['this'] / peak['other']:.3f}"
+
+
+def report_buffers(arguments: argparse.Namespace) -> None:
+    print("| buffer | micro-batches | step, ms | the other's | ratio | peak, MiB | the other's | ratio |")
+    print("| --- " * 8 + "|")
+    for kind, count in product(arguments.buffers, (1, 4)):
+        flags = ["--persistent"] if kind == "persistent" else []
+        if count > 1:
+            flags += ["--micro-batch", str(BATCH // count)]
+        print(f"| {kind} | {count if count > 1 else 'none'} | {compare_table(flags, arguments)} |", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("checkout", type=Path, help="the checkout to compare with")
@@ -39,15 +89,18 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2.0, help="that each checkout computes in a round")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--only", nargs="+", choices=MODES, default=DEFAULT_MODES)
-    arguments = parse_with_quick(parser, rounds=1, seconds=0.2, workloads=["tiny"], only=["downpour"])
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--buffers", nargs="+", choices=BUFFERS, default=BUFFERS)
+    parser.add_argument("--rows", type=int, default=25_000, help="of the buffer, each of 1,000 floats")
+    arguments = parse_with_quick(
+        parser, rounds=1, seconds=0.2, workloads=["tiny"], only=["downpour"], buffers=["persistent"], rows=100
+    )
     if not (arguments.checkout / ".venv").is_dir():
         parser.error(f"{arguments.checkout} has no .venv: run `make demo` there")
-    with tempfile.TemporaryDirectory() as folder:
-        for name in arguments.workloads:
-            listed = WORKLOADS[name].write(Path(folder))
-            for mode in arguments.only:
-                ratio, error = compare(WORKLOADS[name], listed, mode, arguments)
-                print(f"| {name} | {mode} | {ratio:.3f} ±{error:.3f} |", flush=True)
+    if "throughput" in arguments.parts:
+        report_throughput(arguments)
+    if "buffers" in arguments.parts:
+        report_buffers(arguments)
 
 
 if __name__ == "__main__":

@@ -65,7 +65,9 @@ def test_kills_loses_a_worker(tmp_path):
 def test_regression_compares_with_another_checkout(tmp_path):
     (tmp_path / ".venv").symlink_to(forking_prefix())
     (tmp_path / "benchmarks").symlink_to(FOLDER)
-    assert "| tiny | downpour | " in run_quickly("regression", tmp_path, tmp_path)
+    output = run_quickly("regression", tmp_path, tmp_path)
+    assert "| tiny | downpour | " in output
+    assert re.findall(r"^\| persistent \| (\w+) \| \d", output, re.MULTILINE) == ["none", "4"]
 
 
 @pytest.mark.sweep
