@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, reduce
@@ -31,6 +31,8 @@ HEADER_BYTES = 64
 ALIGNMENT = 64
 #: A device's fast kernels need weights at multiples of so many bytes.
 PARAMETER_ALIGNMENT = 16
+#: The number of elements from which a tensor is large, so that a copy of it needs a reason.
+LARGE = 1 << 16
 
 NamedShape: TypeAlias = tuple[str, Sequence[int]]
 
@@ -384,13 +386,15 @@ class FlatModel:
         for buffer, view in self._pair_float_buffers():
             buffer.data = view
 
-    def allow_resizing(self) -> None:
+    def allow_resizing(self, declared: Container[str]) -> None:
         """Give the float buffers memory of their own, which `resize_` can extend; use them only in `lend_buffers`.
 
-        The statistics of normalisation layers keep their shapes, and stay views.
+        That takes two copies in each step. So large buffers stay views unless they are `declared` to change, and so do
+        the statistics of normalisation layers, which keep their shapes.
         """
         for index, (owner, name, view) in enumerate(self._float_buffers):
-            if not hasattr(owner, "num_batches_tracked"):
+            may_grow = view.numel() < LARGE or self.layout.buffers[index].name in declared
+            if may_grow and not hasattr(owner, "num_batches_tracked"):
                 own = view.clone()
                 self._float_buffers[index] = (owner, name, own)
                 self._resizable.append((owner, name, own, view))

@@ -17,6 +17,7 @@ from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles.device_timer import DeviceTimer
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState
+from nnlo.model.inspect.state import list_declared
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
 from nnlo.roles.compute.prefetch import Prefetcher
@@ -77,7 +78,7 @@ class LoopEngine(GradientEngine):
         self._totals = self._metric_sums.numpy() if self._metric_sums.is_cpu else None
         self._step_log = StepLogWriter(transport, self._metric_sums) if job.config.observation.log_every else None
         self.flat.separate_storages()
-        self.flat.allow_resizing()
+        self.flat.allow_resizing(list_declared(context.module))
 
     def _make_step(self, job: Job, context: RankContext) -> Any:
         return _NoStep()
