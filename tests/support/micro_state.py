@@ -11,9 +11,9 @@ import nnlo
 class MomentumEncoder(nn.Module):
     """Moves its frozen copy before it uses it, in one of the usual spellings."""
 
-    def __init__(self, spelling):
+    def __init__(self, spelling, size=8):
         super().__init__()
-        self.online = nn.Linear(8, 8)
+        self.online = nn.Linear(size, size)
         self.teacher = copy.deepcopy(self.online).requires_grad_(False)
         self.spelling = spelling
         self.register_buffer("calls", torch.tensor(0))
@@ -28,6 +28,17 @@ class MomentumEncoder(nn.Module):
             elif self.spelling == "lerp" or self.calls % 3 == 0:
                 slow.lerp_(fast.detach(), 0.1)
         return self.online(x) + self.teacher(x)
+
+
+class LargeMomentumEncoder(nn.Module):
+    """A `MomentumEncoder` whose weights are too large to be copied for every batch."""
+
+    def __init__(self, spelling):
+        super().__init__()
+        self.encoder = MomentumEncoder(spelling, 256)
+
+    def forward(self, x):
+        return self.encoder(x.repeat(1, 32))[:, :8]
 
 
 class Queue(nn.Module):
@@ -86,6 +97,7 @@ class RunningScale(nn.Module):
 #: With each, micro-batches give the result of the whole batch.
 EXACT_LAYERS = {
     **{name: lambda name=name: MomentumEncoder(name) for name in ("lerp", "data", "assignment", "now and then")},
+    **{f"large {name}": lambda name=name: LargeMomentumEncoder(name) for name in ("lerp", "data", "assignment")},
     "queue": Queue,
     "caches": Caches,
     "spectral norm": lambda: nn.utils.parametrizations.spectral_norm(nn.Linear(8, 8)),

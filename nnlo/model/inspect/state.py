@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import copy
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 
 from nnlo.errors import OptionsError
 from nnlo.model.inspect.walker import list_members, refill
-from nnlo.tensors.flat import StateChanges, is_all_finite
+from nnlo.tensors.flat import LARGE, StateChanges, is_all_finite
 from nnlo.tensors.named import as_bytes, named_tensors
 from nnlo.torch_compat import COMPILED_MODULE, is_compiler_imported, tensor_version
 
@@ -25,8 +25,6 @@ DECLARATION = "changing_state"
 _WRITING_OPERATORS = ("__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__ior__", "__iand__")
 _METADATA_METHODS = ("requires_grad_", "detach_", "share_memory_")
 _COUNTER_TYPES = (torch.int32, torch.int64)
-#: The number of elements from which a frozen weight is large.
-_LARGE = 1 << 16
 
 
 class _SavedTensor:
@@ -39,7 +37,7 @@ class _SavedTensor:
         self.is_written = False
         self.values = self.memory
         is_frozen = isinstance(tensor, nn.Parameter) and not tensor.requires_grad
-        if not (is_frozen and _address(tensor) and tensor.numel() >= _LARGE):
+        if not (is_frozen and _address(tensor) and tensor.numel() >= LARGE):
             self.values = self.memory.clone()
 
     def before_write(self) -> None:
@@ -94,7 +92,7 @@ def preserve_state(module: nn.Module, records_writes: bool = False) -> Iterator[
     gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
     watched = [tensor for tensor in saved.values() if records_writes or tensor.values is tensor.memory]
     try:
-        recording = WriteRecorder(watched) if watched else nullcontext()
+        recording = _WriteRecorder(watched) if watched else nullcontext()
         with _eager_mode(), recording:
             yield saved
     finally:
@@ -123,20 +121,12 @@ def initialize_lazy_modules(module: nn.Module, probe: Callable[[], object]) -> N
         owner.training = training
 
 
-class Guarded(Protocol):
-    """A tensor that is to be copied before it is written."""
-
-    memory: Tensor
-
-    def before_write(self) -> None: ...
-
-
-class WriteRecorder(TorchFunctionMode):
+class _WriteRecorder(TorchFunctionMode):
     """Tells saved tensors of the in-place operations that are about to write to them, even through `.data`."""
 
-    def __init__(self, saved: Sequence[Guarded]) -> None:
+    def __init__(self, saved: Sequence[_SavedTensor]) -> None:
         super().__init__()
-        self._by_storage: dict[int, list[Guarded]] = {}
+        self._by_storage: dict[int, list[_SavedTensor]] = {}
         for tensor in saved:
             if _address(tensor.memory):
                 self._by_storage.setdefault(tensor.memory.untyped_storage().data_ptr(), []).append(tensor)
@@ -248,14 +238,13 @@ def _list_suspects(
 
 def list_declared(module: nn.Module) -> set[str]:
     """The tensors that submodules list in `DECLARATION`. Raises OptionsError for a name that does not exist."""
-    tensors = named_tensors(module)
     names: set[str] = set()
     for prefix, owner in module.named_modules():
         declared = () if hasattr(owner, COMPILED_MODULE) else getattr(owner, DECLARATION, ())
         entries = [declared] if isinstance(declared, str) else declared
         for entry in entries:
             path = f"{prefix}.{entry}".removeprefix(".")
-            if not (matches := [name for name in tensors if f"{name}.".startswith(f"{path}.")]):
+            if not (matches := [name for name in named_tensors(module) if f"{name}.".startswith(f"{path}.")]):
                 raise OptionsError(f"{DECLARATION} of the model lists '{path}': list only its tensors and submodules")
             names.update(matches)
     return names

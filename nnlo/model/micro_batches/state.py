@@ -3,20 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from nnlo.model.inspect.state import DECLARATION, WriteRecorder, list_declared, read_version
+from nnlo.model.inspect.state import DECLARATION, list_declared, read_version
 from nnlo.model.inspect.walker import SCALARS
-from nnlo.tensors.named import as_bytes, find_owner, named_tensors, saved_name
-from nnlo.torch_compat import COMPILED_MODULE
+from nnlo.tensors.flat import LARGE
+from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, saved_name, view_bytes
+from nnlo.torch_compat import non_persistent_buffers
+
+#: Of a tensor that has no copy, so many elements along each axis are compared, to notice a write through `.data`.
+_PROBED = 16
+#: The bytes that copies on trial may take beyond those of the gradients.
+_SPARE_BYTES = 8 << 20
 
 
 def list_buffer_names(model: nn.Module) -> set[str]:
     return {name for name, _ in model.named_buffers()}
+
+
+def _have_same_bits(first: Tensor, second: Tensor) -> bool:
+    """Compare on the tensors' device. Unlike in `torch.equal`, NaN equals itself."""
+    both = [as_bytes(one) if one.is_quantized else view_bytes(as_real(one.detach())) for one in (first, second)]
+    if all(len(data) % 8 == data.storage_offset() % 8 == 0 for data in both):  # then 8 bytes are compared at once
+        both = [data.view(torch.int64) for data in both]
+    return torch.equal(*both)
 
 
 class _Watched:
@@ -27,6 +41,8 @@ class _Watched:
         memory: Where it lay at the start of the latest run of the step.
         is_moved: Whether that run has assigned other memory to it.
         before: Its values before the batch; None as long as they need no copy.
+        is_on_trial: Whether that copy is dropped if the batch's first complete run leaves the tensor as it is.
+        is_late: Whether that copy was made only after a run had written to the tensor.
         mean: The mean of its values after the micro-batches so far; None until one has changed it.
     """
 
@@ -35,7 +51,10 @@ class _Watched:
         self.place = find_owner(model, name)
         self._owner, self._leaf = self.place
         self.before: Tensor | None = None
+        self.is_on_trial = False
+        self.is_late = False
         self.mean: Tensor | None = None
+        self._probe: tuple[Tensor, Tensor] | None = None  # a view of some elements, and a copy of them
         self._attributes: dict[str, Any] = {}
         self.mark()
 
@@ -52,7 +71,28 @@ class _Watched:
 
     @property
     def is_written(self) -> bool:
-        return read_version(self._tensor) != self._version
+        """Whether torch has counted a write, or the probed elements have changed."""
+        if read_version(self._tensor) != self._version:
+            return True
+        return not (self._probe is None or torch.equal(*self._probe) or _have_same_bits(*self._probe))
+
+    @property
+    def is_touched(self) -> bool:
+        """Whether the latest run has replaced it, moved it or written to it."""
+        tensor = self._tensor
+        return self.current is not tensor or tensor.data_ptr() != self.memory.data_ptr() or self.is_written
+
+    @property
+    def is_large(self) -> bool:
+        return self.memory.numel() >= LARGE
+
+    @property
+    def has_dense_gradient(self) -> bool:
+        return self._tensor.requires_grad and getattr(self._owner, "sparse", False) is not True
+
+    @property
+    def is_persistent_buffer(self) -> bool:
+        return not isinstance(self._tensor, nn.Parameter) and self._leaf not in non_persistent_buffers(self._owner)
 
     @property
     def is_of_norm(self) -> bool:
@@ -66,7 +106,13 @@ class _Watched:
         self.memory: Tensor = self._tensor.detach()
         self.is_moved = False
 
-    def before_write(self) -> None:
+    def keep_probe(self) -> None:
+        """Copy a few elements, which is enough for `is_written` to see most writes that torch does not count."""
+        if not self.memory.is_quantized:
+            view = self.memory[tuple(slice(None, None, 1 + size // _PROBED) for size in self.memory.shape)]
+            self._probe = (view, view.clone())
+
+    def copy(self) -> None:
         """Copy the values, and the layer's plain attributes, which may say whether a cache is filled."""
         if self.before is None:
             self.before = self.memory.clone()
@@ -84,7 +130,7 @@ class _Watched:
         self.current.data.copy_(values)  # unseen by autograd, as BatchNorm's own update is
 
     def has_values(self, values: Tensor) -> bool:
-        return torch.equal(as_bytes(self.current), as_bytes(values))
+        return _have_same_bits(self.current, values)
 
     def add_to_mean(self, fraction: float) -> None:
         """Move `mean` towards the current values. Whole numbers, such as counters, are those of the last run."""
@@ -105,10 +151,15 @@ class ModelState:
     For a batch, call `begin`, run the step within `running`, call `note` after each micro-batch, and `apply` after the
     last backward pass. A tensor that no micro-batch changes is never written.
 
+    To undo a change takes a copy from before it, and torch does not announce writes. So `begin` copies the tensors
+    that are likely to change or cheap to copy. If the step writes to another, that is noticed afterwards, and
+    undone from then on; a second change in that batch gets a warning.
+
     Args:
         list_models: Returns the models.
-        names: Returns the tensors of a model that the step may change; None to find them by watching it.
+        names: Returns the tensors of a model that the step may change; None for all.
         warn: Logs a warning; None for no warnings.
+        changing: Returns those of these tensors that the step is known to change.
     """
 
     def __init__(
@@ -116,36 +167,57 @@ class ModelState:
         list_models: Callable[[], Sequence[nn.Module]],
         names: Callable[[nn.Module], Collection[str]] | None = None,
         warn: Callable[[str], None] | None = None,
+        changing: Callable[[nn.Module], Collection[str]] = list_declared,
     ) -> None:
         self._list_models = list_models
         self._names = names
         self._warn = warn
+        self._changing = changing
         self._known: set[tuple[nn.Module, str]] = set()  # the places that earlier batches have changed
         self._watched: list[_Watched] = []
-        self._records = False
         self._checks = False
         self._samples = 0
 
     def begin(self, checks: bool) -> None:
         """Start a batch. With `checks`, the host may wait for a GPU to compare values."""
-        models = self._list_models()
         self._checks = checks
         self._samples = 0
-        self._watched = list({one.current: one for model in models for one in self._watch(model)}.values())
-        uncopied = [one.current for one in self._watched if one.before is None]
-        is_compiled = any(hasattr(model, COMPILED_MODULE) for model in models)  # it would be compiled once more
-        self._records = not is_compiled and any(checks or not tensor.requires_grad for tensor in uncopied)
+        self._watched = list({one.current: one for model in self._list_models() for one in self._watch(model)}.values())
+        if checks:
+            self._copy_on_trial()
+        for watched in self._watched:
+            if watched.before is None and self._may_compare(watched) and self._is_suspect(watched):
+                watched.keep_probe()
+
+    def _is_suspect(self, watched: _Watched) -> bool:
+        """Trainable parameters are many, and a step seldom writes to them, so only checked batches read them."""
+        return self._checks or not watched.current.requires_grad
 
     def _watch(self, model: nn.Module) -> Iterator[_Watched]:
-        """Buffers are copied at once, since kernels write to them unseen. Parameters may be too large for that."""
-        copied = self._names(model) if self._names else list_declared(model) | list_buffer_names(model)
-        for name, tensor in named_tensors(model).items():
+        tensors = named_tensors(model)
+        names = self._names(model) if self._names else tensors
+        changing = self._changing(model)
+        for name, tensor in tensors.items():
             is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
-            if is_plain and (name in copied or not self._names):
+            if is_plain and name in names and not tensor.is_meta:
                 watched = _Watched(model, name)
-                if name in copied or watched.place in self._known:
-                    watched.before_write()
+                is_likely = name in changing or watched.place in self._known or watched.is_persistent_buffer
+                if is_likely or (self._is_suspect(watched) and not watched.is_large):
+                    watched.copy()
                 yield watched
+
+    def _copy_on_trial(self) -> None:
+        """Copy large tensors, such as those of a momentum encoder, until a run of the step has ended.
+
+        They get as much memory as the gradients will take after that run, so the peak hardly rises.
+        """
+        room = _SPARE_BYTES + sum(watched.memory.nbytes for watched in self._watched if watched.has_dense_gradient)
+        uncopied = [watched for watched in self._watched if watched.before is None]
+        for watched in sorted(uncopied, key=lambda one: (one.current.requires_grad, one.memory.nbytes)):
+            if watched.memory.nbytes <= room:
+                room -= watched.memory.nbytes
+                watched.copy()
+                watched.is_on_trial = True
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -155,33 +227,39 @@ class ModelState:
                 watched.restore()
             watched.mark()
         try:
-            with WriteRecorder(self._watched) if self._records else nullcontext():
-                yield
+            yield
         finally:
-            self._watched = [watched for watched in self._watched if watched.keeps_form]
-            for watched in self._watched:
-                self._look_for_change(watched)
+            for watched in [one for one in self._watched if one.before is not None or one.is_touched]:
+                if watched.keeps_form:
+                    self._look_for_change(watched)
+                else:
+                    self._watched.remove(watched)
+        for watched in self._watched:
+            if watched.is_on_trial and watched.place not in self._known:
+                watched.before = None
+            watched.is_on_trial = False
 
     def _look_for_change(self, watched: _Watched) -> None:
         watched.is_moved = watched.current.data_ptr() != watched.memory.data_ptr()
-        if watched.is_moved:
-            watched.before_write()
-        elif watched.before is None and watched.is_written:  # too late for the old values, but not for later batches
-            watched.before_write()
-            self._known.add(watched.place)
-            self._warn_once(
-                f"micro_batch: the step has changed '{watched.name}' more than once in this batch, which nnlo "
-                f"prevents from now on: list it in the model's attribute {DECLARATION}"
-            )
+        if watched.is_moved or watched.is_written:
+            watched.is_late |= watched.before is None and not watched.is_moved
+            watched.copy()
+            self._known.add(watched.place)  # even if the values stay, as a momentum encoder's do at first
         if watched.before is None or watched.mean is not None:
             return
         if self._may_compare(watched):
             is_changed = not watched.has_values(watched.before)
         else:
-            is_changed = watched.is_moved or watched.is_written or watched.is_of_norm or watched.place in self._known
-        if is_changed:
-            watched.mean = watched.before
-            self._known.add(watched.place)
+            is_changed = watched.is_of_norm or watched.place in self._known
+        if not is_changed:
+            return
+        watched.mean = watched.before
+        self._known.add(watched.place)
+        if watched.is_late:
+            self._warn_once(
+                f"micro_batch: the step has changed '{watched.name}' more than once in this batch, which nnlo "
+                f"prevents from now on: list it in the model's attribute {DECLARATION}"
+            )
 
     def _may_compare(self, watched: _Watched) -> bool:
         return self._checks or watched.memory.is_cpu

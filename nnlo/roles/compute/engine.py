@@ -86,7 +86,7 @@ def _plan_accumulation(job: Job, context: RankContext) -> AccumulationPlan | Non
     # The worker with the most micro-batches warns.
     warns = context.train_data.locator.worker == job.topology.workers - 1 if is_fixed else context.local_state.warns
     return AccumulationPlan(
-        ModelState(lambda: [module], lambda _: changing, LOG.warning if warns else None),
+        ModelState(lambda: [module], lambda _: changing, LOG.warning if warns else None, lambda _: changing),
         joins_outputs=job.loss_rule.gathers,
         calls_gather=job.loss_rule.calls_gather,
         is_weighted=job.weight_index is not None,
