@@ -217,7 +217,8 @@ class CheckJob:
         time.sleep(POLL_SECONDS)
 
     def _judge(self, alone: Record, records: dict[int, Record]) -> Judgement:
-        for rank, record in records.items():
+        # An error of the check on one rank may make the script fail on the others.
+        for rank, record in sorted(records.items(), key=lambda item: not item[1].is_own_error):
             if record.failure:
                 where = f"on rank {rank} of {self._comm.size}, but not in one process"
                 return judge_failure(record, where, find_draws_before_failure(alone, list(records.values())))

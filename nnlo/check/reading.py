@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import os
-import pickle
-import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from nnlo.check.arrays import digest_samples
@@ -14,32 +11,11 @@ from nnlo.check.draws import Draws
 from nnlo.check.generators import digest_own, watch_global, watch_sample
 from nnlo.check.mode import CheckMode
 from nnlo.check.record import Randomness
+from nnlo.check.shared_log import OwnErrors, SharedLog
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.reading import GetSamples, PartKeys
 from nnlo.manager.setup.held_generators import find_generators
 from nnlo.observer import Observer, ReadingWatcher
-
-
-class ReadingLog:
-    """Logs the random draws made while loading each batch, in an unnamed file that DataLoader processes share."""
-
-    def __init__(self) -> None:
-        with tempfile.TemporaryFile("a+b") as file:
-            self._file = os.dup(file.fileno())
-        self._owner = os.getpid()
-
-    def write(self, scope: str, randomness: Randomness) -> None:
-        entry = pickle.dumps((scope, randomness)).hex().encode() + b"\n"
-        if Observer.current:
-            os.write(self._file, entry)
-            return
-        with suppress(OSError), open(f"/proc/{self._owner}/fd/{self._file}", "ab", 0) as file:  # in a spawned process
-            file.write(entry)
-
-    def read(self) -> dict[str, Randomness]:
-        """Return the logged random draws by batch name; for a batch that was loaded twice, the first entry."""
-        lines = os.pread(self._file, os.fstat(self._file).st_size, 0).decode().split("\n")[:-1]
-        return dict(pickle.loads(bytes.fromhex(line)) for line in reversed(lines))
 
 
 class PartWatcher(ReadingWatcher):
@@ -48,10 +24,13 @@ class PartWatcher(ReadingWatcher):
     Args:
         keys: The part.
         make_draws: Given the batch's name, returns that `Draws`.
-        log: Receives the random draws that were made.
+        log: Receives the random draws that were made, by the batch's name.
+        errors: Receives an error in the check's own code.
     """
 
-    def __init__(self, keys: PartKeys, make_draws: Callable[[str], Draws], log: ReadingLog) -> None:
+    def __init__(
+        self, keys: PartKeys, make_draws: Callable[[str], Draws], log: SharedLog[Randomness], errors: OwnErrors
+    ) -> None:
         self._scope = f"batch {keys.seed}"
         self._rows = range(keys.first_row, keys.first_row + len(keys))
         self._seeds_samples = keys.reading.seeds_samples
@@ -59,11 +38,13 @@ class PartWatcher(ReadingWatcher):
         self._draws = make_draws(self._scope)
         self._draws.parts.append((slice(self._rows.start, self._rows.stop), keys.global_samples))
         self._log = log
+        self._errors = errors
 
     @contextmanager
     def watch(self, dataset: Any, get_samples: GetSamples, collate: Collate) -> Iterator[tuple[GetSamples, Collate]]:
         digests: list[float] = []
-        held = find_generators({"dataset": dataset})
+        with self._errors.note():
+            held = find_generators({"dataset": dataset})
         uses: list[dict[str, int]] = []
 
         def get_logged(keys: Any) -> Any:
@@ -72,7 +53,8 @@ class PartWatcher(ReadingWatcher):
             uses.extend([used] * len(keys))
             has_own_noise = not self._seeds_samples and self._draws.made
             if type(samples) is list and len(samples) == len(keys) and not (self._takes_batches or has_own_noise):
-                digests.extend(map(digest_samples, samples))
+                with self._errors.note():
+                    digests.extend(map(digest_samples, samples))
             return samples
 
         def collate_aligned(samples: Any) -> Any:

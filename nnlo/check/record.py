@@ -146,6 +146,7 @@ class Record:
         failure: Why the run has ended early, as a sentence about the script without its subject.
         is_wrong_use: Whether the failure is a wrong use of nnlo, or of the command.
         is_found_by_nnlo: Whether nnlo has raised the error, as it does when the workers disagree.
+        is_own_error: Whether the check's own code has failed. Then `failure` is the type and message of that error.
     """
 
     steps: list[ObservedStep] = field(default_factory=list)
@@ -159,6 +160,7 @@ class Record:
     failure: str | None = None
     is_wrong_use: bool = False
     is_found_by_nnlo: bool = False
+    is_own_error: bool = False
 
     def strip(self) -> Record:
         """Return a copy with only the weights, gradients and random draws, for sending to the ranks as reference."""

@@ -7,9 +7,9 @@ import threading
 import time
 import warnings
 from collections import Counter
-from collections.abc import Sequence
-from functools import partial
-from typing import Any, NoReturn
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
+from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
 import torch
@@ -19,7 +19,7 @@ from torch.nn.modules import module as hooks
 from nnlo.check import generators
 from nnlo.check.arrays import Summary, are_close, list_summarised, read_values, sketch, summarise
 from nnlo.check.draws import Draws, describe_line, list_callers
-from nnlo.check.reading import PartWatcher, ReadingLog
+from nnlo.check.reading import PartWatcher
 from nnlo.check.record import (
     DrawsByLine,
     Event,
@@ -31,6 +31,7 @@ from nnlo.check.record import (
     Randomness,
     Record,
 )
+from nnlo.check.shared_log import OwnErrors, SharedLog
 from nnlo.data.datasets.reading import PartKeys
 from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.observer import Observer
@@ -54,6 +55,20 @@ _RECORDED = ("collate_whole", "compress", "fixed_micro_batches", "micro_batch", 
 _PATIENCE = 10
 _MIXED_PRECISION = "mixed precision"
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _own_code(hook: Callable[Concatenate[Recorder, P], T]) -> Callable[Concatenate[Recorder, P], T]:
+    """Mark a hook of the recorder, so that an error in it is not taken for one of the script."""
+
+    @wraps(hook)
+    def run_hook(recorder: Recorder, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        with recorder.own_errors.note():
+            return hook(recorder, *args, **kwargs)
+
+    return run_hook
+
 
 class Recorder(Observer):
     """Records the batches, layer outputs, losses and gradients of this process's training, and then stops it.
@@ -69,6 +84,7 @@ class Recorder(Observer):
         expected: On a rank, the record of the single-process run, which has to be set before the script starts.
         has_ended: Is set once the record is complete. If `end` has completed it, that thread then blocks for ever.
         last_step: The time of the last step, or of the start.
+        own_errors: Remembers an error in the check's own code.
     """
 
     def __init__(self, steps: int, ranks: int = 1, rank: int = 0, disturbance: int = 0) -> None:
@@ -76,6 +92,7 @@ class Recorder(Observer):
         self.expected: Record | None = None
         self.has_ended = threading.Event()
         self.last_step = time.monotonic()
+        self.own_errors = OwnErrors()
         self._wanted = steps
         self._ranks = ranks
         self._rank = rank
@@ -88,7 +105,7 @@ class Recorder(Observer):
         self._cuts: dict[tuple[int, int], tuple[slice, int]] = {}
         self._draws = Draws(turn=rank)
         self._first_states: set[int] = set()  # of the script's own generators
-        self._log = ReadingLog()
+        self._log: SharedLog[Randomness] = SharedLog()
         self._reads = 0
 
     def install(self) -> None:
@@ -118,6 +135,7 @@ class Recorder(Observer):
             options["batch_shares"] = ",".join(map(str, shares))
         return options
 
+    @_own_code
     def begin_training(self, options: dict[str, Any]) -> dict[str, Any]:
         if options.pop("is_trial"):
             self.end("searches hyperparameters: check one training instead", is_wrong_use=True)
@@ -129,6 +147,7 @@ class Recorder(Observer):
         generators.find_own()
         return self.adapt_options(options) | {"output": None}
 
+    @_own_code
     def see_model(self, model: nn.Module) -> None:
         for tensor in (*model.parameters(), *model.buffers()):
             _widen_in_place(tensor)
@@ -138,6 +157,7 @@ class Recorder(Observer):
             self._names.setdefault(layer, name)  # a custom loop shows its models again, in one container
         generators.find_own()
 
+    @_own_code
     def _see_layer(self, layer: nn.Module, arrays: Any, is_input: bool) -> None:
         if not (self._is_training() and (layer.training or torch.is_grad_enabled())):
             return
@@ -166,6 +186,7 @@ class Recorder(Observer):
 
     # Gathers and losses.
 
+    @_own_code
     def see_gather(self, value: Any, gathered: Any) -> None:
         if not self._is_training():
             return
@@ -176,6 +197,7 @@ class Recorder(Observer):
             if getattr(array, "grad_fn", None):
                 array.register_hook(partial(_mark_used, summary))
 
+    @_own_code
     def see_loss(self, loss: Any, samples: Any, is_summed: bool = False, is_of_fit: bool = False) -> None:
         if not (self._is_training() and isinstance(loss, torch.Tensor)):
             return
@@ -190,8 +212,9 @@ class Recorder(Observer):
 
     # Batches.
 
+    @_own_code
     def watch_reading(self, keys: PartKeys) -> PartWatcher:
-        return PartWatcher(keys, self._make_reading_draws, self._log)
+        return PartWatcher(keys, self._make_reading_draws, self._log, self.own_errors)
 
     def _make_reading_draws(self, scope: str) -> Draws:
         self._reads += 1
@@ -206,6 +229,7 @@ class Recorder(Observer):
     def see_numbered_batch(self, batch: Any, number: tuple[int, int]) -> None:
         self.see_batch(batch, *self._cuts[number])
 
+    @_own_code
     def see_batch(self, batch: Any, rows: slice, samples: int) -> None:
         if torch.is_grad_enabled():  # not every worker gets each batch of a validation
             self.record.batches.append(summarise(batch, is_batch=True))
@@ -215,6 +239,7 @@ class Recorder(Observer):
 
     # Steps.
 
+    @_own_code
     def see_step(
         self, weights: Sequence[Any], gradients: Sequence[Any], optimizer: int = 0, optimizers: int = 1
     ) -> None:
@@ -275,8 +300,10 @@ class Recorder(Observer):
         record = self.record
         if self.has_ended.is_set():
             return
-        record.failure = failure
+        own_error = self.own_errors.find_first()
+        record.failure = own_error or failure
         record.is_wrong_use = is_wrong_use
+        record.is_own_error = own_error is not None
         record.reading = self._log.read()
         record.unfinished = Randomness({line: list(draws) for line, draws in list(self._draws.made.items())})
         record.taken_out |= self._draws.disabled
@@ -318,4 +345,4 @@ def _replace_gradients(weights: Sequence[Any], gradients: Sequence[Any], step: i
     for weight, gradient in zip(weights, gradients, strict=True):
         if gradient is not None:
             values = 0.01 * torch.cos(100 * weight.real + step)
-            gradient.copy_(values.to_sparse() if gradient.is_sparse else values)
+            gradient.copy_(values.to_sparse(gradient.sparse_dim()) if gradient.is_sparse else values)

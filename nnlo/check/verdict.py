@@ -55,6 +55,9 @@ class _Difference(NamedTuple):
 
 def judge_failure(record: Record, where: str, draws: Finding | None = None) -> Judgement:
     """Return the exit code and message for a run that has ended early; `where` is "in one process" or the rank."""
+    if record.is_own_error:
+        fault = f"{where}, nnlo check has an error in its own code ({record.failure})"
+        return Judgement(CANNOT_TELL, f"cannot tell: {fault}: compare the weights of real runs instead")
     text = f"{where}, the script {record.failure}"
     if record.is_wrong_use:
         return Judgement(WRONG_USE, f"nnlo check: {text}")
@@ -189,6 +192,8 @@ def _judge_by_repeating(alone: Record, difference: _Difference, repeat: Repeat) 
 
     for disturbance in range(1, 1 + (DISTURBED_RUNS if finding.is_in_backward else 1)):
         disturbed = repeat(disturbance)
+        if disturbed.is_own_error:
+            return judge_failure(disturbed, "in one process")
         if disturbed.failure:
             return doubt(f"when it runs in one process again, the script {disturbed.failure}")
         if (moved := _measure_up_to(alone, disturbed, step)) <= TOLERANCE:

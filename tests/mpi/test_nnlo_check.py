@@ -13,6 +13,7 @@ from tests.support.habits.draws import NoiseOfEachSample
 
 SCRIPT = Path(__file__).parent / "scripts" / "checked.py"
 CAUSES = SCRIPT.with_name("checked_causes.py")
+SPARSE = SCRIPT.with_name("checked_sparse.py")
 
 
 def check(folder, *words, mpi="mpich", **variables):
@@ -127,6 +128,20 @@ def test_a_failure_on_one_rank_ends_all(mpi, tmp_path):
     result = check(tmp_path, SCRIPT, "fails", "processes", mpi=mpi)
     assert result.code == 3, result
     assert "on rank 1 of 3, but not in one process, the script fails: ValueError" in result.stdout, result
+
+
+@pytest.mark.parametrize("words", ["loop SparseAdam", "fit SGD"])
+def test_sparse_gradients_are_compared(words, tmp_path):
+    result = check(tmp_path, "--steps", "2", SPARSE, *words.split())
+    assert (result.code, result.stdout.partition(":")[0]) == (0, "the same"), result
+
+
+@pytest.mark.parametrize("words", ["loop SGD broken_step", "fit SGD broken_reading"])
+def test_an_error_of_the_check_is_not_blamed_on_the_script(words, tmp_path):
+    result = check(tmp_path, SPARSE, *words.split())
+    assert result.code == 3, result
+    assert "nnlo check has an error in its own code (ZeroDivisionError" in result.stdout, result
+    assert "the script" not in result.stdout, result
 
 
 def test_a_script_that_hangs_is_ended(tmp_path):

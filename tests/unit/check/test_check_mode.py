@@ -3,6 +3,7 @@
 import io
 import random
 import warnings
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -16,8 +17,9 @@ from nnlo.check import draws as draws_module
 from nnlo.check.calls import FunctionCall
 from nnlo.check.draws import Draws
 from nnlo.check.mode import CheckMode
-from nnlo.check.reading import PartWatcher, ReadingLog
+from nnlo.check.reading import PartWatcher
 from nnlo.check.record import DrawKind
+from nnlo.check.shared_log import OwnErrors, SharedLog
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.observer import Observer
 from nnlo.runtime.rng import isolated_rng
@@ -268,8 +270,9 @@ def test_the_noise_of_a_collate_fn_is_aligned_and_the_samples_are_logged_by_row(
         return batch + torch.randn_like(batch)
 
     def read(rows, expected=None):
-        log = ReadingLog()
-        observer = SimpleNamespace(watch_reading=lambda keys: PartWatcher(keys, lambda _: Draws(expected), log))
+        log = SharedLog()
+        watch = partial(PartWatcher, make_draws=lambda _: Draws(expected), log=log, errors=OwnErrors())
+        observer = SimpleNamespace(watch_reading=watch)
         monkeypatch.setattr(Observer, "current", observer)
         keys = PartKeys(np.arange(SAMPLES), rows, Reading(True, True, False, False, keeps_whole=True), seed=5)
         with CheckMode():
