@@ -11,6 +11,7 @@ from nnlo.comm import excepthook
 from nnlo.comm.shutdown import record_exit_codes
 from nnlo.runtime.launcher import launched_size
 from nnlo.runtime.status import report_start, supervised_status
+from nnlo.runtime.torch_address import offer_torch_address
 from nnlo.version import __version__
 
 if TYPE_CHECKING:
@@ -72,6 +73,7 @@ _MODULES = {
 }
 
 os.environ.setdefault("KERAS_BACKEND", "torch")  # for a script that imports keras next
+offer_torch_address()
 if launched_size() > 1 or supervised_status() is not None:
     excepthook.install()
 report_start()

@@ -11,7 +11,7 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -157,18 +157,20 @@ def mpirun_family(mpirun: Path) -> str | None:
 
 def _launcher_library(starter: Launcher) -> Path | None:
     """The MPI library that was installed with the launcher of this process; None if it is not found."""
-    folders = [prefix / name for prefix in _launcher_prefixes() for name in ("lib", "lib64")]
+    folders = [path.parents[1] / name for path in find_launcher_processes().values() for name in ("lib", "lib64")]
     named = (folder / name for folder in folders for name in LIBRARIES.get(starter.family, ()))
     return next((path for path in named if path.is_file()), None)
 
 
-def _launcher_prefixes() -> Iterator[Path]:
-    """The installation prefixes of the launchers among this process's ancestors, the nearest first."""
+def find_launcher_processes() -> dict[int, Path]:
+    """The programs of the launchers among this process's ancestors, by their process ids, the nearest first."""
+    programs = {}
     for parent in psutil.Process().parents():
         with suppress(psutil.Error):
             program = Path(parent.exe())
             if program.name in DAEMONS:
-                yield program.parents[1]
+                programs[parent.pid] = program
+    return programs
 
 
 def installed_wheels() -> list[str]:
