@@ -152,7 +152,10 @@ class DatasetLoader(BatchLoader):
         position = self._position(epoch, k)
         rows = self.order.rows(epoch, position)
         own = self._own_rows(epoch, k, len(rows))
-        return PartKeys(rows, own, self.reading, self.order.seed(epoch, position)) if self.reading else rows[own]
+        if not self.reading:
+            return rows[own]
+        keys = PartKeys(rows, own, self.reading, self.order.seed(epoch, position))
+        return self.data.watch.follow(keys) if self.data.watch and self.locator else keys
 
     def _first_row(self, epoch: int, k: int) -> int:
         if self.cut is None:

@@ -1,0 +1,1 @@
+"""Warns of data that depend on which worker reads them."""
