@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from nnlo.comm import excepthook
 from nnlo.comm.shutdown import record_exit_codes
+from nnlo.comm.torch_address import offer_torch_address
 from nnlo.runtime.launcher import launched_size
 from nnlo.runtime.status import report_start, supervised_status
-from nnlo.runtime.torch_address import offer_torch_address
 from nnlo.version import __version__
 
 if TYPE_CHECKING:

@@ -13,7 +13,6 @@ SAMPLES = 48
 BATCH = 12
 X = torch.arange(SAMPLES * 6.0).view(SAMPLES, 6).cos()
 Y = torch.arange(SAMPLES) % 3
-OUTER = np.random.default_rng(0)
 
 
 class Rows(Dataset):
@@ -43,11 +42,6 @@ class NoisyBatches(Rows):
         return [(X[key] + torch.rand(6), Y[key]) for key in keys]
 
 
-class OuterNoise(Rows):
-    def __getitem__(self, index):
-        return X[index] + OUTER.random(), Y[index]
-
-
 def wrap_around(self, _):
     self.position = (self.position + 1) % 5
     return self.position
@@ -67,11 +61,6 @@ def take_next(self, _):
     return next(self.rows)
 
 
-def endless_rows():
-    while True:
-        yield from range(SAMPLES)
-
-
 def draw_image(self, index):
     self.rng.standard_normal(100_000)
     return index
@@ -86,9 +75,8 @@ DEPENDENT = {
     "dict of cursors": (lambda: Rows(take_from_class, positions=dict.fromkeys(range(3), 0)), "dataset.positions"),
     "array of cursors": (lambda: Rows(take_from_class, positions=np.zeros(3, int)), "dataset.positions"),
     "queue": (lambda: Rows(pop, left=[]), "dataset.left"),
-    "cycle": (lambda: Rows(take_next, rows=itertools.cycle(range(SAMPLES))), "dataset.rows"),
+    "iterator": (lambda: Rows(take_next, rows=iter(range(999))), "dataset.rows"),
     "count": (lambda: Rows(take_next, rows=itertools.count()), "dataset.rows"),
-    "generator function": (lambda: Rows(take_next, rows=endless_rows()), "dataset.rows"),
     "numpy": (lambda: Rows(lambda self, _: self.rng.integers(99), rng=np.random.default_rng(0)), "dataset.rng"),
     "much noise": (lambda: Rows(draw_image, rng=np.random.RandomState(0)), "dataset.rng"),
     "python": (lambda: Rows(lambda self, _: self.rng.randrange(99), rng=random.Random(0)), "dataset.rng"),
@@ -96,7 +84,6 @@ DEPENDENT = {
         lambda: Rows(lambda self, _: torch.randint(99, (), generator=self.rng), rng=torch.Generator()),
         "dataset.rng",
     ),
-    "global variable": (OuterNoise, "OUTER"),
     "getitems": (NoisyBatches, "several samples"),
 }
 
@@ -191,15 +178,9 @@ class LazyNoise:
         return add_noise(partial(torch.rand, (), generator=self.generator), samples)
 
 
-def enclose_generator():
-    rng = np.random.default_rng(0)
-    return lambda samples: add_noise(rng.random, samples)
-
-
 RANDOM_COLLATIONS = {
     "torch": lambda: partial(add_noise, partial(torch.rand, ())),
     "numpy": lambda: partial(add_noise, np.random.rand),
     "python": lambda: partial(add_noise, random.random),
     "attribute": LazyNoise,
-    "closure": enclose_generator,
 }

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import gc
 import inspect
 import itertools
 import operator
 import random
 import re
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
-from types import GeneratorType
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -29,8 +27,7 @@ from nnlo.training.seeds import GeneratorState
 _MOST_MEMBERS = 10_000
 _MOST_SLOTS = 100_000
 _TENSOR_KINDS = {torch.bool: "b", torch.int32: "i", torch.int64: "i"}
-#: The methods through which a loader calls the user's code.
-_ENTRY_METHODS = ("__getitem__", "__getitems__", "__call__")
+_LRU_CACHE = type(lru_cache(len))
 #: Iterators whose `__length_hint__` is Python's own, and falls with each item.
 _SEQUENCE_ITERATORS = tuple(type(iter(items)) for items in ([], (), range(0), np.empty(0)))
 
@@ -100,40 +97,18 @@ def _list_parts(_: str, value: Any) -> Mapping[Any, Any]:
     if isinstance(value, partial):
         return {"func": value.func, **dict(enumerate(value.args)), **value.keywords}
     if inspect.ismethod(value):
-        return {"self": value.__self__, **_list_outer_generators(value.__func__)}
-    if inspect.isfunction(value):
-        return _list_outer_generators(value)
-    if isinstance(value, GeneratorType | itertools.cycle):
-        # They have no attributes, but hold the iterator or the index that they are at.
-        held = enumerate(gc.get_referents(value))
-        return {place: item for place, item in held if _is_integer(item) or isinstance(item, Iterator)}
+        return {"self": value.__self__}
     return _list_attributes(value) if is_holder(value) else {}
 
 
 def _list_attributes(holder: Any) -> dict[str, Any]:
-    """Return an object's attributes, with the defaults of its classes and the generators that its methods can name."""
+    """Return an object's attributes, with the defaults of its classes."""
     parts: dict[str, Any] = {}
     for cls in reversed(type(holder).__mro__):
         for name, value in vars(cls).items():
-            if name in _ENTRY_METHODS and inspect.isfunction(value):
-                parts |= _list_outer_generators(value)
-            elif value is None or _is_integer(value) or _is_generator(value) or _is_lru_cache(value):
+            if value is None or _is_integer(value) or _is_generator(value) or type(value) is _LRU_CACHE:
                 parts[name] = value
     return parts | list_members(holder)
-
-
-def _list_outer_generators(function: Any) -> dict[str, Any]:
-    """Return the random generators among a function's global variables, enclosing variables and default arguments."""
-    variables = dict(function.__globals__)
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # the variable has no value yet
-            variables[name] = cell.cell_contents
-    variables |= {f"defaults.{place}": value for place, value in enumerate(function.__defaults__ or ())}
-    return {name: value for name, value in variables.items() if _is_generator(value)}
-
-
-def _is_lru_cache(value: Any) -> bool:
-    return hasattr(type(value), "cache_info")
 
 
 def _note_cursors(snapshot: Snapshot, path: str, value: Any, is_item: bool) -> None:
@@ -163,5 +138,5 @@ def _note_cache(snapshot: Snapshot, path: str, value: Any) -> None:
         snapshot.caches[path] = sum(item is None for item in value)
     elif _is_array_of(value, "b", _MOST_SLOTS):
         snapshot.caches[path] = int(value.sum())
-    elif _is_lru_cache(value):
+    elif type(value) is _LRU_CACHE:
         snapshot.caches[path] = value.cache_info()

@@ -25,10 +25,12 @@ from nnlo.training.readers.streams import has_advanced
 _PARTS = 3
 _CALLS = 4
 _COLLATE_WHOLE = "give --collate-whole (collate_whole=True)"
+#: On several ranks, `fit` reads some samples to compare them, which advances a cursor or a generator further.
+_COLLATE_WHOLE_IN_LOOP = "or in a custom loop give collate_whole=True"
 
 
 @dataclass
-class _Call:
+class _Changes:
     """What one call of the dataset or of `collate_fn` has changed. The paths are those of a `Snapshot`.
 
     Attributes:
@@ -52,8 +54,8 @@ class _Call:
 class _Notes:
     """The watched calls of one part, or of all parts so far."""
 
-    dataset: list[_Call] = field(default_factory=list)
-    collate_fn: list[_Call] = field(default_factory=list)
+    dataset: list[_Changes] = field(default_factory=list)
+    collate_fn: list[_Changes] = field(default_factory=list)
 
 
 class _WatchedBatch(NamedTuple):
@@ -103,7 +105,7 @@ class _CallWatch:
         self._before = take_snapshot(name, root)
         self._global_state = fingerprint_rng() if watches_draws else None
 
-    def finish(self, keys: Sequence[Any] = ()) -> _Call:
+    def finish(self, keys: Sequence[Any] = ()) -> _Changes:
         """Return what has changed since this object was made, by a call with these `keys` of samples."""
         has_drawn = self._global_state is not None and self._global_state != fingerprint_rng()
         before = self._before
@@ -113,7 +115,7 @@ class _CallWatch:
         consumed = [path for path, items in after.remaining.items() if items < before.remaining.get(path, 0)]
         has_cached = any(before.caches.get(path, entries) != entries for path, entries in after.caches.items())
         is_stored = all(map(after.holds, keys))
-        return _Call(has_drawn, generators, consumed, _measure_steps(before, after), has_cached, is_stored)
+        return _Changes(has_drawn, generators, consumed, _measure_steps(before, after), has_cached, is_stored)
 
 
 def _measure_steps(before: Snapshot, after: Snapshot) -> dict[str, int | None]:
@@ -125,7 +127,7 @@ def _measure_steps(before: Snapshot, after: Snapshot) -> dict[str, int | None]:
     return steps
 
 
-def _find_cursor(calls: list[_Call]) -> str | None:
+def _find_cursor(calls: list[_Changes]) -> str | None:
     """Return the path of a cursor that these calls of a dataset have advanced; None if there seems to be none."""
     # The integers that change along with a cache count its hits, misses or bytes.
     if any(call.has_cached for call in calls) or all(call.is_stored for call in calls):
@@ -157,7 +159,7 @@ def _is_steady(steps: list[int | None]) -> bool:
     return not others or (len(set(others)) == 1 and len(known) > 2 and others[0] * usual < 0)
 
 
-def _find_generator(calls: list[_Call]) -> str | None:
+def _find_generator(calls: list[_Changes]) -> str | None:
     """Return the path of a generator that two calls have advanced. One call may have set the seed that it had."""
     counts = Counter(path for call in calls for path in call.generators)
     return next((path for path, count in counts.items() if count > 1), None)
@@ -199,13 +201,13 @@ class SplitReadWatch:
         if generator := _find_generator(calls):
             return (
                 f"the dataset draws from a generator of its own ({generator}), so its samples depend on the number of "
-                f"workers: seed it for each sample, as with random.getrandbits(32), or {_COLLATE_WHOLE}"
+                f"workers: seed it for each sample, as with random.getrandbits(32), {_COLLATE_WHOLE_IN_LOOP}"
             )
         # Within one part of consecutive keys, the last index would pass for a cursor.
         if self._parts > 1 and (cursor := _find_cursor(calls)):
             return (
                 f"each read of the dataset advances {cursor}. If that chooses the samples, all workers get the "
-                f"same ones: choose them by the index alone, or {_COLLATE_WHOLE}"
+                f"same ones: choose them by the index alone, {_COLLATE_WHOLE_IN_LOOP}"
             )
         if any(call.has_drawn for call in calls):
             return (

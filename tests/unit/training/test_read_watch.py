@@ -55,7 +55,7 @@ def test_a_collate_fn_that_draws_is_named_once(name):
     assert warning.startswith("collate_fn draws random numbers")
 
 
-@pytest.mark.parametrize(("name", "warnings"), [("torch", 0), ("closure", 1)])
+@pytest.mark.parametrize(("name", "warnings"), [("torch", 0), ("attribute", 1)])
 def test_fixed_micro_batches_seed_only_the_global_generators(name, warnings):
     watch = SplitReadWatch(has_fixed_micro_batches=True)
     assert len(read_epoch(Rows(), RANDOM_COLLATIONS[name](), watch=watch)[1]) == warnings

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from nnlo.runtime import mpi_library, torch_address
+from nnlo.comm import torch_address
+from nnlo.runtime import mpi_library
 
 MPICH = {"PMI_SIZE": "3", "MPI_LOCALNRANKS": "3"}
 OPEN_MPI = {"OMPI_COMM_WORLD_SIZE": "3", "OMPI_COMM_WORLD_LOCAL_SIZE": "3"}
