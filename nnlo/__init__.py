@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from nnlo.comm import excepthook
 from nnlo.comm.shutdown import record_exit_codes
+from nnlo.comm.torch_address import offer_torch_address
 from nnlo.runtime.launcher import launched_size
 from nnlo.runtime.status import report_start, supervised_status
 from nnlo.version import __version__
@@ -72,6 +73,7 @@ _MODULES = {
 }
 
 os.environ.setdefault("KERAS_BACKEND", "torch")  # for a script that imports keras next
+offer_torch_address()
 if launched_size() > 1 or supervised_status() is not None:
     excepthook.install()
 report_start()

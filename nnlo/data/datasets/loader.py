@@ -158,7 +158,8 @@ class DatasetLoader(BatchLoader):
         reading = self.reading
         if reading.compares and (epoch or position):  # the first batch is enough for a warning
             reading = replace(reading, compares=False)
-        return PartKeys(rows, own, reading, self.order.seed(epoch, position))
+        keys = PartKeys(rows, own, reading, self.order.seed(epoch, position))
+        return self.data.watch.follow(keys) if self.data.watch and self.locator else keys
 
     def _first_row(self, epoch: int, k: int) -> int:
         if self.cut is None:
