@@ -40,6 +40,15 @@ class BatchWeight(StrEnum):
     TOKENS = "tokens"
     NEXT_TOKENS = "next tokens"  # those of a causal language model, which does not predict the first
 
+    def weigh(self, labels: Any) -> int | None:
+        """The weight of a batch with these labels; None if the labels do not decide it."""
+        if self is BatchWeight.LABEL_ROWS:
+            return len(labels)
+        if self not in (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS):
+            return None
+        tokens = read_on_host(labels)
+        return int(((tokens if self is BatchWeight.TOKENS else tokens[..., 1:]) != IGNORED_LABEL).sum())
+
 
 class Criterion(NamedTuple):
     """A loss that a step has left to be computed, as `function(*arguments)`."""
@@ -212,12 +221,7 @@ class BatchStep:
             )
         if self.takes_logits and not isinstance(output, tuple) and get_entry(output, "logits") is not None:
             output = get_entry(output, "logits")
-        weight = None
-        if self.weight is BatchWeight.LABEL_ROWS:
-            weight = len(labels)
-        elif self.weight in (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS):
-            tokens = read_on_host(labels)
-            weight = int(((tokens if self.weight is BatchWeight.TOKENS else tokens[..., 1:]) != IGNORED_LABEL).sum())
+        weight = self.weight.weigh(labels)
         return StepResult(output, labels, None if loss is None else _as_loss(loss, "the model's output"), weight)
 
     def adapted_to(self, module: nn.Module, result: StepResult, samples: int) -> BatchStep:

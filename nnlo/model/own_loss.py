@@ -36,11 +36,16 @@ def find_label_name(step: BatchStep, module: nn.Module, x: Any, y: Any) -> str:
 
 
 class _TargetRecorder(TorchFunctionMode):
-    """Records the class numbers that torch's cross entropy is given, with `IGNORED_LABEL` for those that it ignores."""
+    """Records the class numbers that torch's cross entropy is given, with `IGNORED_LABEL` for those that it ignores.
+
+    Attributes:
+        has_ctc_mean: Whether torch's CTC loss has taken its mean, which is one over samples whatever their labels.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.targets: list[Tensor] = []
+        self.has_ctc_mean = False
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -49,16 +54,17 @@ class _TargetRecorder(TorchFunctionMode):
         if func in (F.cross_entropy, F.nll_loss) and not args[1].is_floating_point():
             target = args[1].flatten().long()
             self.targets.append(target.masked_fill(target == kwargs["ignore_index"], IGNORED_LABEL))
+        self.has_ctc_mean |= func is F.ctc_loss and kwargs["reduction"] == "mean"
         return func(*args, **kwargs)
 
 
-def find_loss_weight(result: StepResult, samples: int, run_again: Callable[[], object]) -> tuple[BatchWeight, bool]:
+def find_loss_weight(result: StepResult, samples: int, run_with: Callable[[Any], object]) -> tuple[BatchWeight, bool]:
     """What a batch counts with, and whether that is known to be what the model's loss is the mean over.
 
     Args:
         result: What the model has given for the batch, with its loss.
         samples: The number of samples in the batch.
-        run_again: Runs the model on the batch once more.
+        run_with: Runs the model on the batch once more, with these labels in the place of `result.labels`.
     """
     logits = result.output
     labels = result.labels
@@ -67,11 +73,13 @@ def find_loss_weight(result: StepResult, samples: int, run_again: Callable[[], o
     if has_logits and (weight := _compare_with_cross_entropy(result)):
         return weight, True
     with _TargetRecorder() as recorder:
-        run_again()
+        run_with(labels)
     if has_classes:
         for target in recorder.targets:
-            if weight := _match_target(target, labels):
+            if weight := _match_target(target, labels, run_with):
                 return weight, True
+    if recorder.has_ctc_mean and not recorder.targets:
+        return BatchWeight.SAMPLES, True
     is_known = all(len(_counted(target)) == samples for target in recorder.targets)
     if has_classes and getattr(logits, "shape", None) != labels.shape:
         is_known &= labels.shape == (samples,) and len(_counted(labels)) == samples
@@ -101,12 +109,23 @@ def _compare_with_cross_entropy(result: StepResult) -> BatchWeight | None:
     return closest if errors[closest] <= 1e-5 * float(result.loss.detach().abs()) else None
 
 
-def _match_target(target: Tensor, labels: Tensor) -> BatchWeight | None:
+def _match_target(target: Tensor, labels: Tensor, run_with: Callable[[Any], object]) -> BatchWeight | None:
     """Which of the labels a cross entropy with this target counts; None if it counts others."""
     counts_all = torch.equal(_counted(target), _counted(labels))
     counts_next = labels.dim() > 1 and torch.equal(_counted(target), _counted(labels[..., 1:]))
     if counts_all and counts_next:  # this batch has no first label; one would count if unshifted or behind a prompt
         counts_all = len(target) > labels.numel() or torch.equal(target, labels.flatten())
+        if not counts_all and 0 < len(target) == len(_counted(target)):  # selected tokens do not show their places
+            counts_all = _counts_first_labels(labels, run_with)
     if counts_all:
         return BatchWeight.TOKENS
     return BatchWeight.NEXT_TOKENS if counts_next else None
+
+
+def _counts_first_labels(labels: Tensor, run_with: Callable[[Any], object]) -> bool:
+    """Whether a cross entropy of the model counts all labels once the first token of each sample has one too."""
+    filled = labels.clone()
+    filled[..., 0] = _counted(labels)[0]
+    with _TargetRecorder() as recorder:
+        run_with(filled)
+    return any(torch.equal(_counted(target), _counted(filled)) for target in recorder.targets)

@@ -40,6 +40,7 @@ class GradientStep:
     Attributes:
         complete: makes the final result of a forward pass, as with the rows of other workers.
         weigh: gets the loss of a batch, once `batch_weight` is known, and returns what is to be differentiated.
+        check_loss: gets the loss that a step or a model has computed, before its backward pass, and its weight.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class GradientStep:
         self._started: StepResult | None = None
         self.complete: Callable[[StepResult], StepResult] | None = None
         self.weigh: Callable[[Tensor], Tensor] | None = None
+        self.check_loss: Callable[[Tensor, float], None] | None = None
         self.is_in_forward = False
 
     @property
@@ -107,6 +109,8 @@ class GradientStep:
             sums.add_(totals)
             return value.detach()
         self._weight = result.weight
+        if self.check_loss and result.loss is not None:
+            self.check_loss(result.loss, _weight_of(result, x, y, samples))
         value = self._backward(result, scale)
         if sums is not None:
             step = self.loss.step

@@ -57,7 +57,9 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
     if transport.rank == 0 and not all(step.is_weight_known for step in training):
         LOG.warning(
             "nnlo cannot tell what the model's loss is the mean over, so batches may count wrongly in means of losses "
-            "and gradients: give a step that returns 'loss' and 'samples', such as the number of tokens"
+            "and gradients: give a step that returns 'loss' and 'samples', such as the number of tokens; if the loss "
+            "is a sum, or its terms have different divisors, give --split-batches, and let the step compute it from "
+            "output, labels = nnlo.gather((output, labels))"
         )
     if transport.rank == 0 and validation:
         for name in validation[0].batch_dependent:

@@ -23,7 +23,13 @@ from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
-from nnlo.manager.setup.loss_trial import LossFindings, observe_added_terms, observe_joining, observe_mean
+from nnlo.manager.setup.loss_trial import (
+    LossFindings,
+    observe_added_terms,
+    observe_joining,
+    observe_mean,
+    observe_mean_gradient,
+)
 from nnlo.manager.setup.probe import StepFacts, has_sample_rows, repeat_samples
 from nnlo.manager.setup.reachable import has_generator, list_reachable
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
@@ -44,6 +50,7 @@ _MOST_BYTES = 256 << 20
 _OLD_BYTES = 1 << 20
 
 _GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, labels))"
+_GATHER_INPUTS = "or return model(**nnlo.gather(batch)).loss, for which each worker computes the whole batch"
 
 
 async def choose_loss_rule(
@@ -93,6 +100,11 @@ def _can_defer(job: Job, facts: StepFacts) -> bool:
     return not facts.gives_loss or job.loss.step.reduction is not None
 
 
+def _has_own_loss(job: Job, facts: StepFacts) -> bool:
+    """Return whether a torch model computes the loss, without a step of the user's."""
+    return not (_can_defer(job, facts) or job.loss.step.training)
+
+
 def _may_need_batch(job: Job, facts: StepFacts) -> bool:
     """Return whether gathering may be needed: the batch is split, and nnlo computes a loss that is no known mean."""
     is_cut = job.data.is_full_batch or (job.splits_batches and job.batch_parts > 1)
@@ -117,6 +129,8 @@ def _try_loss(job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFa
     # A model's loss with an unknown weight has its own warning.
     elif not is_known_mean and not isinstance(job.loss.step.training, TrialStep) and facts.is_weight_known:
         findings = LossFindings(observe_mean(job, module, data, trains=False))
+        if findings.is_mean is not False and _has_own_loss(job, facts):
+            findings = LossFindings(observe_mean_gradient(job, module, data))
     return replace(findings, adds_no_mean=observe_added_terms(job, module, data))
 
 
@@ -167,14 +181,20 @@ def _decide(
         check_facts(job, {SUMMED_LOSS: is_sum, AVERAGING: _averages(job), "loss": job.loss.name})
     fault = "is not a mean over samples, so nnlo trains the mean of the batches' losses, not that of the global batch"
     cure = _name_cure(job, steps[0], findings, is_optional=rule.decision == "part")
+    masked = "for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead"
+    is_no_mean = any(found.is_mean is False for found in findings)
     if warns and any(found.adds_no_mean for found in findings) and not (sees_batch and job.topology.workers == 1):
         LOG.warning("a term of add_loss or of an activity regulariser %s: %s", fault, cure)
     elif warns and lacks_batch and wanted is None:
         LOG.warning("the loss may need the global batch, and does not get it (%s): %s; %s", reason, cure, FOR_MEAN)
-    elif warns and not (lacks_batch or sees_batch) and any(found.is_mean is False for found in findings):
-        masked = "for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead"
+    elif warns and not (lacks_batch or sees_batch) and is_no_mean:
         LOG.warning("the loss %s: %s; %s", fault, cure, masked)
-    return rule
+    if calls_gather or is_no_mean or not all(step.is_weight_known for step in steps):
+        return rule
+    # No warning so far, but a later batch may be the first with a label that the model ignores.
+    ratios = next((step.divisor_ratios for step in steps if step.weight == job.loss.step.weight), ())
+    warning = f"a cross entropy in the model's loss has a divisor of its own, and {fault}: {cure}; {masked}"
+    return replace(rule, divisor_ratios=tuple(ratios), divisor_warning=warning)
 
 
 def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:
@@ -186,6 +206,8 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
         cures.append("give --split-batches")
     if any(found.adds_no_mean for found in findings):
         cures.append("in a layer, add the term of rows = nnlo.gather(x), or else regularizer(rows) / len(rows)")
+    elif _has_own_loss(job, facts):
+        cures.append(f"in a step, {_GATHER_IN_STEP}, {_GATHER_INPUTS}")
     elif not _can_defer(job, facts):
         cures.append(f"in a step, {_GATHER_IN_STEP}")
     elif any(found.needs_whole_collation for found in findings):

@@ -24,6 +24,7 @@ from nnlo.manager.setup.probe import StepFacts, has_sample_rows
 from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable, preserve_members
 from nnlo.model.checks import run_step
 from nnlo.model.global_batch.gathered_loss import describe_shapes, join_result, list_loss_rows
+from nnlo.model.global_batch.gradient_sample import is_mean_gradient, sample_gradient
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inputs import split_labels
@@ -39,6 +40,8 @@ from nnlo.training.job import Job
 
 _MOST_SAMPLES = 32
 _HALVED_SAMPLES = 4
+#: Fewer samples are differentiated, since that takes three times as long.
+_DIFFERENTIATED_SAMPLES = 8
 #: The relative differences that rounding may cause. GPUs compute some float32 products with 10 bits.
 _CPU_TOLERANCE = 1e-4
 _DEVICE_TOLERANCE = 2e-3
@@ -93,6 +96,8 @@ class _BatchLoss(NamedTuple):
         is_comparable: False if the samples have influenced each other, as by statistics that the step updates.
         gathers_in_step: Whether the step or the model has called `nnlo.gather`.
         gathers_in_loss: Whether the loss function has called `nnlo.gather`.
+        tolerance: The relative error that rounding may cause.
+        gradient: Some elements of each parameter's gradient, if the trial differentiates.
     """
 
     value: float
@@ -104,6 +109,8 @@ class _BatchLoss(NamedTuple):
     is_comparable: bool
     gathers_in_step: bool
     gathers_in_loss: bool
+    tolerance: float
+    gradient: list[Tensor]
 
 
 def observe_mean(job: Job, module: nn.Module, data: TrainingDataPlan, trains: bool, **fixed: Any) -> bool | None:
@@ -116,13 +123,40 @@ def observe_mean(job: Job, module: nn.Module, data: TrainingDataPlan, trains: bo
         if not (trial := _LossTrial(job, module, trains, **fixed)).can_restore:
             return None
         batch = _read_batch(data, parameter_dtype(module))
-        is_plain = _can_cut(batch) and all(map(np.isscalar, list_non_tensors([batch.x, batch.y])))
-        if not is_plain and (batches := _collate(job, module, min(job.data.batch_size, _MOST_SAMPLES))):
+        if not _is_plain(batch) and (batches := _collate(job, module, min(job.data.batch_size, _MOST_SAMPLES))):
             return _is_mean(*trial.run_twice(*batches[:2]), list(map(trial.run, batches[2:])))
         if _can_cut(batch):
             batch, whole, noise = trial.run_on_few(batch)
             return _is_mean(whole, noise, [trial.run(take_samples(batch, rows)) for rows in _cut_rows(batch.samples)])
     return None
+
+
+def observe_mean_gradient(job: Job, module: nn.Module, data: TrainingDataPlan) -> bool | None:
+    """Return whether a first batch's gradient equals the weighted mean of its slices'; None if that is unclear.
+
+    A fresh model has nearly the same loss for every sample, so that any mean of losses seems right. Its gradients
+    differ. Training mode comes first, since a loss may have further terms there; dropout leaves it to eval mode.
+    """
+    cutter = job.loss.step.micro_batching  # only the last micro-batch would keep its graph
+    most = min(job.data.batch_size, _DIFFERENTIATED_SAMPLES, cutter.most if cutter else _DIFFERENTIATED_SAMPLES)
+    for trains in (True, False):
+        with suppress_unless_io_error("--train-data"), warnings.catch_warnings(action="ignore"):
+            trial = _LossTrial(job, module, trains, differentiates=True)
+            batches = _list_whole_and_slices(job, module, data, most) if trial.can_restore else []
+            if batches and (is_mean := trial.compare_gradients(batches)) is not None:
+                return is_mean
+    return None
+
+
+def _list_whole_and_slices(job: Job, module: nn.Module, data: TrainingDataPlan, most: int) -> list[Batch]:
+    """Return a batch of up to `most` samples twice, and then pairs of its slices; [] if it cannot be cut."""
+    batch = _read_batch(data, parameter_dtype(module))
+    if not _is_plain(batch) and (batches := _collate(job, module, most)):
+        return batches
+    size = min(batch.samples, most)
+    if size < 2 or not _can_cut(batch):
+        return []
+    return [take_samples(batch, rows) for rows in (slice(size), slice(size), *_cut_rows(size))]
 
 
 def observe_added_terms(job: Job, module: nn.Module, data: TrainingDataPlan) -> bool:
@@ -203,16 +237,20 @@ def _have_labels_by_part(job: Job, module: nn.Module, batches: Sequence[Batch]) 
 class _LossTrial:
     """Runs the training step and its loss on trial batches, and undoes the side effects.
 
-    `trains` selects training mode instead of eval mode. `fixed` overrides fields of the step's result.
+    `trains` selects training mode instead of eval mode. With `differentiates`, each run has a backward pass too.
+    `fixed` overrides fields of the step's result.
 
     Attributes:
         can_restore: Whether the side effects can be undone; otherwise the step must not be run.
     """
 
-    def __init__(self, job: Job, module: nn.Module, trains: bool, **fixed: Any) -> None:
+    def __init__(
+        self, job: Job, module: nn.Module, trains: bool, *, differentiates: bool = False, **fixed: Any
+    ) -> None:
         self._loss = job.loss.with_step(replace(job.loss.step, defers_loss=True))
         self._module = module
         self._mode = training_mode if trains else eval_mode
+        self._differentiates = differentiates
         self._fixed = fixed
         self._resumes_old_run = job.earlier_loss == "unrecorded"
         self._members = list_reachable(job, module)
@@ -238,6 +276,23 @@ class _LossTrial:
             whole, again = self._compute(batch, 0), self._compute(same, 1)
         is_comparable = whole.is_comparable and not self._relates_samples
         return whole, _NOISE_FACTOR * abs(whole.value - again.value) if is_comparable else math.nan
+
+    def compare_gradients(self, batches: Sequence[Batch]) -> bool | None:
+        """Given a batch twice and then pairs of its slices, return whether each pair has the batch's gradient.
+
+        Returns None if the gradient is random, or if the samples influence each other, as in BatchNorm.
+        """
+        with preserve_members(self._members, self._module):  # once, so that the user's own generators advance
+            whole, again = self._compute(batches[0], 0), self._compute(batches[1], 1)
+
+        def is_mean_of(parts: Sequence[_BatchLoss]) -> bool:
+            gradients = [part.gradient for part in parts]
+            return is_mean_gradient(whole.gradient, gradients, [part.weight for part in parts], whole.tolerance)
+
+        if self._relates_samples or not (whole.is_comparable and is_mean_of([again])):
+            return None
+        parts = list(map(self.run, batches[2:]))
+        return all(is_mean_of(parts[first : first + 2]) for first in range(0, len(parts), 2))
 
     def switch_to_training(self, batch: Batch, whole: _BatchLoss) -> bool:
         """Switch to training mode and return True if the outputs differ in form there, as with an auxiliary head."""
@@ -299,6 +354,7 @@ class _LossTrial:
             except Exception as error:
                 loss = torch.tensor(math.nan, device="cpu")
                 failure = describe_error(error)
+            gradient = sample_gradient(self._loss.of(result), module) if self._differentiates else []
             is_comparable = buffers == _checksum_statistics(module) and not in_step.count
         value = float(loss.cpu())
         tensors = [loss, *module.parameters(), *list_arrays(result.output)]
@@ -309,11 +365,17 @@ class _LossTrial:
         output_bytes = sum(tensor.nbytes for tensor in list_rows(result.output))
         rounding = tolerance * abs(value) + _ABSOLUTE_TOLERANCE
         gathers = in_step.count > 0, in_loss.count > 0
-        return _BatchLoss(value, weight, rounding, rows, output_bytes, failure, is_comparable, *gathers)
+        return _BatchLoss(
+            value, weight, rounding, rows, output_bytes, failure, is_comparable, *gathers, tolerance, gradient
+        )
 
 
 def _can_cut(batch: Batch) -> bool:
     return batch.samples > 1 and has_sample_rows(batch)
+
+
+def _is_plain(batch: Batch) -> bool:
+    return _can_cut(batch) and all(map(np.isscalar, list_non_tensors([batch.x, batch.y])))
 
 
 def _cut_rows(size: int) -> list[slice]:

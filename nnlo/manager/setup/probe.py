@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sized
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -18,8 +18,10 @@ from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
 from nnlo.model import GradientStep, Loss, Metric, check_amp
 from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
 from nnlo.model.checks import check_result, require_gradient, run_step, trial_mode, with_input_names
+from nnlo.model.global_batch.divisors import list_divisors
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
 from nnlo.model.global_batch.step_group import GatherCalls
+from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.state import find_state_changes, preserve_state
 from nnlo.model.labels import ClassLabels
 from nnlo.model.losses import name_torch_loss
@@ -47,6 +49,7 @@ class StepFacts:
 
     Attributes:
         is_weight_known: False if `weight` may not be what the model's own loss is the mean over.
+        divisor_ratios: For each cross entropy in the model's own loss, its divisor over the weight of the batch.
         fits_default_metrics: Whether the metrics that nobody asked for can be measured; otherwise they are left out.
         unused: The trainable parameters that got no gradient, if they were asked for.
         needs_threshold: Whether a metric has to know if outputs are logits, and the loss does not tell.
@@ -65,6 +68,7 @@ class StepFacts:
     names: Collection[str] = ()
     classes: int = 0
     is_weight_known: bool = True
+    divisor_ratios: Collection[float] = ()
     fits_default_metrics: bool = False
     unused: Collection[str] = ()
     needs_threshold: bool = False
@@ -307,8 +311,7 @@ def _read_result(
     if has_rows and not (was_local or _has_sample_items(values, batch.samples)):
         facts = replace(facts, output_bytes=sum(tensor.numel() * tensor.itemsize for tensor in outputs) / batch.samples)
     if result.loss is not None and type(step) is BatchStep and not step.function(validates):
-        weight, is_known = _find_loss_weight(module, loss, result, batch, validates)
-        facts = replace(facts, weight=weight, is_weight_known=is_known)
+        facts = _with_loss_weight(facts, module, loss, result, batch, validates)
     taken = {*NON_METRIC_KEYS, "training_set", *(metric.name for metric in adapt_job(job, facts).metrics)}
     tracked = step.tracker.validation_names if step.tracker else ()
     for name in (*step.names, *tracked):
@@ -317,16 +320,32 @@ def _read_result(
     return facts
 
 
-def _find_loss_weight(
-    module: nn.Module, loss: Loss, result: StepResult, batch: Batch, validates: bool
-) -> tuple[BatchWeight, bool]:
-    """Call `find_loss_weight` on one forward pass: merging the losses of micro-batches needs that very weight."""
+def _with_loss_weight(
+    facts: StepFacts, module: nn.Module, loss: Loss, result: StepResult, batch: Batch, validates: bool
+) -> StepFacts:
+    """Return `facts` with what the model's own loss is the mean over.
+
+    That is found on one forward pass, since merging the losses of micro-batches needs that very weight.
+    """
     x, y = batch_on_device(batch, module)
     samples = batch.samples
     if cutter := loss.step.micro_batching:
         x, y, samples = cutter.cut(x, y, samples)[0]
-    run_again = partial(run_step, module, x, y, loss, validates)
-    return find_loss_weight(result if samples == batch.samples else run_again(), samples, run_again)
+    if samples != batch.samples:
+        result = run_step(module, x, y, loss, validates)
+    own_labels = split_labels(module, loss.step.name_inputs(x))[1] if y is None else y
+
+    def run_with(labels: Any) -> None:
+        inputs = (x, y)
+        if labels is not result.labels:
+            inputs = map_tensors(inputs, lambda tensor: labels if tensor is own_labels else tensor)
+        run_step(module, *inputs, loss, validates)
+
+    kind, is_known = find_loss_weight(result, samples, run_with)
+    weight = samples if kind is BatchWeight.SAMPLES else kind.weigh(result.labels)
+    assert result.loss is not None
+    ratios = [float(divisor) / weight for divisor in list_divisors(result.loss)] if weight else []
+    return replace(facts, weight=kind, is_weight_known=is_known, divisor_ratios=ratios)
 
 
 def _has_sample_items(value: object, samples: int) -> bool:

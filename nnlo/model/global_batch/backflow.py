@@ -116,7 +116,7 @@ class _VectorSum(torch.autograd.Function):
 def _find_leaves(node: Any) -> Iterator[Any]:
     """Yield the nodes of the leaves to which the running autograd call takes a gradient from `node`."""
     operands = [earlier for earlier, _ in node.next_functions]  # torch does not count the root of a call as reached
-    reached = _walk(operands, lambda earlier: not will_get_gradient(earlier))
+    reached = walk_graph(operands, lambda earlier: not will_get_gradient(earlier))
     return (earlier for earlier in reached if hasattr(earlier, "variable"))
 
 
@@ -195,7 +195,7 @@ def _is_sum(total: Tensor, parts: list[Tensor]) -> bool:
     return bool(total.any()) and torch.equal(total, reduce(torch.add, parts))
 
 
-def _walk(roots: list[Any], is_left_out: Callable[[Any], bool]) -> Iterator[Any]:
+def walk_graph(roots: list[Any], is_left_out: Callable[[Any], bool]) -> Iterator[Any]:
     """Yield the autograd nodes reachable from `roots`, without entering a node for which `is_left_out` is true."""
     seen = set()
     while roots:
@@ -211,5 +211,5 @@ def stop_nan(loss: Tensor) -> None:
 
     A mean over no samples is NaN, but the worker must still run backward to join the other workers' collectives.
     """
-    for node in _walk([loss.grad_fn], lambda node: hasattr(node, "variable")):
+    for node in walk_graph([loss.grad_fn], lambda node: hasattr(node, "variable")):
         node.register_hook(lambda parts, _: tuple(None if part is None else part.nan_to_num() for part in parts))

@@ -30,6 +30,8 @@ class LossRule:
         calls_gather: The step or the model calls `nnlo.gather`.
         summary: The decision in words, for the first line of the log.
         decision: For checkpoints: "batch" or "part", or "none" if there was nothing to decide.
+        divisor_ratios: For a model's own loss, what a `DivisorCheck` expects of each batch; empty for no check.
+        divisor_warning: The warning of that check.
     """
 
     most_bytes: float = 0
@@ -37,6 +39,8 @@ class LossRule:
     calls_gather: bool = False
     summary: str = ""
     decision: str = "none"
+    divisor_ratios: tuple[float, ...] = ()
+    divisor_warning: str = ""
 
     @property
     def gathers(self) -> bool:
