@@ -193,7 +193,7 @@ def _decide(
         return rule
     # No warning so far, but a later batch may be the first with a label that the model ignores.
     ratios = next((step.divisor_ratios for step in steps if step.weight == job.loss.step.weight), ())
-    warning = f"a cross entropy in the model's loss has a divisor of its own, and {fault}: {cure}; {masked}"
+    warning = f"a cross entropy in the model's loss has a divisor of its own: the loss {fault}: {cure}; {masked}"
     return replace(rule, divisor_ratios=tuple(ratios), divisor_warning=warning)
 
 

@@ -137,26 +137,40 @@ def observe_mean_gradient(job: Job, module: nn.Module, data: TrainingDataPlan) -
     A fresh model has nearly the same loss for every sample, so that any mean of losses seems right. Its gradients
     differ. Training mode comes first, since a loss may have further terms there; dropout leaves it to eval mode.
     """
-    cutter = job.loss.step.micro_batching  # only the last micro-batch would keep its graph
-    most = min(job.data.batch_size, _DIFFERENTIATED_SAMPLES, cutter.most if cutter else _DIFFERENTIATED_SAMPLES)
+    groups = []
+    with suppress_unless_io_error("--train-data"), warnings.catch_warnings(action="ignore"):
+        groups = _list_groups(job, module, data)
     for trains in (True, False):
         with suppress_unless_io_error("--train-data"), warnings.catch_warnings(action="ignore"):
             trial = _LossTrial(job, module, trains, differentiates=True)
-            batches = _list_whole_and_slices(job, module, data, most) if trial.can_restore else []
-            if batches and (is_mean := trial.compare_gradients(batches)) is not None:
+            if groups and trial.can_restore and (is_mean := trial.compare_gradients(groups)) is not None:
                 return is_mean
     return None
 
 
-def _list_whole_and_slices(job: Job, module: nn.Module, data: TrainingDataPlan, most: int) -> list[Batch]:
-    """Return a batch of up to `most` samples twice, and then pairs of its slices; [] if it cannot be cut."""
-    batch = _read_batch(data, parameter_dtype(module))
-    if not _is_plain(batch) and (batches := _collate(job, module, most)):
-        return batches
-    size = min(batch.samples, most)
-    if size < 2 or not _can_cut(batch):
+def _list_groups(job: Job, module: nn.Module, data: TrainingDataPlan) -> list[list[Batch]]:
+    """Return small batches, each followed by pairs of its slices.
+
+    To save memory, none is larger than a micro-batch, or than the plan's sample if that has two samples or more.
+    """
+    dtype = parameter_dtype(module)
+    batch = _read_batch(data, dtype)
+    size = min(max(batch.samples, 2), _DIFFERENTIATED_SAMPLES)
+    if cutter := job.loss.step.micro_batching:
+        size = min(size, cutter.most)
+    if size == 1:
         return []
-    return [take_samples(batch, rows) for rows in (slice(size), slice(size), *_cut_rows(size))]
+    if job.splits_batches and isinstance(job.data, DatasetData):  # the plan's sample is only a worker's part
+        rows = job.data.choose_trial_rows(min(job.data.batch_size, _DIFFERENTIATED_SAMPLES))
+        with isolated_rng(0):
+            batch = make_batch(job.data, *split_batch(job.data.read_batch(rows, 0)), dtype, len(rows))
+        if not _is_plain(batch) and (batches := _collate(job, module, size)):
+            return [batches[1:]]
+    if not _can_cut(batch):
+        return []
+    samples = min(batch.samples, _DIFFERENTIATED_SAMPLES)
+    wholes = [take_samples(batch, slice(first, min(first + size, samples))) for first in range(0, samples - 1, size)]
+    return [[whole, *(take_samples(whole, rows) for rows in _cut_rows(whole.samples))] for whole in wholes]
 
 
 def observe_added_terms(job: Job, module: nn.Module, data: TrainingDataPlan) -> bool:
@@ -277,22 +291,20 @@ class _LossTrial:
         is_comparable = whole.is_comparable and not self._relates_samples
         return whole, _NOISE_FACTOR * abs(whole.value - again.value) if is_comparable else math.nan
 
-    def compare_gradients(self, batches: Sequence[Batch]) -> bool | None:
-        """Given a batch twice and then pairs of its slices, return whether each pair has the batch's gradient.
+    def compare_gradients(self, groups: Sequence[Sequence[Batch]]) -> bool | None:
+        """Given batches that are each followed by pairs of slices, return whether each pair has its batch's gradient.
 
         Returns None if the gradient is random, or if the samples influence each other, as in BatchNorm.
         """
-        with preserve_members(self._members, self._module):  # once, so that the user's own generators advance
-            whole, again = self._compute(batches[0], 0), self._compute(batches[1], 1)
-
-        def is_mean_of(parts: Sequence[_BatchLoss]) -> bool:
-            gradients = [part.gradient for part in parts]
-            return is_mean_gradient(whole.gradient, gradients, [part.weight for part in parts], whole.tolerance)
-
-        if self._relates_samples or not (whole.is_comparable and is_mean_of([again])):
-            return None
-        parts = list(map(self.run, batches[2:]))
-        return all(is_mean_of(parts[first : first + 2]) for first in range(0, len(parts), 2))
+        for batch, *slices in groups:
+            with preserve_members(self._members, self._module):  # once, so that the user's own generators advance
+                whole, again = self._compute(batch, 0), self._compute(batch, 1)
+            if self._relates_samples or not (whole.is_comparable and _has_mean_gradient(whole, [again])):
+                return None
+            parts = list(map(self.run, slices))
+            if not all(_has_mean_gradient(whole, parts[first : first + 2]) for first in range(0, len(parts), 2)):
+                return False
+        return True
 
     def switch_to_training(self, batch: Batch, whole: _BatchLoss) -> bool:
         """Switch to training mode and return True if the outputs differ in form there, as with an auxiliary head."""
@@ -401,6 +413,11 @@ def _is_mean(whole: _BatchLoss, noise: float, parts: Sequence[_BatchLoss]) -> bo
     if math.isnan(noise) or not parts or any(part.failure for part in parts):
         return None
     return not any(_differs(whole.value, parts[first : first + 2], noise) for first in range(0, len(parts), 2))
+
+
+def _has_mean_gradient(whole: _BatchLoss, parts: Sequence[_BatchLoss]) -> bool:
+    gradients = [part.gradient for part in parts]
+    return is_mean_gradient(whole.gradient, gradients, [part.weight for part in parts], whole.tolerance)
 
 
 def _differs(value: float, parts: Sequence[_BatchLoss], noise: float = 0.0) -> bool:

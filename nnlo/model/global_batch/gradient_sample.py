@@ -49,4 +49,4 @@ def is_mean_gradient(
 
 
 def _widen(values: Tensor) -> Tensor:
-    return values.to(torch.promote_types(values.dtype, torch.float64))
+    return values.to(torch.promote_types(values.dtype, torch.float64))  # complex numbers stay complex

@@ -360,3 +360,42 @@ def time_series_prediction():
     sizes = {"patch_length": 4, "context_length": 8, "horizon_length": 4, "head_dim": 8}
     batch = {"past_values": floats(8), "freq": classes(1), "future_values": floats(4)}
     return build("TimesFmModelForPrediction", **sizes, **LAYERS), batch
+
+
+def decision():
+    model = build("JevForDecision", text_config=transformers.Qwen2Config(**DECODER))
+    marks = torch.arange(3).expand(SAMPLES, 3)
+    batch = {"input_ids": words(), "marks": marks, "num_options": torch.full((SAMPLES,), 3), "labels": classes(3)}
+    return model, batch | {"question_type_ids": classes(1)}
+
+
+def pose_estimation():
+    head = {"upsample_out_channels": [8], "upsample_kernel_sizes": [4], "conv_out_channels": [8]}
+    model = build(
+        "Sapiens2ForPoseEstimation", head_config=head | {"conv_kernel_sizes": [1]}, pos_embed_rescale=None, **VISION
+    )
+    return model, {"pixel_values": images(), "labels": floats(2, 8, 8)}
+
+
+def text_to_waveform():
+    layers = {"hidden_size": 16, "ffn_dim": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model = build("MusicgenForCausalLM", vocab_size=WORDS, pad_token_id=0, bos_token_id=0, num_codebooks=2, **layers)
+    return model, {"labels": torch.stack([tokens(), tokens()], 2)}
+
+
+def transducer():
+    """Of the two task classes of transducers, this is the one that needs no torchaudio."""
+    encoder = {"num_mel_bins": 8, "subsampling_conv_channels": 4, **LAYERS}
+    sizes = {"vocab_size": WORDS, "decoder_hidden_size": 8, "num_decoder_layers": 1}
+    model = build("ParakeetForTDT", encoder_config=encoder, blank_token_id=0, pad_token_id=0, **sizes)
+    labels = tokens().clamp(min=0)
+    batch = {"input_features": floats(64, 8).float(), "attention_mask": torch.ones(SAMPLES, 64, dtype=torch.int64)}
+    return model.float(), batch | {"decoder_input_ids": torch.nn.functional.pad(labels, (1, 0)), "labels": labels}
+
+
+def zero_shot_object_detection():
+    sizes = TWO_STACKS | {"d_model": 32, "decoder_layers": 2, "num_queries": 5, "max_text_len": LENGTH}
+    text = transformers.BertConfig(**TEXT | {"vocab_size": 1100})
+    model = build("GroundingDinoForObjectDetection", backbone_config=swin(), text_config=text, **sizes)
+    prompts = torch.tensor([101, 5, 1012, 6, 1012, 102]).expand(SAMPLES, 6)
+    return model.float(), {"pixel_values": images(64).float(), "input_ids": prompts, "labels": _as_float32(boxes())}

@@ -35,6 +35,8 @@ SYNCHRONOUS = {
     "two workers": (2, {"synchronous": True}),
     "allreduce": (2, {"mode": "allreduce"}),
 }
+#: The workers of the row with `split_batches`, among which a batch has unequal parts.
+SPLIT_WORKERS = 3
 
 
 @pytest.fixture(params=WORKLOADS)
@@ -98,6 +100,16 @@ def test_the_weights_are_those_of_a_plain_loop(workload, way):
     torch.testing.assert_close(dict(model.named_parameters()), dict(expected.named_parameters()), atol=1e-5, rtol=0)
     if workers == 1:
         torch.testing.assert_close(dict(model.named_buffers()), dict(expected.named_buffers()), atol=1e-5, rtol=0)
+
+
+def test_split_batches_give_the_weights_of_one_process(workload):
+    expected = train_plainly(workload, rows_of_steps(1, {"split_batches": True}))
+    options = {"mode": "allreduce", "split_batches": True, "sync_batchnorm": workload.has_batch_norm}
+    model = workload.model
+    arguments = {"optimizer": workload.optimizer, **workload.arguments, **options}
+    history = train(model, workload.samples, workload.collate, SPLIT_WORKERS, **arguments)
+    torch.testing.assert_close(dict(model.named_parameters()), dict(expected.named_parameters()), atol=1e-5, rtol=0)
+    assert not [warning for warning in history.get("warnings", []) if "mean over" in warning]
 
 
 @pytest.mark.parametrize("mode", ["downpour", "local", "dsgd"])
