@@ -54,7 +54,7 @@ class DivisorCheck:
         self._ratios = ratios
         self._warning = warning
         self._has_warned = False
-        self._differs: Tensor | bool = False
+        self._differs_on_device: Tensor | None = None
 
     def __call__(self, loss: Tensor, weight: float) -> None:
         """Check the loss of a batch. On a device, the warning is left to `report`, so that the host does not wait."""
@@ -64,13 +64,19 @@ class DivisorCheck:
         for divisor, ratio in zip(divisors, self._ratios, strict=True):
             expected = ratio * weight
             tolerance = expected * max(_ROUNDING, 4 * torch.finfo(divisor.dtype).eps)
-            value = divisor.item() if divisor.is_cpu else divisor
-            self._differs |= abs(value - expected) > tolerance
-        if self._differs is True:
-            self.report()
+            if not divisor.is_cpu:
+                differs = (divisor - expected).abs() > tolerance
+                earlier = self._differs_on_device
+                self._differs_on_device = differs if earlier is None else differs | earlier
+            elif abs(divisor.item() - expected) > tolerance:
+                self._warn()
 
     def report(self) -> None:
-        """Warn if a divisor has differed so far. This waits for the device."""
-        if not self._has_warned and self._differs:
+        """Warn if a divisor on a device has differed so far. This waits for the device."""
+        if self._differs_on_device is not None and self._differs_on_device.item():
+            self._warn()
+
+    def _warn(self) -> None:
+        if not self._has_warned:
             LOG.warning("%s", self._warning)
             self._has_warned = True

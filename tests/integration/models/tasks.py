@@ -363,7 +363,7 @@ def time_series_prediction():
 
 
 def decision():
-    model = build("JevForDecision", text_config=transformers.Qwen2Config(**DECODER))
+    model = build("JevForDecision", hidden_size=16, text_config=transformers.Qwen2Config(**DECODER))
     marks = torch.arange(3).expand(SAMPLES, 3)
     batch = {"input_ids": words(), "marks": marks, "num_options": torch.full((SAMPLES,), 3), "labels": classes(3)}
     return model, batch | {"question_type_ids": classes(1)}
