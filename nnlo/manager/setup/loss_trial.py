@@ -189,7 +189,8 @@ def observe_joining(
     That shows whether outputs can be all-gathered for it. Pass a full-size batch as `sample` if the loss fails on less.
     """
     # Keras' added terms stay with each part, and have their own trial; version 0.4.0 counted them in this one.
-    trial = _LossTrial(job, module, False, **({} if job.earlier_loss == "unrecorded" else {"penalty": None}))
+    fixed: dict[str, Any] = {} if job.earlier_loss == "unrecorded" else {"penalty": None}
+    trial = _LossTrial(job, module, False, **fixed)
     obstacle = "the outputs or labels are not tensors with a row for each sample" if facts.output_bytes is None else ""
     by_probe = LossFindings(None, obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0)
     with warnings.catch_warnings(action="ignore"):
