@@ -1,6 +1,7 @@
 """A tiny model of `transformers` with a batch for each task class that has a loss, and for further kinds of losses.
 
-The samples of a batch have unequal numbers of labels, tokens or boxes wherever the task allows it.
+The samples of a batch have unequal numbers of labels, tokens or boxes wherever the task allows it. Two task
+classes are missing: a model for decisions takes only one sample at a time, and one for RNN-T needs torchaudio.
 """
 
 from __future__ import annotations
@@ -362,13 +363,6 @@ def time_series_prediction():
     return build("TimesFmModelForPrediction", **sizes, **LAYERS), batch
 
 
-def decision():
-    model = build("JevForDecision", hidden_size=16, text_config=transformers.Qwen2Config(**DECODER))
-    marks = torch.arange(3).expand(SAMPLES, 3)
-    batch = {"input_ids": words(), "marks": marks, "num_options": torch.full((SAMPLES,), 3), "labels": classes(3)}
-    return model, batch | {"question_type_ids": classes(1)}
-
-
 def pose_estimation():
     head = {"upsample_out_channels": [8], "upsample_kernel_sizes": [4], "conv_out_channels": [8]}
     model = build(
@@ -384,7 +378,6 @@ def text_to_waveform():
 
 
 def transducer():
-    """Of the two task classes of transducers, this is the one that needs no torchaudio."""
     encoder = {"num_mel_bins": 8, "subsampling_conv_channels": 4, **LAYERS}
     sizes = {"vocab_size": WORDS, "decoder_hidden_size": 8, "num_decoder_layers": 1}
     model = build("ParakeetForTDT", encoder_config=encoder, blank_token_id=0, pad_token_id=0, **sizes)

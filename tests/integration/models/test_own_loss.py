@@ -29,7 +29,7 @@ EXACT = [
     tasks.question_answering,
     tasks.ctc,
     *sweep(tasks.causal_lm, tasks.masked_lm, tasks.seq_to_seq_lm, tasks.experts, tasks.experts_with_two_stacks),
-    *sweep(tasks.sequence_classification, tasks.sequence_regression, tasks.token_classification, tasks.decision),
+    *sweep(tasks.sequence_classification, tasks.sequence_regression, tasks.token_classification),
     *sweep(tasks.multiple_choice, tasks.next_sentence_prediction, tasks.document_question_answering),
     *sweep(tasks.table_question_answering, tasks.visual_question_answering, tasks.image_text_to_text),
     *sweep(tasks.image_classification, tasks.video_classification, tasks.pose_estimation),
