@@ -53,6 +53,15 @@ def map_leaves(batch: Any, is_leaf: Callable[[Any], bool], function: Callable[[A
     return batch
 
 
+def list_children(part: Any) -> list[Any] | None:
+    """The entries of a container, in the order of `map_leaves`; None for anything else."""
+    if isinstance(part, (tuple, list)):
+        return list(part)
+    if isinstance(part, Mapping):
+        return list(part.values())
+    return [getattr(part, name) for name in _attribute_names(part)] or None
+
+
 def _attribute_names(part: Any) -> list[str]:
     """The attributes that may hold tensors, if `part` is a dataclass or has `.to()`."""
     if isinstance(part, type):

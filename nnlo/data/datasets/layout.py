@@ -14,6 +14,7 @@ from torch import Tensor
 from nnlo.compatibility import NO_ROWS, TWO_READINGS, refuse
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
+from nnlo.tensors.parts import PerSample
 from nnlo.tensors.structure import is_array, list_arrays, map_leaves
 
 #: Stands for the length of an array or a list that has had a row or an item for each sample.
@@ -93,6 +94,8 @@ class BatchLayout:
     def _holds_samples(self, batch: Any, place: str, items: Any) -> bool:
         """Whether a list with as many items as the batch has samples holds these, and not fields such as x and y."""
         samples = len(items)
+        if isinstance(items, PerSample):
+            return True
         if self.lengths.get(place) in (samples, _PER_SAMPLE):
             return self.lengths[place] == _PER_SAMPLE
         is_tuple = place == _TOP and type(items) is tuple  # a collate_fn gets its samples as a list
@@ -175,7 +178,7 @@ def _name(part: Any, place: str) -> str:
 
 def _is_list(part: Any) -> bool:
     """Subclasses, such as named tuples, have fields instead of samples."""
-    return type(part) in (list, tuple, range)
+    return type(part) in (list, tuple, range, PerSample)
 
 
 def _is_one_value(array: Any) -> bool:
@@ -192,7 +195,7 @@ def _count_rows(part: Any) -> int | None:
 def _slice(part: Any, rows: slice) -> Any:
     if isinstance(part, Tensor) and part.is_nested:  # which torch cannot slice
         return torch.nested.as_nested_tensor(list(part.unbind()[rows]), layout=part.layout)
-    return part[rows]
+    return PerSample(part[rows]) if isinstance(part, PerSample) else part[rows]
 
 
 def _map_children(place: str, part: Any, function: Callable[[str, Any], Any]) -> Any:

@@ -20,6 +20,7 @@ from nnlo.loop.data.iterators import Use
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.gather.whole_batch import BatchGatherer
 from nnlo.model.global_batch.step_group import check_untransformed
+from nnlo.tensors.parts import ListMemory, Part, Piece
 from nnlo.tensors.structure import map_leaves
 
 #: Two workers' losses that are this close come from the same rows.
@@ -44,7 +45,7 @@ class AllGather:
         own = [leaf if leaf.dim() else leaf[None] for leaf in compress(leaves, are_joined)]
         check_untransformed(own)
         is_padding = self._held.is_padding(own)
-        exchanged = self._gatherer.exchange(own, is_padding)
+        exchanged = self._gatherer.exchange(Part([Piece(tuple(own), [], ListMemory())]), is_padding)
         is_in_batch = self._held.evaluation or (torch.is_grad_enabled() and self._held.has_training_batch)
         if not is_in_batch and exchanged.are_copies:
             if is_structure and _are_outputs_and_labels(own):

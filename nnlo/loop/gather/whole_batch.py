@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple
 
 import torch
@@ -16,25 +17,29 @@ from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.gather.rows import TensorParts, interleave_samples
 from nnlo.loop.group import GATHER, Answer
 from nnlo.model.global_batch.backflow import Backflow, with_summed_gradients
-from nnlo.model.global_batch.step_group import describe_single_value, list_rows_to_gather
-from nnlo.tensors.rows import replace_rows
+from nnlo.model.global_batch.step_group import list_warnings, read_part
+from nnlo.tensors.joining import Joined, Joining, join_alone
+from nnlo.tensors.parts import ListMemory, Part, read_outlines
 from nnlo.torch_compat import is_in_autograd_function, is_in_backward_pass
 
 _BACKWARD = "differentiates the result of a gather"
+_FOR_ITEMS = "nnlo.gather() joins a list of any length and shapes if it is an nnlo.PerSample"
 
 
 class Exchanged(NamedTuple):
     """The raw result of an all-gather, before the workers' slices are concatenated.
 
     Attributes:
-        own: This worker's tensors.
+        own: This worker's packed tensors.
         parts: For each of these tensors, the slices of all workers; empty if the worker is alone.
         samples: The size of each worker's batch.
+        joining: What has packed the tensors.
     """
 
     own: list[Tensor]
     parts: list[TensorParts]
     samples: list[int]
+    joining: Joining
 
     @property
     def are_copies(self) -> bool:
@@ -52,10 +57,11 @@ class BatchGatherer:
         self._fetcher = collectives.fetcher
         self._state = collectives.state
         self._held = HeldPart(collectives)
+        self._lists = ListMemory()
         self._has_checkpoint_gathered = True  # whether the latest call within a reentrant checkpoint has joined rows
 
-    def gather(self, value: Any) -> Any:
-        """Return `value` with the rows of all workers, or unchanged if the batch is not sharded. See `nnlo.gather`."""
+    def gather(self, value: Any) -> Joined | None:
+        """Join `value` with the parts of all workers, or return None if the batch is not sharded. See `nnlo.gather`."""
         held = self._held
         is_held = held.may_be_held
         if is_in_autograd_function():
@@ -66,53 +72,78 @@ class BatchGatherer:
                 "give checkpoint() use_reentrant=False"
             )
         if not is_held:
-            return value
-        own = list_rows_to_gather(value)
+            return None
+        samples = self._fetcher.count_samples()
+        sizes = {batch.size for batch in self._state.iterators.list_held(None)}  # of other loaders too
+        part = read_part(value, {samples, *sizes} - {0}, self._lists)
+        exchanged = self.exchange(part, held.is_padding(part.tensors, after_step=True))
+        joining = exchanged.joining
+        joining.check(part)
         warn = self._collectives.progress.warnings.warn
-        text = describe_single_value(own, self._fetcher.count_samples())
-        if text and all(batch.size > 1 for batch in self._state.iterators.list_held(None)):  # of other loaders too
+        for text in list_warnings(joining, exchanged.own, min({samples, *sizes})):
             warn(text)
-        exchanged = self.exchange(own, held.is_padding(own, after_step=True))
         is_certain = held.evaluation or (held.has_training_batch and held.is_trained_on)
         if not is_certain and exchanged.are_copies:
             warn(
                 "nnlo.gather() has joined tensors that are the same on all workers, so each row counts several times: "
                 "to evaluate on whole batches during the training, call model.eval() and use torch.no_grad()"
             )
-        return replace_rows(value, self.join(exchanged))
+        order = []
+        if joining.joins_items and self._is_interleaved:
+            places = torch.arange(sum(exchanged.samples), device="cpu")
+            order = interleave_samples(places, exchanged.samples, exchanged.samples).tolist()
+        return Joined(joining, self.join(exchanged), order)
+
+    @property
+    def _is_interleaved(self) -> bool:
+        """Whether the workers take turns with the samples, as those of the script's own `DistributedSampler` do."""
+        iterator = self._fetcher.find_reading()
+        return iterator is not None and iterator.source.kept_sampler is not None
 
     # The forward pass.
 
-    def exchange(self, own: list[Tensor], is_padding: bool) -> Exchanged:
-        """All-gather the tensors `own`. Raise TrainingError if the workers give different numbers of tensors."""
-        answers = self._send(own, is_padding)
+    def exchange(self, part: Part, is_padding: bool) -> Exchanged:
+        """All-gather the workers' parts. Raise TrainingError if they have different numbers of fields."""
+        message = part.write_outlines()
+        head = [is_padding, torch.frombuffer(bytearray(message), dtype=torch.uint8) if message else None]
+        answers = self._send(part.tensors, head)
         if len(answers) == 1:
-            return Exchanged(own, [], [])
+            joining, own, _ = join_alone(part)
+            return Exchanged(list(own), [], [], joining)
+        messages = [answer.value.pop() for answer in answers]
         counts = [not answer.value.pop() for answer in answers]
-        numbers = [len(answer.value) for answer in answers]
+        outlines = [[] if sent is None else read_outlines(sent.numpy().tobytes()) for sent in messages]
+        joining = Joining(list(compress(outlines, counts)), part.memory)
+        own = joining.pack_own(part)
+        packed = []
+        for answer, pieces, is_counted in zip(answers, outlines, counts, strict=True):
+            if joining.joins_items and not is_counted:  # a padding batch need not have outlined its lists
+                packed.append([tensor.detach()[:0] for tensor in own])
+            else:
+                packed.append(joining.pack(pieces, answer.value))
+        numbers = list(map(len, packed))
         if min(numbers) != max(numbers):
             raise TrainingError(
                 f"gather: one worker gives {min(numbers)} tensors and another {max(numbers)}: give the same structure "
-                "on all workers, with the samples along the first axis of each tensor"
+                f"on all workers, with the samples along the first axis of each tensor; {_FOR_ITEMS}"
             )
         assert self._driver.group is not None
         worker = [answer.peer for answer in answers].index(self._driver.group.transport.id)
-        by_tensor = zip(*(answer.value for answer in answers), strict=True)
-        parts = [TensorParts(list(rows), counts, worker) for rows in by_tensor]
-        return Exchanged(own, parts, [answer.samples for answer in answers])
+        parts = [TensorParts(list(rows), counts, worker) for rows in zip(*packed, strict=True)]
+        return Exchanged(own, parts, [answer.samples for answer in answers], joining)
 
-    def _send(self, own: list[Tensor], is_padding: bool) -> list[Answer]:
-        """All-gather `[*own, is_padding]`, and return the answers. GPU tensors go by torch.distributed if possible."""
+    def _send(self, own: list[Tensor], head: list[Any]) -> list[Answer]:
+        """All-gather `[*own, *head]`, and return the answers. GPU tensors go by torch.distributed if possible."""
         driver = self._driver
         group = driver.device_group
         on_device = [tensor.detach() for tensor in own if group and not tensor.is_cpu]
         entries = [describe(tensor) if group and not tensor.is_cpu else tensor.detach() for tensor in own]
-        answers = self._collectives.join(GATHER, [*entries, is_padding])
+        answers = self._collectives.join(GATHER, [*entries, *head])
         descriptions = [[entry for entry in answer.value if isinstance(entry, list)] for answer in answers]
         if group is None or len(answers) == 1 or not any(descriptions):
             return answers
         if driver.allreduce and not driver.allreduce.rendezvous.are_buckets_level:  # as a checkpoint is recomputed
-            return self._collectives.join(GATHER, [*(tensor.detach() for tensor in own), is_padding])
+            return self._collectives.join(GATHER, [*(tensor.detach() for tensor in own), *head])
         rows = RowTable(descriptions, driver.device)
         for target, tensor in zip(rows.tensors[driver.worker.rank], on_device, strict=True):
             target.copy_(tensor)
@@ -123,7 +154,7 @@ class BatchGatherer:
 
     def join(self, exchanged: Exchanged, keeps_padding: bool = False) -> list[Tensor]:
         """Concatenate the gathered slices into differentiable tensors. `keeps_padding` keeps dummy rows too."""
-        own, parts, samples = exchanged
+        own, parts, samples, joining = exchanged
         if not parts:
             return own
         joined = [part.join(tensor, self._name_cure()) for part, tensor in zip(parts, own, strict=True)]
@@ -134,9 +165,8 @@ class BatchGatherer:
         joined = with_summed_gradients(joined, self._make_backflow(parts[0].counts[parts[0].worker]))
         if keeps_padding:
             joined = [part.insert_padding(rows) for part, rows in zip(parts, joined, strict=True)]
-        iterator = self._fetcher.find_reading()
-        if iterator and iterator.source.kept_sampler is not None:
-            joined = [interleave_samples(rows, part.lengths, samples) for rows, part in zip(joined, parts, strict=True)]
+        for number in range(len(parts) - joining.columns) if self._is_interleaved else ():
+            joined[number] = interleave_samples(joined[number], parts[number].lengths, samples)
         if tracker := self._state.iterators.padding_tracker:
             tracker.forget(joined)
         return joined

@@ -24,6 +24,8 @@ from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, is_check
 from nnlo.model.micro_batches.state import ModelState, list_buffer_names
 from nnlo.observer import Observer
 from nnlo.runtime.rng import RngState
+from nnlo.tensors.joining import Joined
+from nnlo.tensors.parts import ListMemory
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import count_samples, list_arrays, map_tensors
 
@@ -56,6 +58,7 @@ class Accumulator:
         warns = worker.rank == (worker.world_size - 1 if self._is_fixed else 0)  # the one with the most micro-batches
         names = list_buffer_names if objects.distributed.is_sharded else None  # FSDP itself writes to its parameters
         self._state = ModelState(lambda: objects.modules, names, self._warn if warns else None)
+        self._lists = ListMemory()
         self._batches = 0
         self._gathered = Gathered.NOTHING
 
@@ -84,10 +87,11 @@ class Accumulator:
         """Run the script's function. With `return_dict`, the result has all its entries as `output`."""
         gather = find_gather()
 
-        def note_gather(value: Any) -> Any:
-            has_gradient = any(rows.requires_grad for rows in list_rows(value))
+        def note_gather(value: Any) -> Joined | None:
+            joined = gather(value)
+            has_gradient = any(rows.requires_grad for rows in (joined.tensors if joined else list_rows(value)))
             self._gathered = max(self._gathered, Gathered.OUTPUTS if has_gradient else Gathered.CONSTANTS)
-            return gather(value)
+            return joined
 
         within: Any = self._collectives.within_accumulation() if self._most else nullcontext({})
         with within as logged, GatherContext(note_gather):
@@ -119,7 +123,8 @@ class Accumulator:
                 scores = [_Score.of(result, micro_batches[0].samples if samples is None else samples)]
             else:
                 self._batches += 1
-                current = MicroBatchPass(step, micro_batches, self._state, self._is_fixed, is_checked(self._batches))
+                checks = is_checked(self._batches)
+                current = MicroBatchPass(step, micro_batches, self._state, self._lists, self._is_fixed, checks)
                 learner = _LoopLearner(self._collectives, self._stepping, samples)
                 with closing(current):
                     loss = learner.run(current, named, len(micro_batches), self._most, self._batches == 1)

@@ -23,7 +23,7 @@ from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
 from nnlo.manager.setup.probe import StepFacts, has_sample_rows
 from nnlo.manager.setup.reachable import has_iterator, is_large, list_reachable, preserve_members
 from nnlo.model.checks import run_step
-from nnlo.model.global_batch.gathered_loss import describe_shapes, join_result, list_loss_rows
+from nnlo.model.global_batch.gathered_loss import describe_shapes, get_loss_inputs, join_result
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inputs import split_labels
@@ -32,8 +32,10 @@ from nnlo.model.inspect.walker import Member
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode, training_mode
 from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.joining import Joining, Parts
 from nnlo.tensors.named import compute_checksum, named_tensors, parameter_dtype
-from nnlo.tensors.rows import Parts, digest_rows, list_rows
+from nnlo.tensors.parts import ListMemory, Part, Piece
+from nnlo.tensors.rows import digest_rows, list_rows
 from nnlo.tensors.structure import is_array, list_arrays, list_non_tensors, map_tensors
 from nnlo.training.job import Job
 
@@ -87,7 +89,7 @@ class _BatchLoss(NamedTuple):
         value: The loss; NaN if it has failed.
         weight: The weight of the samples in means.
         rounding: How far rounding may have moved the loss.
-        rows: The tensors that the loss was to be computed from, on the host.
+        part: What the loss was to be computed from, on the host.
         output_bytes: The size of the output.
         failure: The error of the loss, if any.
         is_comparable: False if the samples have influenced each other, as by statistics that the step updates.
@@ -98,7 +100,7 @@ class _BatchLoss(NamedTuple):
     value: float
     weight: float
     rounding: float
-    rows: list[Tensor]
+    part: Part
     output_bytes: int
     failure: str
     is_comparable: bool
@@ -188,12 +190,20 @@ def _collate(job: Job, module: nn.Module, most: int) -> list[Batch]:
 def _have_labels_by_part(job: Job, module: nn.Module, batches: Sequence[Batch]) -> bool:
     """Return whether labels depend on the collated batch, as token counts do; `batches` is a batch and its halves."""
     labels = [split_labels(module, batch.x)[1] if batch.y is None else batch.y for batch in batches]
+    memory = ListMemory()
+    parts = [Part([Piece(y, [batch.samples], memory)]) for y, batch in zip(labels, batches, strict=True)]
+    joining = Joining([part.outlines for part in parts[1:]])
+    packed = list(map(joining.pack_own, parts))
+    # With the items of both halves in its lists of samples, a half must have the numbers of the whole batch.
+    fields = len(packed[1]) - joining.columns
+    columns = list(map(torch.cat, zip(packed[1][fields:], packed[2][fields:], strict=True)))
+    labels[1:] = [joining.fill(y, [*own[:fields], *columns]) for y, own in zip(labels[1:], packed[1:], strict=True)]
     whole, *halves = (list_non_tensors(map_tensors(y, lambda t: None if list_rows(t) else t.item())) for y in labels)
     numbers = [[value for value in values if not isinstance(value, str)] for values in (whole, *halves)]
     if (whole and job.earlier_loss == "unrecorded") or any(map(is_array, whole)) or numbers != [numbers[0]] * 3:
         return True
-    for rows, *parts in zip(*map(list_rows, labels), strict=True):
-        values = torch.cat([part.flatten() for part in parts])
+    for rows, *of_halves in zip(*packed, strict=True):
+        values = torch.cat([half.flatten() for half in of_halves])
         is_padded = len(values) != rows.numel()
         if not (is_padded or torch.allclose(values.sort().values, rows.flatten().sort().values, equal_nan=True)):
             return True
@@ -214,6 +224,7 @@ class _LossTrial:
         self._module = module
         self._mode = training_mode if trains else eval_mode
         self._fixed = fixed
+        self._lists = ListMemory()
         self._resumes_old_run = job.earlier_loss == "unrecorded"
         self._members = list_reachable(job, module)
         self._relates_samples = any(map(_always_uses_batch_statistics, module.modules()))
@@ -243,7 +254,7 @@ class _LossTrial:
         """Switch to training mode and return True if the outputs differ in form there, as with an auxiliary head."""
         self._mode = training_mode
         with suppress(Exception):  # BatchNorm may need more samples
-            if digest_rows(self.run(batch).rows) != digest_rows(whole.rows):
+            if digest_rows(self.run(batch).part.tensors) != digest_rows(whole.part.tensors):
                 return True
         self._mode = eval_mode
         return False
@@ -261,12 +272,18 @@ class _LossTrial:
             outcomes = list(map(self.run, parts))
         is_mean = _is_mean(whole, noise, outcomes)
         batches, pair = (parts[:2], outcomes[:2]) if outcomes else ([batch, batch], [whole, whole])
-        rows = [outcome.rows for outcome in pair]
-        if not _can_join(whole, rows[0], rows[1], batch.samples):
-            shapes = describe_shapes(whole.rows)
-            return LossFindings(is_mean, f"the tensors of {batch.samples} samples cannot be joined by rows: {shapes}")
+        joining = Joining([outcome.part.outlines for outcome in pair])
+        all_rows, *rows = (joining.pack_own(outcome.part) for outcome in (whole, *pair))
+        if outcomes:
+            can_join = _add_up_to(all_rows, *rows)
+        else:  # a batch that cannot be cut has to show a row for each sample
+            can_join = all(len(tensor) == batch.samples for tensor in all_rows[: len(all_rows) - joining.columns])
+        if not (all_rows and can_join):
+            shapes = describe_shapes(whole.part.tensors)
+            obstacle = f"the tensors of {batch.samples} samples cannot be joined by rows: {shapes}"
+            return LossFindings(is_mean, "; ".join([obstacle, *joining.doubts[:1]]))
         weights = [outcome.weight for outcome in pair]
-        joined = [self.run(part, Parts(rows, own, weights)) for own, part in enumerate(batches)]
+        joined = [self.run(part, Parts(rows, own, weights, joining)) for own, part in enumerate(batches)]
         if failure := joined[0].failure or joined[1].failure:
             return LossFindings(is_mean, f"it fails on joined rows ({failure})")
         if not outcomes:
@@ -288,14 +305,16 @@ class _LossTrial:
         module = self._module
         with isolated_rng(seed), preserve_state(module), self._mode(module):
             buffers = _checksum_statistics(module)
-            with GatherCalls(doubles) as in_step:
+            with GatherCalls(doubles * batch.samples) as in_step:
                 result = run_step(module, *batch_on_device(batch, module), self._loss)._replace(**self._fixed)
-            rows = [] if result.loss is not None else list_loss_rows(result)
-            rows = [tensor.detach().to("cpu", copy=True) for tensor in rows]
+            inputs = {} if result.loss is not None else get_loss_inputs(result)
+            inputs = map_tensors(inputs, lambda tensor: tensor.detach().to("cpu", copy=True))
+            part = Part([Piece(inputs, [batch.samples], self._lists)])
             failure = ""
             try:
                 with GatherCalls() as in_loss, isolated_rng(seed):
-                    loss = self._loss.of(join_result(self._loss, result, parts) if parts else result).detach()
+                    joined = join_result(self._loss, result, batch.samples, parts) if parts else result
+                    loss = self._loss.of(joined).detach()
             except Exception as error:
                 loss = torch.tensor(math.nan, device="cpu")
                 failure = describe_error(error)
@@ -309,7 +328,7 @@ class _LossTrial:
         output_bytes = sum(tensor.nbytes for tensor in list_rows(result.output))
         rounding = tolerance * abs(value) + _ABSOLUTE_TOLERANCE
         gathers = in_step.count > 0, in_loss.count > 0
-        return _BatchLoss(value, weight, rounding, rows, output_bytes, failure, is_comparable, *gathers)
+        return _BatchLoss(value, weight, rounding, part, output_bytes, failure, is_comparable, *gathers)
 
 
 def _can_cut(batch: Batch) -> bool:
@@ -322,16 +341,11 @@ def _cut_rows(size: int) -> list[slice]:
     return [rows for cut in cuts for rows in (slice(cut), slice(cut, size))]
 
 
-def _can_join(whole: _BatchLoss, first: list[Tensor], second: list[Tensor], samples: int) -> bool:
-    """Return whether the tensors of two slices, `first` and `second`, concatenate to the shapes of `whole`.
-
-    For a batch that could not be cut (`first is second`), return whether each tensor has a row for each sample.
-    """
-    if not whole.rows or len({digest_rows(rows) for rows in (whole.rows, first, second)}) > 1:
+def _add_up_to(whole: list[Tensor], first: list[Tensor], second: list[Tensor]) -> bool:
+    """Return whether the tensors of two slices, `first` and `second`, concatenate to the shapes of `whole`."""
+    if len(set(map(digest_rows, (whole, first, second)))) > 1:
         return False
-    if first is second:
-        return all(len(tensor) == samples for tensor in whole.rows)
-    return all(len(one) + len(other) == len(both) for one, other, both in zip(first, second, whole.rows, strict=True))
+    return all(len(one) + len(other) == len(both) for one, other, both in zip(first, second, whole, strict=True))
 
 
 def _is_mean(whole: _BatchLoss, noise: float, parts: Sequence[_BatchLoss]) -> bool | None:

@@ -17,7 +17,9 @@ from torch import Tensor
 
 from nnlo.model.batch_step import StepResult
 from nnlo.model.losses import Loss
-from nnlo.tensors.rows import Parts, list_rows, replace_rows
+from nnlo.tensors.joining import Parts
+from nnlo.tensors.parts import ListMemory, Part, Piece
+from nnlo.tensors.rows import list_rows
 
 
 @dataclass(frozen=True)
@@ -44,21 +46,33 @@ class LossRule:
         return self.most_bytes > 0
 
 
-def list_loss_rows(result: StepResult) -> list[Tensor]:
-    """Return the non-scalar tensors that the loss will be computed from: usually the step's outputs and labels."""
-    return list_rows(result.criterion.arguments if result.criterion else (result.output, result.labels))
+def get_loss_inputs(result: StepResult) -> dict[int, Any]:
+    """Return what the loss will be computed from, by position: usually the step's outputs and labels.
+
+    It is a dict, since a gather would ask whether a list or a tuple has an item for each sample.
+    """
+    return dict(enumerate(result.criterion.arguments if result.criterion else (result.output, result.labels)))
 
 
-def replace_loss_rows(result: StepResult, rows: Sequence[Tensor]) -> StepResult:
-    """Return the step's `result` with `rows` in place of the loss's input tensors, as `list_loss_rows` lists them."""
+def replace_loss_inputs(result: StepResult, inputs: dict[int, Any]) -> StepResult:
+    """Return the step's `result` with `inputs` in the place of `get_loss_inputs(result)`."""
     if criterion := result.criterion:
-        return result._replace(criterion=criterion._replace(arguments=replace_rows(criterion.arguments, rows)))
-    output, labels = replace_rows((result.output, result.labels), rows)
-    return result._replace(output=output, labels=labels, squeezed=None)
+        return result._replace(criterion=criterion._replace(arguments=tuple(inputs.values())))
+    return result._replace(output=inputs[0], labels=inputs[1], squeezed=None)
 
 
-def join_result(loss: Loss, result: StepResult, parts: Parts) -> StepResult:
-    """Return the step's `result` with the loss of the global batch, computed from all workers' tensors (`parts`).
+def list_loss_rows(result: StepResult) -> list[Tensor]:
+    """Return the non-scalar tensors that the loss will be computed from."""
+    return list_rows(get_loss_inputs(result))
+
+
+def read_loss_part(result: StepResult, samples: int, memory: ListMemory) -> Part:
+    """Return what a worker sends for the loss, of a step's `result` on so many `samples`."""
+    return Part([Piece(get_loss_inputs(result), [samples], memory)])
+
+
+def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts) -> StepResult:
+    """Return the step's `result` on so many `samples` with the loss of the global batch, from all workers' `parts`.
 
     Output and labels become the global batch's too, unless the step has its own `criterion`. With one part, `result` is
     returned unchanged.
@@ -67,8 +81,9 @@ def join_result(loss: Loss, result: StepResult, parts: Parts) -> StepResult:
         return result
     weight = parts.weights[parts.own]
     factor = sum(parts.weights) / weight if weight else 0.0
-    rows = parts.join([_scale_gradient(tensor, factor) for tensor in list_loss_rows(result)])
-    joined = replace_loss_rows(result, rows)
+    own = parts.joining.pack_own(read_loss_part(result, samples, ListMemory()))
+    rows = parts.join([_scale_gradient(tensor, factor) for tensor in own])
+    joined = replace_loss_inputs(result, parts.joining.fill(get_loss_inputs(result), rows))
     if criterion := joined.criterion:
         return result._replace(loss=criterion.function(*criterion.arguments))
     return joined._replace(loss=loss(joined.output, joined.labels))

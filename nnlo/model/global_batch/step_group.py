@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
-from numbers import Number
-from typing import Any, NoReturn, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar
 
-import numpy as np
-import torch
 from torch import Tensor
 from torch.autograd.forward_ad import unpack_dual
 
 from nnlo.errors import OptionsError
 from nnlo.observer import Observer
-from nnlo.tensors.rows import list_rows, replace_rows
-from nnlo.tensors.structure import list_non_tensors, map_leaves
+from nnlo.tensors.joining import Joined, Joining, join_alone
+from nnlo.tensors.parts import ListMemory, Part, Piece
 from nnlo.torch_compat import is_in_func_transform, outside_compiler
 
 T = TypeVar("T")
-Gather = Callable[[Any], Any]
+#: Gathers the argument of `nnlo.gather`, or the `Part` of all micro-batches. It returns None if that is a whole batch.
+Gather = Callable[[Any], Joined | None]
 
 
 class StepGroup(Protocol):
@@ -57,7 +55,7 @@ LOOP_GATHERS: list[Gather] = []
 
 
 class GatherContext:
-    """A context in which `nnlo.gather(value)` on this thread returns `function(value)`; entered for every batch."""
+    """A context in which `nnlo.gather(value)` on this thread is done by `function`; entered for every batch."""
 
     def __init__(self, function: Gather) -> None:
         self._function = function
@@ -71,16 +69,19 @@ class GatherContext:
 
 
 class GatherCalls(GatherContext):
-    """Counts `nnlo.gather` calls in a trial step. Each returns its input, with the rows repeated if `doubles`."""
+    """Counts `nnlo.gather` calls in a trial step. Each returns its input, or with `doubled` so many samples twice."""
 
-    def __init__(self, doubles: bool = False) -> None:
+    def __init__(self, doubled: int = 0) -> None:
         super().__init__(self._note)
-        self._doubles = doubles
+        self._doubled = doubled
         self.count = 0
 
-    def _note(self, value: Any) -> Any:
+    def _note(self, value: Any) -> Joined | None:
         self.count += 1
-        return replace_rows(value, [torch.cat([rows, rows]) for rows in list_rows(value)]) if self._doubles else value
+        if not self._doubled:
+            return None
+        pieces = value.pieces if isinstance(value, Part) else [Piece(value, [self._doubled], ListMemory())]
+        return join_alone(Part([*pieces, *pieces]))
 
 
 @outside_compiler
@@ -95,12 +96,15 @@ def gather(value: T) -> T:
     Take derivatives, such as forces, first. A derivative of gathered rows alone, or by weights, is refused.
 
     Args:
-        value: A tensor, or tensors in tuples, lists, dicts and dataclasses, with the samples along their first axis.
-            Their other axes must be the same on all workers. Scalars, such as a learnt temperature, strings and None
-            stay as they are.
+        value: A tensor, or any nesting of tuples, lists, dicts and dataclasses. Tensors have the samples along their
+            first axis, and their other axes must be the same on all workers. A list with an item for each sample is
+            joined item by item, and may hold strings, numbers, dicts and tensors of any shapes; so is a tuple with a
+            string for each sample. Other tuples and lists hold fields. Where a list could be either, nnlo warns: write
+            a tuple for fields, or `nnlo.PerSample(items)`. Single scalars, such as a learnt temperature, single strings
+            and None stay as they are.
 
     Returns:
-        The same structure, with the rows of all workers in the order of the batch.
+        The same structure, with the samples of all workers in the order of the batch.
 
     Example:
         >>> def step(model, batch):
@@ -108,30 +112,23 @@ def gather(value: T) -> T:
         ...     output, y = nnlo.gather((model(x), y))
         ...     return dice_loss(output, y)
     """
-    gathered: T = find_gather()(value)
+    joined = find_gather()(value)
+    gathered: T = joined.fill(value) if joined else value
     if Observer.current:
         Observer.current.see_gather(value, gathered)
     return gathered
 
 
 def find_gather() -> Gather:
-    """Return the function that implements `nnlo.gather` now: the step's, the custom loop's, or the identity."""
-    return _STEP_GATHER.get() or (LOOP_GATHERS[-1] if LOOP_GATHERS else lambda value: value)
+    """Return what implements `nnlo.gather` now: the step's function, the custom loop's, or one that joins nothing."""
+    return _STEP_GATHER.get() or (LOOP_GATHERS[-1] if LOOP_GATHERS else lambda _: None)
 
 
-def list_rows_to_gather(value: Any) -> list[Tensor]:
-    """Return the tensors in `value` to all-gather. Raise OptionsError for non-tensors that may be per-sample data."""
-
-    def refuse(part: Any) -> NoReturn:
-        raise OptionsError(f"nnlo.gather() takes tensors, not a {type(part).__name__}: give torch.as_tensor() of it")
-
-    map_leaves(value, _is_list_of_numbers, refuse)
-    for other in list_non_tensors(value):
-        if not np.isscalar(other):  # which holds for strings too
-            refuse(other)
-    rows = list_rows(value)
-    check_untransformed(rows)
-    return rows
+def read_part(value: Any, sizes: Collection[int], memory: ListMemory) -> Part:
+    """Take apart what a `Gather` gets. The other arguments are those of `Piece`."""
+    part = value if isinstance(value, Part) else Part([Piece(value, sizes, memory)])
+    check_untransformed(part.tensors)
+    return part
 
 
 def check_untransformed(tensors: Sequence[Tensor]) -> None:
@@ -143,16 +140,17 @@ def check_untransformed(tensors: Sequence[Tensor]) -> None:
         )
 
 
-def _is_list_of_numbers(part: Any) -> bool:
-    return type(part) is list and bool(part) and all(isinstance(item, Number) for item in part)
+def list_warnings(joining: Joining, packed: Sequence[Tensor], samples: int) -> list[str]:
+    """Return the warnings about a gather of a part of so many `samples`, whose tensors are `packed`."""
+    fields = packed[: len(packed) - joining.columns]
+    if samples > 1 and (single := next(filter(_is_single_value, fields), None)) is not None:
+        return [
+            *joining.doubts,
+            f"nnlo.gather() takes a tensor of the shape {tuple(single.shape)} for a row of each worker: if it is a "
+            "temperature or another number for the whole batch, make it a scalar by .squeeze()",
+        ]
+    return joining.doubts
 
 
-def describe_single_value(tensors: Sequence[Tensor], samples: int) -> str:
-    """Return a warning if a one-element float tensor would be gathered as a row despite `samples` > 1; else ""."""
-    for tensor in tensors:
-        if samples > 1 and tensor.numel() == 1 and tensor.is_floating_point():
-            return (
-                f"nnlo.gather() takes a tensor of the shape {tuple(tensor.shape)} for a row of each worker: if it is a "
-                "temperature or another number for the whole batch, make it a scalar by .squeeze()"
-            )
-    return ""
+def _is_single_value(tensor: Tensor) -> bool:
+    return tensor.numel() == 1 and tensor.is_floating_point()

@@ -11,12 +11,15 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from nnlo.model.batch_step import StepResult
 from nnlo.model.micro_batches.accumulation import average
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass
 from nnlo.model.micro_batches.state import ModelState, list_buffer_names
 from nnlo.runtime.rng import RngState
-from nnlo.tensors.rows import digest_rows, list_rows, replace_rows
+from nnlo.tensors.joining import Joining
+from nnlo.tensors.parts import ListMemory, Part, Piece
+from nnlo.tensors.rows import digest_rows
 from nnlo.tensors.structure import map_tensors
 
 
@@ -27,7 +30,8 @@ def run_merged(
     micro_batches = number_micro_batches([((x, y), samples) for x, y, samples in parts], 0)
     state = ModelState(lambda: [module] if module.training else [], list_buffer_names)
     results: list[StepResult] = []
-    with RngState(), closing(MicroBatchPass(lambda sides: step(*sides), micro_batches, state, trains=False)) as current:
+    current = MicroBatchPass(lambda sides: step(*sides), micro_batches, state, ListMemory(), trains=False)
+    with RngState(), closing(current):
         current.start()
         for micro_batch, result in current.results():
             results.append(result if micro_batch is current.last else map_tensors(result, Tensor.detach))
@@ -69,22 +73,27 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> S
 
 
 def join_rows(values: Sequence[Any], sizes: Sequence[int], has_gathered: bool) -> Any:
-    """Join structures by rows, and average their scalars. What was computed from gathered rows is kept once."""
-    rows = [list_rows(value) for value in values]
-    if type(values[-1]) is list and list(map(len, values)) == list(sizes) and len(set(map(len, rows))) > 1:
-        return [item for value in values for item in value]
+    """Join structures as a gather does, and average their scalars. What comes from gathered rows is kept once."""
+    memory = ListMemory()
+    parts = [Part([Piece(value, [size], memory)]) for value, size in zip(values, sizes, strict=True)]
+    joining = Joining([part.outlines for part in parts])
+    for doubt in joining.doubts:
+        warn_once(doubt)
+    rows = list(map(joining.pack_own, parts))
     if len(set(map(digest_rows, rows))) > 1:
         raise OptionsError(
             "--micro-batch: the outputs or labels of the micro-batches differ in more than their first axis, and "
             "cannot be joined: put the samples first, or let a step return only its loss"
         )
+    fields = len(rows[0]) - joining.columns
     joined = [
-        parts[-1] if has_gathered and _is_gathered(parts, sizes) else torch.cat(parts)
-        for parts in zip(*rows, strict=True)
+        tensors[-1] if has_gathered and number < fields and _is_gathered(tensors, sizes) else torch.cat(tensors)
+        for number, tensors in enumerate(zip(*rows, strict=True))
     ]
-    means = (average(parts, sizes) for parts in zip(*map(_list_scalars, values), strict=True))
-    merged = replace_rows(values[-1], joined)
-    return map_tensors(merged, lambda tensor: next(means) if _is_scalar(tensor) else tensor)
+    values = list(map(joining.drop_items, values))
+    means = (average(scalars, sizes) for scalars in zip(*map(_list_scalars, values), strict=True))
+    averaged = map_tensors(values[-1], lambda tensor: next(means) if _is_scalar(tensor) else tensor)
+    return joining.fill(averaged, joined)
 
 
 def _is_gathered(parts: Sequence[Tensor], sizes: Sequence[int]) -> bool:

@@ -9,6 +9,7 @@ make the same collective calls as without micro-batches, however many of these e
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -19,16 +20,18 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.same_random import RepeatedNumbers
-from nnlo.model.global_batch.step_group import GatherContext, find_gather, list_rows_to_gather
+from nnlo.model.global_batch.step_group import GatherContext, check_untransformed, find_gather
 from nnlo.model.micro_batches.state import ModelState
 from nnlo.runtime.rng import RNG_LOCK, RngState
-from nnlo.tensors.rows import digest_rows, replace_rows
+from nnlo.tensors.joining import Joined, Joining, join_alone
+from nnlo.tensors.parts import ListMemory, Part, Piece
 from nnlo.tensors.structure import map_tensors
 
-#: What the step gets at a call of `gather` that is not known yet, given its own tensors.
-_AtCall = Callable[[list[Tensor]], Sequence[Tensor]]
+#: What the step gets at a call of `gather` that is not known yet, given its own piece.
+_AtCall = Callable[[Piece], Joined]
 #: Seeds of one batch differ by this for each call of `gather`, and by one for each row.
 _SEEDS_OF_CALL = 1 << 24
 
@@ -52,19 +55,21 @@ class _Call:
     """A call of `gather`.
 
     Attributes:
-        own: The tensors that each micro-batch has given, as leaves.
-        joined: The result of the real call, whose graph leads to `own`.
+        pieces: What each micro-batch has given, with leaves in the places of its tensors.
+        result: That of the real call, with `given` as its tensors.
+        joined: The tensors of the real call, whose graph leads to these leaves, until their backward pass.
         given: The same values as leaves, which the step gets.
         gradients: For the last call that has gradients, those of `given` by the loss, once they are known.
     """
 
-    own: list[list[Tensor]] = field(default_factory=list)
+    pieces: list[Piece] = field(default_factory=list)
+    result: Joined = field(default_factory=lambda: Joined(Joining(), []))
     joined: list[Tensor] = field(default_factory=list)
     given: list[Tensor] = field(default_factory=list)
     gradients: list[Tensor | None] | None = None
 
     def flow_back(self, gradients: Sequence[Tensor | None], factor: Tensor | float = 1.0) -> None:
-        """Give `own` their gradients, by the backward pass of the real call."""
+        """Give the leaves of the `pieces` their gradients, by the backward pass of the real call."""
         used = [number for number, gradient in enumerate(gradients) if gradient is not None]
         if used:
             scaled = [gradient * factor for gradient in gradients if gradient is not None]
@@ -88,6 +93,7 @@ class MicroBatchPass:
         step: Computes a result from a micro-batch.
         micro_batches: Those of this worker's batch.
         state: Keeps what the step changes in the models.
+        lists: What is known of the gathered lists of earlier batches.
         is_fixed: Whether the seeds are the same on all workers, as `first_row` is then a place in the global batch.
         checks: Whether to verify what the second pass relies on. That makes the host wait for a GPU.
         trains: False for a trial, whose backward pass only has to show which parameters it reaches.
@@ -102,6 +108,7 @@ class MicroBatchPass:
         step: Callable[[Any], StepResult],
         micro_batches: Sequence[MicroBatch],
         state: ModelState,
+        lists: ListMemory,
         is_fixed: bool = False,
         checks: bool = False,
         trains: bool = True,
@@ -109,6 +116,7 @@ class MicroBatchPass:
         self._step = step
         self._micro_batches = micro_batches
         self._state = state
+        self._lists = lists
         self._checks = checks
         self._trains = trains
         self._gather = find_gather()
@@ -158,7 +166,7 @@ class MicroBatchPass:
         for number in range(len(self._micro_batches)):
             with suppress(_Pause):
                 result = self._run(number, partial(self._collect, call))
-                if call.own and call not in self._calls:
+                if call.pieces and call not in self._calls:
                     _refuse_unequal_calls()
                 return result
         return None
@@ -168,36 +176,48 @@ class MicroBatchPass:
         if not self._calls:
             self._first = []
 
-    def _collect(self, call: _Call, own: list[Tensor]) -> Sequence[Tensor]:
+    def _collect(self, call: _Call, own: Piece) -> Joined:
         """Keep a micro-batch's rows. The last one gathers, and goes on to the end of the step or to its next call."""
         if call in self._calls:
             raise _Pause
-        rows = slice(None if self._micro_batches[len(call.own)].samples else 0)
-        call.own.append([tensor[rows].detach().clone().requires_grad_(tensor.requires_grad) for tensor in own])
-        if len(call.own) < len(self._micro_batches):
+        kept = copy.copy(own)
+        kept.tensors = [tensor.detach().clone().requires_grad_(tensor.requires_grad) for tensor in own.tensors]
+        call.pieces.append(kept)
+        if len(call.pieces) < len(self._micro_batches):
             raise _Pause
-        if len(set(map(digest_rows, call.own))) > 1:
-            raise OptionsError(
-                "--micro-batch: the micro-batches give a gather tensors that differ in more than their first axis: pad "
-                "them in collate_fn, and give --collate-whole with --fixed-micro-batches"
-            )
         self._is_in_step = False
-        with torch.enable_grad():
-            of_worker = [torch.cat(tensors) for tensors in zip(*call.own, strict=True)]
-        call.joined = of_worker if self._is_local else self._gather(of_worker)
+        result = self._join(call.pieces)
+        call.joined = list(result.tensors)
         call.given = [tensor.detach().requires_grad_(tensor.requires_grad) for tensor in call.joined]
+        call.result = result._replace(tensors=call.given)
         self._calls.append(call)
         self._is_in_step = True
-        return self._give(call, len(call.own) - 1, own, is_last=True)
+        return self._give(call, len(call.pieces) - 1, own.tensors, is_last=True)
 
-    def join_micro_batches(self, tensors: list[Tensor]) -> list[Tensor]:
-        """Within the step, gather the rows of this worker's micro-batches, but not those of other workers."""
+    def _join(self, pieces: list[Piece]) -> Joined:
+        """Make the real call. Its lists are read once, by what all micro-batches of all workers show."""
+        counted = [piece for piece, one in zip(pieces, self._micro_batches, strict=True) if one.samples]
+        with torch.enable_grad():
+            part = Part(counted or pieces[-1:])
+        if not self._is_local and (joined := self._gather(part)):
+            return joined
+        with torch.enable_grad():
+            joined = join_alone(part)
+        if not self._is_local:
+            joined.joining.check(part)
+        for doubt in joined.joining.doubts if self._trains else ():
+            warn_once(doubt)
+        return joined
+
+    def join_micro_batches(self, value: Any) -> Any:
+        """Within the step, gather the samples of this worker's micro-batches, but not those of other workers."""
         self._is_local = True
         try:
-            joined: list[Tensor] = find_gather()(tensors)
+            joined = find_gather()(value)
         finally:
             self._is_local = False
-        return joined
+        assert joined is not None
+        return joined.fill(value)
 
     def differentiate_rows(
         self, read_loss: Callable[[StepResult], Tensor], scale: float
@@ -259,9 +279,9 @@ class MicroBatchPass:
         calls = self._list_differentiable()[:-1]
         for call in reversed(calls):
             call.flow_back([tensor.grad for tensor in call.given])
-            for number, leaves in enumerate(call.own):
-                if any(leaf.grad is not None and len(leaf) for leaf in leaves):
-                    if call is calls[0] and leaves is call.own[-1]:
+            for number, piece in enumerate(call.pieces):
+                if any(leaf.grad is not None and leaf.numel() for leaf in piece.tensors):
+                    if call is calls[0] and piece is call.pieces[-1]:
                         before_last()
                     yield self._run_to(call, number)
 
@@ -274,8 +294,8 @@ class MicroBatchPass:
         """Run a micro-batch up to a call; returns a scalar whose gradient is that of its rows."""
         terms = []
 
-        def pause(own: list[Tensor]) -> NoReturn:
-            for tensor, leaf in zip(own, call.own[number], strict=True):
+        def pause(own: Piece) -> NoReturn:
+            for tensor, leaf in zip(own.tensors, call.pieces[number].tensors, strict=True):
                 if leaf.grad is not None:
                     terms.append((tensor * leaf.grad.conj()).real.sum())
             raise _Pause
@@ -292,14 +312,15 @@ class MicroBatchPass:
         calls = self._calls[:known]
         made = 0
 
-        def gather(value: Any) -> Any:
+        def gather(value: Any) -> Joined:
             nonlocal made
-            own = list_rows_to_gather(value)
+            own = Piece(value, [micro_batch.samples], self._lists)
+            check_untransformed(own.tensors)
             made += 1
             if made > len(calls):
-                return replace_rows(value, at_new_call(own))
+                return at_new_call(own)
             is_last = self._is_complete and made == len(self._calls)
-            return replace_rows(value, self._give(calls[made - 1], number, own, is_last))
+            return self._give(calls[made - 1], number, own.tensors, is_last)
 
         self._numbers.restart()
         self._reseed(0, micro_batch.first_row + 1)
@@ -318,10 +339,11 @@ class MicroBatchPass:
         with RNG_LOCK:
             RngState.seed(self._numbers.seed + call * _SEEDS_OF_CALL + row)
 
-    def _give(self, call: _Call, number: int, own: list[Tensor], is_last: bool) -> Sequence[Tensor]:
+    def _give(self, call: _Call, number: int, own: list[Tensor], is_last: bool) -> Joined:
         """The result of a known call. After the last call, all micro-batches draw the same numbers for their loss."""
         self._reseed(self._calls.index(call) + 1, 0 if is_last else self._micro_batches[number].first_row + 1)
-        if self._checks and self._micro_batches[number].samples and any(map(_differ, own, call.own[number])):
+        first = call.pieces[number].tensors
+        if self._checks and self._micro_batches[number].samples and any(map(_differ, own, first)):
             raise OptionsError(
                 "--micro-batch: a micro-batch gives other outputs when it runs again for a gathered loss: draw from "
                 "the global generators, and keep what the step changes in the model's buffers"
@@ -331,8 +353,8 @@ class MicroBatchPass:
         def differentiate(gradients: Sequence[Tensor | None]) -> Sequence[Tensor | None]:
             return self._differentiate(call, number, gradients, forms)
 
-        given: Sequence[Tensor] = _GivenRows.apply(differentiate, len(own), *call.given, *own)  # type: ignore[no-untyped-call]
-        return given
+        given = _GivenRows.apply(differentiate, len(call.given), *call.given, *own)  # type: ignore[no-untyped-call]
+        return call.result._replace(tensors=given)
 
     def _differentiate(
         self, call: _Call, number: int, gradients: Sequence[Tensor | None], forms: Sequence[Any]
@@ -348,8 +370,8 @@ class MicroBatchPass:
         if not self._trains or (call.gradients and not samples):  # the backward pass still has to reach the model
             return [*nothing, *(torch.zeros(shape, dtype=dtype, device=device) for shape, dtype, device in forms)]
         if call.gradients is None:
-            return [*gradients, *nothing]
-        return [*nothing, *(leaf.grad for leaf in call.own[number])]
+            return [*gradients, *(None for _ in forms)]
+        return [*nothing, *(leaf.grad for leaf in call.pieces[number].tensors)]
 
 
 class _GivenRows(torch.autograd.Function):

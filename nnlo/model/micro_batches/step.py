@@ -12,7 +12,7 @@ from torch import Tensor
 
 from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.model.batch_step import StepResult
-from nnlo.model.global_batch.gathered_loss import list_loss_rows, replace_loss_rows
+from nnlo.model.global_batch.gathered_loss import get_loss_inputs, replace_loss_inputs
 from nnlo.model.global_batch.same_random import restart_step
 from nnlo.model.micro_batches.accumulation import Accumulation
 from nnlo.model.micro_batches.merged import number_micro_batches
@@ -20,6 +20,7 @@ from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, is_check
 from nnlo.model.micro_batches.state import ModelState
 from nnlo.model.step import GradientStep
 from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.tensors.parts import ListMemory
 from nnlo.tensors.structure import map_tensors
 
 
@@ -69,6 +70,7 @@ class MicroBatchStep(GradientStep):
         self.complete = _compute_criterion
         self._gradients = gradients
         self._plan = plan
+        self._lists = ListMemory()
         self._batches = 0
         self._pass: MicroBatchPass | None = None
         self._sums: Tensor | None = None
@@ -94,7 +96,8 @@ class MicroBatchStep(GradientStep):
         micro_batches = number_micro_batches([(part, part[2]) for part in parts], plan.first_row)
         for number, row in enumerate(self.loss.step.micro_batching.list_first_rows(x)):
             micro_batches[number] = micro_batches[number]._replace(first_row=plan.first_row + row)
-        self._pass = MicroBatchPass(self._compute, micro_batches, plan.state, plan.is_fixed, is_checked(self._batches))
+        checks = is_checked(self._batches)
+        self._pass = MicroBatchPass(self._compute, micro_batches, plan.state, self._lists, plan.is_fixed, checks)
         detached: StepResult = map_tensors(self._pass.start(), Tensor.detach)
         return detached
 
@@ -107,8 +110,9 @@ class MicroBatchStep(GradientStep):
             is_open = self._plan.calls_gather and result.loss is None and not isinstance(self.loss, WeightedLoss)
             return result._replace(loss=self.loss.of(result._replace(penalty=None))) if is_open else result
         weight = torch.tensor([result.weight or 0.0], dtype=torch.float64, device="cpu")
-        *rows, weights = self._pass.join_micro_batches([*list_loss_rows(result), weight])
-        return replace_loss_rows(result, rows)._replace(weight=None if result.weight is None else float(weights.sum()))
+        joined = self._pass.join_micro_batches({"inputs": get_loss_inputs(result), "weights": weight})
+        total = None if result.weight is None else float(joined["weights"].sum())
+        return replace_loss_inputs(result, joined["inputs"])._replace(weight=total)
 
     def __call__(
         self, x: Any, y: Any, sums: Tensor | None = None, scale: float = 1.0, samples: int | None = None

@@ -18,7 +18,7 @@ from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model import BatchGradient
 from nnlo.model.batch_step import StepResult
-from nnlo.model.global_batch.gathered_loss import list_loss_rows
+from nnlo.model.global_batch.gathered_loss import read_loss_part
 from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.model.global_batch.step_group import GatherContext
 from nnlo.model.manual.step import ManualStep
@@ -35,8 +35,9 @@ from nnlo.runtime.accelerator import device_generator
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.flat import Arena, FlatModel
-from nnlo.tensors.placement import HOST, read_on_host
-from nnlo.tensors.rows import Parts
+from nnlo.tensors.joining import Joined, Parts
+from nnlo.tensors.parts import ListMemory, Part
+from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job
 from nnlo.training.own_loop import Groups
@@ -143,6 +144,7 @@ class GradientEngine:
         self._accumulation = None if job.loop else _plan_accumulation(job, context)
         self._step = self._make_step(job, context)
         self._has_whole_batches = job.batch_parts == 1
+        self._lists = ListMemory()
         self._joiner: LossJoiner | None = None
         if job.loss_rule.gathers and not self._has_whole_batches:
             self._joiner = LossJoiner(job.loss_rule, self.batch_gradient.step.loss, context.local_state.warns)
@@ -296,7 +298,7 @@ class GradientEngine:
     async def _skip_part(self) -> None:
         """Take part in what the other workers exchange within a batch that has no samples for this worker."""
         if self._joiner:
-            await self._wait(partial(self._rows, None))
+            await self._wait(self._rows.follow)
 
     async def _compute_with_all_rows(
         self, joiner: LossJoiner, batch: Batch, before: BatchHook, after: BatchHook
@@ -308,17 +310,18 @@ class GradientEngine:
         with self.flat.track_parameters():
             result = await self._run(partial(self._start_step, x, y, batch.samples), batch.samples)
             weight = batch.samples if result.weight is None else result.weight
-            rows = list_loss_rows(result)
+            part = read_loss_part(result, batch.samples, self._lists)
             if self._staging:  # the time of the kernels that are queued is this worker's own
-                rows = [read_on_host(tensor) for tensor in rows]
-            joiner.parts = await self._wait(partial(self._gather_rows, rows, weight, joiner.most_bytes))
+                part = part.on_host()
+            joiner.samples = batch.samples
+            joiner.parts = await self._wait(partial(self._gather_rows, part, weight, joiner.most_bytes))
             self._loss = await self._run(partial(self._run_step, x, y, sums, batch.samples), 0)
         weight = self._settle(sums, batch.samples)
         self._metric_sums.add_(sums)
         after(weight)
 
-    async def _gather_rows(self, rows: Sequence[Tensor], weight: float, most_bytes: float) -> Parts | Obstacle | None:
-        return await self._rows(rows, weight, most_bytes)
+    async def _gather_rows(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
+        return await self._rows(part, weight, most_bytes)
 
     async def _wait(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Await an exchange with the other workers within a batch. The wait does not count as computing."""
@@ -364,11 +367,11 @@ class GradientEngine:
         with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
             return self._step(x, y, sums, samples)
 
-    def _gather(self, value: Any) -> Any:
+    def _gather(self, value: Any) -> Joined | None:
         """`nnlo.gather` within a step."""
         if not self._has_whole_batches:
             raise TrainingError("nnlo.gather() was not called for the first batch: call it in every step")
-        return value
+        return None
 
     def _compute_weighted(self, x: Any, y: Any, sums: Tensor, samples: int) -> float:
         """Compute a gradient and write its loss and metrics to the zeroed `sums`; returns its weight in means."""

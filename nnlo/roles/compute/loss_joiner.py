@@ -8,10 +8,13 @@ from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.gathered_loss import LossRule, describe_shapes, join_result, list_loss_rows
 from nnlo.model.losses import Loss
 from nnlo.roles.compute.step_calls import Obstacle
-from nnlo.tensors.rows import Parts
+from nnlo.tensors.joining import Parts
 
 _CURES = {
-    Obstacle.SHAPES: "if a collate_fn pads them, give --collate-whole (collate_whole=True)",
+    Obstacle.SHAPES: (
+        "if a collate_fn pads them, give --collate-whole (collate_whole=True); if they belong to single samples, put "
+        "them in an nnlo.PerSample"
+    ),
     Obstacle.SIZE: "give --gather-loss (gather_loss=True) to join them all the same",
 }
 FOR_MEAN = "for a mean over samples, give --no-gather-loss (gather_loss=False)"
@@ -27,14 +30,18 @@ class LossJoiner:
 
     Attributes:
         parts: What the workers have exchanged for the current batch. A step that fp16 repeats uses them again.
+        samples: The size of this worker's part of that batch.
     """
 
     def __init__(self, rule: LossRule, loss: Loss, warns: bool) -> None:
         self._rule = rule
         self._loss = loss
         self._warns = warns
+        self._given: set[str] = set()
+        self._has_fallen_back = False
         self.most_bytes = rule.most_bytes
         self.parts: Parts | Obstacle | None = None
+        self.samples = 0
 
     def __call__(self, result: StepResult) -> StepResult:
         """The result with its loss.
@@ -46,8 +53,10 @@ class LossJoiner:
         if isinstance(self.parts, Obstacle):
             self._fall_back(describe_obstacle(self.parts, describe_shapes(list_loss_rows(result))))
         else:
+            for doubt in self.parts.joining.doubts:
+                self._warn(doubt)
             try:
-                result = join_result(self._loss, result, self.parts)
+                result = join_result(self._loss, result, self.samples, self.parts)
             except Exception as error:
                 if self._rule.is_required:
                     raise
@@ -59,6 +68,11 @@ class LossJoiner:
     def _fall_back(self, reason: str) -> None:
         if self._rule.is_required:
             raise TrainingError(f"--gather-loss: {reason}")
-        if self._warns:
-            LOG.warning("for some batches, the loss gets only a worker's part, since %s; %s", reason, FOR_MEAN)
-        self._warns = False
+        if not self._has_fallen_back:
+            self._warn(f"for some batches, the loss gets only a worker's part, since {reason}; {FOR_MEAN}")
+        self._has_fallen_back = True
+
+    def _warn(self, text: str) -> None:
+        if self._warns and text not in self._given:
+            self._given.add(text)
+            LOG.warning("%s", text)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
@@ -17,7 +17,7 @@ from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model.global_batch.backflow import Backflow, stop_nan, with_summed_gradients
 from nnlo.model.global_batch.gathered_loss import describe_shapes
-from nnlo.model.global_batch.step_group import describe_single_value, list_rows_to_gather
+from nnlo.model.global_batch.step_group import list_warnings, read_part
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm import list_norms
 from nnlo.model.sync_norm.counts import BatchCounts
@@ -28,9 +28,9 @@ from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import has_streams
+from nnlo.tensors.joining import Joined, Joining, Parts
 from nnlo.tensors.named import as_real
-from nnlo.tensors.placement import read_on_host
-from nnlo.tensors.rows import Parts, replace_rows
+from nnlo.tensors.parts import Part
 from nnlo.training.job import Job
 
 T = TypeVar("T")
@@ -65,6 +65,7 @@ class PausingEngine(GradientEngine):
         self._follows_rounds = follows and not job.splits_batches
         self._shared_weight = 0.0
         self._warns = context.local_state.warns
+        self._given: set[str] = set()
         includes_plain = bool(job.config.ranks.sync_batchnorm)
         self._counts = BatchCounts(list_norms(context.module, includes_plain) if context.plan.syncs_norms else [])
         self._saved_counts = self._counts.read()
@@ -112,8 +113,8 @@ class PausingEngine(GradientEngine):
             await self._transport.compute(lambda: None, samples)  # the time of the step on a virtual clock
         return await self._thread.run(work)
 
-    async def _gather_rows(self, rows: Sequence[Tensor], weight: float, most_bytes: float) -> Parts | Obstacle | None:
-        return await self._calls.gather(rows, weight, most_bytes)
+    async def _gather_rows(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
+        return await self._calls.gather(part, weight, most_bytes)
 
     async def accompany(self, batch: Batch) -> None:
         """Run the step on a batch that does not count, in order to make the same calls as the other workers."""
@@ -182,26 +183,39 @@ class PausingEngine(GradientEngine):
     def _call(self, call: float, vector: Tensor) -> Tensor:
         return self.wait_for(partial(self._calls.add_up, call, vector), is_device_idle=True)
 
-    def _gather(self, value: Any) -> Any:
+    def _gather(self, value: Any) -> Joined | None:
         if self._has_whole_batches:
-            return value
-        own = list_rows_to_gather(value)
+            return None
         if not self.step_samples:
-            self._follow_one()
-            flow = Backflow(self._find_used, self._follow_one, self._follow_one, self._is_training)
-            return replace_rows(value, with_summed_gradients(own, flow))
-        if self._warns and (text := describe_single_value(own, self.step_samples)):
-            LOG.warning("%s", text)
-            self._warns = False
-        on_host = [read_on_host(tensor) for tensor in own]
-        parts = self.wait_for(partial(self._calls.gather, on_host, self.step_samples, math.inf), is_device_idle=True)
+            return self._follow_gather(read_part(value, [], self._lists))
+        part = read_part(value, [self.step_samples], self._lists)
+        gather = partial(self._calls.gather, part.on_host(), self.step_samples, math.inf)
+        parts = self.wait_for(gather, is_device_idle=True)
         if isinstance(parts, Obstacle):
-            raise TrainingError(f"nnlo.gather(): {describe_obstacle(parts, describe_shapes(own))}")
-        assert parts is not None
+            shapes = describe_shapes(part.tensors)
+            raise TrainingError(f"nnlo.gather(): {describe_obstacle(parts, shapes)}")
+        joining = parts.joining
+        joining.check(part)
+        own = joining.pack_own(part)
+        for text in list_warnings(joining, own, self.step_samples):
+            if self._warns and text not in self._given:
+                self._given.add(text)
+                LOG.warning("%s", text)
         add_up = partial(_add_on_host, partial(self._call, GATHER_BACKWARD))
         add_up_gradients = partial(_add_on_host, partial(self._add_up_gradients, GATHER_BACKWARD))
         flow = Backflow(self._find_used, add_up, add_up_gradients, self._is_training)
-        return replace_rows(value, with_summed_gradients(parts.join(own), flow))
+        return Joined(joining, with_summed_gradients(parts.join(own), flow))
+
+    def _follow_gather(self, dummy: Part) -> Joined:
+        """Take part with a batch that does not count. It stays as it is, unless the others have lists of samples."""
+        parts = self.wait_for(partial(self._calls.follow_gather, dummy), is_device_idle=True)
+        joining = parts.joining if parts else Joining()
+        rows = joining.pack_own(dummy)
+        if parts:
+            empties = zip(rows, parts.tensors[parts.own], strict=True)
+            rows = parts.join([own[:0].reshape(empty.shape) for own, empty in empties])
+        flow = Backflow(self._find_used, self._follow_one, self._follow_one, self._is_training)
+        return Joined(joining, with_summed_gradients(rows, flow))
 
     def _is_training(self) -> bool:
         """A step with optimizers of its own trains by any `backward()`, and micro-batches do so within the step."""

@@ -15,10 +15,13 @@ from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport
 from nnlo.errors import TrainingError
-from nnlo.tensors.rows import Parts, count_message_bytes, digest_rows, read_rows, write_rows
+from nnlo.tensors.joining import Joining, Parts
+from nnlo.tensors.parts import Outline, Part, read_outlines
+from nnlo.tensors.rows import align, count_message_bytes, digest_rows, list_forms, read_rows, write_rows
 
-#: A message of rows begins with four doubles: its size, its digest, the most bytes of all messages, and its weight.
-_HEAD_BYTES = 32
+#: A message begins with a `_Head` in doubles. Its rows follow at a multiple of 16 bytes.
+_HEAD_DOUBLES = 5
+_HEAD_BYTES = 48
 #: Up to this size for all workers together, rows travel with their head. Larger ones follow if they can be joined.
 _MOST_EAGER_BYTES = 2 << 20
 
@@ -47,6 +50,35 @@ class _CallSum(NamedTuple):
     total: Tensor
 
 
+class _Head(NamedTuple):
+    """The start of a message. A worker without a part sends zeros.
+
+    Attributes:
+        nbytes: The size of the message.
+        digest: The `digest_rows` of the part, if all its lists hold fields.
+        most_bytes: The size above which the parts of a batch are not sent.
+        weight: The weight of the part.
+        outline_bytes: The size of its outlines.
+    """
+
+    nbytes: float = 0
+    digest: float = 0
+    most_bytes: float = 0
+    weight: float = 0
+    outline_bytes: float = 0
+
+
+class _Message(NamedTuple):
+    """A worker's part as it has arrived. The `body` has the rows, and then the outlines."""
+
+    head: _Head
+    body: Tensor
+
+    def read_outlines(self) -> list[Outline]:
+        size = int(self.head.outline_bytes)
+        return read_outlines(self.body.numpy()[-size:].tobytes()) if size else []
+
+
 class RowGather:
     """Gives each of the `workers` the rows of all, in one collective unless the rows are many or have grown."""
 
@@ -54,50 +86,88 @@ class RowGather:
         self._workers = workers
         self._width = _HEAD_BYTES
 
-    async def __call__(
-        self, tensors: Sequence[Tensor] | None, weight: float = 1.0, most_bytes: float = math.inf
-    ) -> Parts | Obstacle | None:
+    async def __call__(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
         """The parts of all workers that have one; all meet the same obstacle, if there is one.
 
         Args:
-            tensors: This worker's part. A worker without a part gives None, and gets None.
+            part: This worker's part.
             weight: The weight of the part.
             most_bytes: The size above which the parts of a batch are not sent.
         """
-        head = [0.0] * 4
-        if tensors is not None:
-            head = [_HEAD_BYTES + count_message_bytes(tensors), digest_rows(tensors), most_bytes, weight]
-        table = await self._all_gather(self._width, head, tensors)
-        heads = table.numpy()[:, :_HEAD_BYTES].view("float64").tolist()
-        ranks = [rank for rank, (nbytes, *_) in enumerate(heads) if nbytes]
-        if not ranks:
+        outlines = part.write_outlines()
+        like = part.pieces[0].rows
+        nbytes = _HEAD_BYTES + count_message_bytes(part.tensors) + len(outlines)
+        head = _Head(nbytes, digest_rows(like), most_bytes, weight, len(outlines))
+        messages = await self._exchange(head, part.tensors, outlines)
+        if isinstance(messages, Obstacle):
+            return messages
+        joining, tensors = _read_parts(list(messages.values()), part)
+        if head.outline_bytes and len(set(map(digest_rows, tensors))) > 1:
+            return Obstacle.SHAPES
+        weights = [message.head.weight for message in messages.values()]
+        return Parts(tensors, list(messages).index(self._workers.rank), weights, joining)
+
+    async def follow(self, dummy: Part | None = None) -> Parts | None:
+        """Take part without samples.
+
+        A worker that runs the step on a `dummy` gets the others' parts, after an empty one of its own, if they have
+        lists of samples. Its backward pass has to follow that of their tensors.
+        """
+        messages = await self._exchange(_Head(), [], b"")
+        if dummy is None or isinstance(messages, Obstacle):
             return None
-        sizes, digests, limits, weights = zip(*(heads[rank] for rank in ranks), strict=True)
-        if len(set(digests)) > 1:
-            return None if tensors is None else Obstacle.SHAPES
+        if not all(message.head.outline_bytes for message in messages.values()):
+            return None
+        joining, tensors = _read_parts(list(messages.values()), dummy)
+        if not joining.joins_items:
+            return None
+        return Parts([[tensor[:0] for tensor in tensors[0]], *tensors], 0, [], joining)
+
+    async def _exchange(
+        self, head: _Head, tensors: Sequence[Tensor], outlines: bytes
+    ) -> dict[int, _Message] | Obstacle:
+        """The messages of the workers that have a part, by their ranks."""
+        table = await self._all_gather(self._width, head, tensors, outlines)
+        numbers = table.numpy()[:, : 8 * _HEAD_DOUBLES].view("float64").tolist()
+        heads = {rank: _Head(*own) for rank, own in enumerate(numbers) if own[0]}
+        if not heads:
+            return {}
+        sizes, digests, limits, _, outline_sizes = zip(*heads.values(), strict=True)
+        if len(set(digests)) > 1 and not all(outline_sizes):  # lists of samples may have tensors of any shapes
+            return Obstacle.SHAPES
         if sum(sizes) > min(limits):
-            return None if tensors is None else Obstacle.SIZE
-        if (width := int(max(sizes))) > self._width:
-            table = await self._all_gather(width, head, tensors)
+            return Obstacle.SIZE
+        if (width := align(int(max(sizes)))) > self._width:
+            table = await self._all_gather(width, head, tensors, outlines)
             if table.numel() <= _MOST_EAGER_BYTES:
                 self._width = width
-        if tensors is None:
-            return None
-        parts = [read_rows(table[rank, _HEAD_BYTES:], tensors) for rank in ranks]
-        return Parts(parts, ranks.index(self._workers.rank), weights)
+        return {rank: _Message(own, table[rank, _HEAD_BYTES : int(own.nbytes)]) for rank, own in heads.items()}
 
-    async def _all_gather(self, width: int, head: Sequence[float], tensors: Sequence[Tensor] | None) -> Tensor:
+    async def _all_gather(self, width: int, head: _Head, tensors: Sequence[Tensor], outlines: bytes) -> Tensor:
         """The messages of all workers. Those that are longer than `width` have only their heads."""
         workers = self._workers
         message = torch.zeros(width, dtype=torch.uint8, device="cpu")
-        message.numpy()[:_HEAD_BYTES].view("float64")[:] = head
-        if tensors is not None and head[0] <= width:
+        message.numpy()[: 8 * _HEAD_DOUBLES].view("float64")[:] = head
+        if 0 < (end := int(head.nbytes)) <= width:
             write_rows(tensors, message[_HEAD_BYTES:])
+            message.numpy().data[end - len(outlines) : end] = outlines
         if workers.size == 1:  # the others are lost
             return message[None]
         table = torch.empty(workers.size, width, dtype=torch.uint8, device="cpu")
         await workers.wait([workers.all_gather(message, table)])
         return table
+
+
+def _read_parts(messages: Sequence[_Message], own: Part) -> tuple[Joining, list[list[Tensor]]]:
+    """How the parts are joined, and the packed tensors of each. Without outlines, a part has the forms of `own`."""
+    outlines = [message.read_outlines() for message in messages]
+    joining = Joining(outlines, own.memory)
+    own_forms = list_forms(own.pieces[0].rows)
+    parts = []
+    for message, pieces in zip(messages, outlines, strict=True):
+        forms = [(slot.dtype, slot.shape) for outline in pieces for slot in outline.slots] if pieces else own_forms
+        parts.append(joining.pack(pieces, read_rows(message.body, forms)))
+    return joining, parts
 
 
 class StepCalls:
@@ -124,16 +194,21 @@ class StepCalls:
         """The sum of the workers' vectors, in float64. Raises TrainingError on all of them if their calls differ."""
         return (await self._call(call, vector)).total
 
-    async def gather(self, tensors: Sequence[Tensor], weight: float, most_bytes: float) -> Parts | Obstacle | None:
+    async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
         """See `RowGather`."""
         await self._call(GATHER, torch.zeros(0, device="cpu"))
-        return await self._rows(tensors, weight, most_bytes)
+        return await self._rows(part, weight, most_bytes)
+
+    async def follow_gather(self, dummy: Part) -> Parts | None:
+        """Take part in the gather that the other workers call next. See `RowGather.follow`."""
+        result = await self._call(None, torch.zeros(0, device="cpu"))
+        return await self._rows.follow(dummy) if result.call == GATHER else None
 
     async def follow_one(self) -> _CallSum:
         """Take part in the next call of the other workers, without adding to it."""
         result = await self._call(None, torch.zeros(0, device="cpu"))
         if result.call == GATHER:
-            await self._rows(None)
+            await self._rows.follow()
         return result
 
     async def follow(self) -> dict[float, Tensor]:

@@ -1,0 +1,289 @@
+"""A worker's part of a batch as a gather sends it: its tensors, and an outline of the lists that may hold samples."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import zlib
+from collections.abc import Collection, Hashable, Mapping, Sequence
+from enum import Enum
+from numbers import Number
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from nnlo.errors import OptionsError, describe_error
+from nnlo.tensors.placement import read_on_host
+from nnlo.tensors.rows import Form, digest_rows
+from nnlo.tensors.structure import list_children, map_tensors
+
+T = TypeVar("T")
+#: The positions of the entries that lead to something within a structure.
+Place = tuple[int, ...]
+#: What a structure holds besides containers and None, and where.
+Leaf = tuple[Place, Any]
+
+
+class PerSample(list[T]):
+    """A list that `nnlo.gather` and a gathered loss join item by item, whatever its length and its items.
+
+    A plain list with an item for each sample is joined like that too, unless it could be a list of fields, such as two
+    images of one shape in a part of two samples. This class settles that case. It also serves for a list that has
+    items for only some samples, or several for each. Every worker has to give one, in the same place.
+
+    Example:
+        >>> output, boxes = nnlo.gather((model(images), nnlo.PerSample(boxes)))
+    """
+
+
+class Hole(Enum):
+    """Stands for a tensor in a pickled list, since tensors travel by themselves and keep their gradients."""
+
+    TENSOR = 0
+
+
+class Slot(NamedTuple):
+    """Where a tensor lies in a structure, and all that a worker without such a tensor needs to make an empty one."""
+
+    place: Place
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    requires_grad: bool
+    device: str
+
+    @classmethod
+    def of(cls, place: Place, tensor: Tensor) -> Slot:
+        return cls(place, tensor.dtype, tuple(tensor.shape), tensor.requires_grad, tensor.device.type)
+
+
+class Item(NamedTuple):
+    """What an item of a list shows about whether it is a sample or a field.
+
+    Attributes:
+        kind: What all samples have in common: the class, the first key, and the type and axes of the first tensor.
+            None for an item that is empty or None.
+        forms: Those of its tensors.
+        has_lists: Whether it has a list of its own with an item for each sample.
+        has_rows: Whether it has such a list or tensors, and all tensors outside such lists have a row for each sample.
+    """
+
+    kind: Hashable
+    forms: list[Form]
+    has_lists: bool
+    has_rows: bool
+
+
+class ListFacts(NamedTuple):
+    """One worker's view of a list or tuple.
+
+    Attributes:
+        container: Its class.
+        key: What the list has in common with that of the same gather for another batch.
+        values: A checksum of its strings and numbers, except those in inner lists with an item for each sample.
+        items: None unless it has as many items as the part has samples, or is a `PerSample`.
+        pickled: With `items`, the list with a `Hole` for each tensor; or the reason why it cannot be pickled.
+        was_fields: Whether it has had this length for a part of another size.
+        was_samples: Whether it has been joined item by item.
+    """
+
+    container: type
+    key: Hashable
+    values: int
+    items: list[Item] | None = None
+    pickled: bytes | str = b""
+    was_fields: bool = False
+    was_samples: bool = False
+
+
+class Outline(NamedTuple):
+    """What the other workers learn of a part or a micro-batch: the tensors that it sends, and its lists by place."""
+
+    slots: list[Slot]
+    lists: dict[Place, ListFacts]
+
+
+class ListMemory:
+    """What the lists of earlier batches have turned out to be. It only counts through outlines, which all workers see.
+
+    Attributes:
+        fields: The key and the length of each list that has not had an item for each sample.
+        samples: The key of each list that has been joined item by item.
+    """
+
+    def __init__(self) -> None:
+        self.fields: set[tuple[Hashable, int]] = set()
+        self.samples: set[Hashable] = set()
+
+
+class Piece:
+    """A structure that holds the samples of one worker or one micro-batch, taken apart in one walk.
+
+    Args:
+        value: The structure.
+        sizes: The number of its samples; several numbers if the script holds batches of several loaders.
+        memory: Gives and gets what is known about lists.
+
+    Attributes:
+        lists: The lists and tuples that the workers have to compare. Most structures have none.
+        tensors: The tensors that have rows, or lie in a list that may be joined item by item.
+        places: Where these tensors lie.
+        others: With their places, the lists of numbers and the objects that a gather can only join as samples.
+    """
+
+    def __init__(self, value: Any, sizes: Collection[int], memory: ListMemory) -> None:
+        self._sizes = sizes
+        self.memory = memory
+        self._open: set[Place] = set()  # the lists that may be joined item by item
+        self.lists: dict[Place, ListFacts] = {}
+        self.others: list[Leaf] = []
+        tensors = _select_tensors(self._walk((), value))
+        sent = {place: tensor for place, tensor in tensors if tensor.dim() or find_list(place, self._open)}
+        self.places = list(sent)
+        self.tensors = list(sent.values())
+
+    @property
+    def rows(self) -> list[Tensor]:
+        """The tensors to join if all lists hold fields."""
+        return [tensor for tensor in self.tensors if tensor.dim()]
+
+    def outline(self) -> Outline:
+        return Outline(list(map(Slot.of, self.places, self.tensors)), self.lists)
+
+    def _walk(self, place: Place, value: Any) -> list[Leaf]:
+        children = None if isinstance(value, Tensor | str | Number) else list_children(value)
+        if children is None:
+            if not (value is None or isinstance(value, Tensor) or np.isscalar(value)):
+                self.others.append((place, value))
+            return [] if value is None else [(place, value)]
+        by_item = [self._walk((*place, number), child) for number, child in enumerate(children)]
+        leaves = [leaf for item in by_item for leaf in item]
+        if type(value) in (list, tuple, PerSample):  # other subclasses, such as named tuples, have fields
+            self._note_list(place, value, by_item, leaves)
+        return leaves
+
+    def _note_list(self, place: Place, items: Sequence[Any], by_item: list[list[Leaf]], leaves: list[Leaf]) -> None:
+        container: type = type(items)
+        first = next((leaf for _, leaf in leaves if isinstance(leaf, Tensor)), None)
+        fits = container is PerSample or len(items) in self._sizes
+        if container is tuple and first is not None:
+            # A tuple stays one of fields, so it is outlined only if it may deserve a warning. A pair of tensors is
+            # the usual argument of a gather.
+            if not fits or (len(items) <= 2 and isinstance(items[0], Tensor)):
+                return
+        elif container is tuple and items and all(isinstance(item, str | bytes) for item in items):
+            container = _Strings
+        elif container is list and items and all(isinstance(item, Number) for item in items):
+            self.others.append((place, items))
+
+        key = (place,) if first is None else (place, first.dtype, first.dim(), first.shape[1:][-1:])
+        if not fits:
+            self.memory.fields.add((key, len(items)))
+            if first is None and container is not tuple:  # which stays as it is, and so must be the same everywhere
+                self.lists[place] = ListFacts(container, key, self._digest_values(leaves))
+            return
+        described = [self._describe_item(*pair, len(items)) for pair in zip(items, by_item, strict=True)]
+        if container is tuple and first is not None and not are_alike(described):
+            return
+        self.lists[place] = ListFacts(
+            container,
+            key,
+            self._digest_values(leaves),
+            described,
+            b"" if container is tuple else _pickle(items),
+            (key, len(items)) in self.memory.fields,
+            key in self.memory.samples,
+        )
+        if container is not tuple:
+            self._open.add(place)
+
+    def _describe_item(self, item: Any, leaves: list[Leaf], samples: int) -> Item:
+        tensors = [tensor for _, tensor in _select_tensors(leaves)]
+        outside = [leaf for place, leaf in leaves if not find_list(place, self._open)]
+        rows = [leaf.shape[:1] for leaf in outside if isinstance(leaf, Tensor)]
+        has_lists = len(outside) < len(leaves)
+        has_rows = (has_lists or bool(rows)) and all(length == (samples,) for length in rows)
+        kind: Hashable = None
+        if leaves and not (tensors and tensors[0].shape == (0,)):  # `torch.tensor([])` may stand for no boxes
+            key = str(next(iter(item))) if isinstance(item, Mapping) else None
+            content = (tensors[0].dtype, tensors[0].dim()) if tensors else type(leaves[0][1]).__name__
+            kind = type(item).__name__, key, content
+        return Item(kind, [(tensor.dtype, tuple(tensor.shape)) for tensor in tensors], has_lists, has_rows)
+
+    def _digest_values(self, leaves: list[Leaf]) -> int:
+        values = [leaf for place, leaf in leaves if np.isscalar(leaf) and not find_list(place, self._open)]
+        return zlib.crc32(repr(values).encode()) if values else 0
+
+
+class _Strings:
+    """Stands for the class of a tuple of strings, which is how `default_collate` batches a string of tuple samples."""
+
+
+class Part:
+    """All that one worker gives a gather: one piece, or one for each of its micro-batches.
+
+    Attributes:
+        pieces: In the order of the batch.
+        tensors: What the worker sends, with gradients. A scalar travels as a row.
+        outlines: That of each piece; empty unless each piece has a list to compare.
+    """
+
+    def __init__(self, pieces: Sequence[Piece]) -> None:
+        self.pieces = pieces
+        self.memory = pieces[0].memory
+        self.outlines: list[Outline] = []
+        if all(piece.lists for piece in pieces):
+            self.outlines = [piece.outline() for piece in pieces]
+            self.tensors = [tensor if tensor.dim() else tensor[None] for piece in pieces for tensor in piece.tensors]
+        else:
+            self.tensors = join_fields([piece.rows for piece in pieces])
+
+    def on_host(self) -> Part:
+        """A part that sends the same values from the CPU. The host waits for the device."""
+        part = copy.copy(self)
+        part.tensors = list(map(read_on_host, self.tensors))
+        return part
+
+    def write_outlines(self) -> bytes:
+        """The outlines as a message, which is empty without any."""
+        return pickle.dumps(self.outlines) if self.outlines else b""
+
+
+def read_outlines(message: bytes) -> list[Outline]:
+    """The outlines in a message of `Part.write_outlines`."""
+    outlines: list[Outline] = pickle.loads(message) if message else []
+    return outlines
+
+
+def join_fields(pieces: Sequence[list[Tensor]]) -> list[Tensor]:
+    """Concatenate the tensors of a worker's micro-batches. Raises OptionsError unless they differ only in rows."""
+    if len(pieces) == 1:
+        return pieces[0]
+    if len(set(map(digest_rows, pieces))) > 1:
+        raise OptionsError(
+            "--micro-batch: the micro-batches give a gather tensors that differ in more than their first axis: pad "
+            "them in collate_fn, and give --collate-whole with --fixed-micro-batches"
+        )
+    return [torch.cat(tensors) for tensors in zip(*pieces, strict=True)]
+
+
+def find_list(place: Place, lists: Collection[Place]) -> list[Place]:
+    """Those of the places `lists` that lie around `place`, or are that place."""
+    return [place[:depth] for depth in range(len(place) + 1) if place[:depth] in lists] if lists else []
+
+
+def are_alike(items: Sequence[Item]) -> bool:
+    """Whether these items could all be samples of one dataset."""
+    return len({item.kind for item in items} - {None}) <= 1
+
+
+def _select_tensors(leaves: list[Leaf]) -> list[tuple[Place, Tensor]]:
+    return [(place, leaf) for place, leaf in leaves if isinstance(leaf, Tensor)]
+
+
+def _pickle(items: Sequence[Any]) -> bytes | str:
+    try:
+        return pickle.dumps(map_tensors(list(items), lambda _: Hole.TENSOR))
+    except Exception as error:  # which is harmless if the list turns out to hold fields
+        return describe_error(error)

@@ -1,0 +1,104 @@
+"""Joining the parts of a batch gives the batch back, whatever its structure."""
+
+import random
+from itertools import accumulate, pairwise
+
+import pytest
+import torch
+
+from nnlo import PerSample
+from nnlo.data.datasets.layout import BatchLayout
+from nnlo.errors import OptionsError
+from nnlo.tensors.joining import Joining
+from nnlo.tensors.parts import ListMemory, Part, Piece, read_outlines
+from tests.support.nested_batches import assert_same_batch, make_batch, score
+
+
+def join(values, sizes, memory=None):
+    """The batch that each worker gets, and the warnings."""
+    parts = [Part([Piece(value, [size], memory or ListMemory())]) for value, size in zip(values, sizes, strict=True)]
+    outlines = [read_outlines(part.write_outlines()) for part in parts]
+    joining = Joining(outlines, memory)
+    for part in parts:
+        joining.check(part)
+    packed = [joining.pack(own, part.tensors) for own, part in zip(outlines, parts, strict=True)]
+    tensors = [torch.cat(column) for column in zip(*packed, strict=True)]
+    return [joining.fill(value, tensors) for value in values], joining.doubts
+
+
+@pytest.mark.parametrize("workers", [3, 1, 2, 4])
+def test_random_batches_come_back_with_their_gradients(workers):
+    for seed in range(100):
+        generator = random.Random(seed)
+        sizes = [size for _ in range(workers) if (size := generator.randint(0, 2))] or [1]
+        weight = torch.tensor(1.5, dtype=torch.float64, requires_grad=True)
+        bounds = list(accumulate(sizes, initial=0))
+        batches, _ = join([make_batch(seed, range(*rows), weight) for rows in pairwise(bounds)], sizes)
+        whole = make_batch(seed, range(sum(sizes)), weight)
+        for batch in batches:
+            assert_same_batch(batch, whole)
+        found, expected = (torch.autograd.grad(score(batch) + weight, weight) for batch in (batches[0], whole))
+        torch.testing.assert_close(found, expected)
+
+
+def rows(*lengths, width=4):
+    return [torch.rand(length, width) for length in lengths]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "length", "warning"),
+    [
+        (rows(2, 2), rows(2, 2), 2, "takes them for fields"),
+        (rows(5, 5), rows(7, 7), 2, "takes them for fields"),
+        ([torch.rand(2, 3), torch.ones(2).long()], [torch.rand(2, 3), torch.ones(2).long()], 2, ""),
+        ([*rows(5), *rows(2, width=3)], [*rows(7), *rows(2, width=3)], 2, "takes them for fields"),
+        (list(torch.rand(2)), list(torch.rand(2)), 2, "takes them for fields"),
+        ([("a", "b"), ("c", "d")], [("e", "f"), ("g", "h")], 2, "takes them for fields"),
+        (tuple(rows(1, 3)), tuple(rows(4, 2)), 2, ""),
+        (rows(1, 3), rows(4, 2), 4, "takes them for samples"),
+        (PerSample(rows(2, 2)), PerSample(rows(2, 2)), 4, ""),
+        (["cat", "dog", "bird"], ["cat", "dog", "bird"], 3, ""),
+        (["a"], ["b", "c"], 1, "stays as it is"),
+    ],
+)
+def test_a_list_with_two_readings_gets_a_warning_in_parts_of_two_samples(first, second, length, warning):
+    (batch, _), doubts = join([first, second], [2, 2])
+    assert len(batch) == length
+    assert len(doubts) == bool(warning)
+    assert all(warning in doubt and "nnlo.PerSample" in doubt for doubt in doubts)
+
+
+def test_one_part_of_another_size_shows_fields():
+    (batch, _), doubts = join([rows(1, 3), rows(4, 2)], [2, 3])
+    assert (list(map(len, batch)), doubts) == ([5, 5], [])
+
+
+def test_a_tuple_with_the_boxes_of_each_sample_gets_a_warning():
+    (batch, _), doubts = join([tuple(rows(1, 2, 3)), tuple(rows(4, 2, 1))], [3, 3])
+    assert list(map(len, batch)) == [5, 4, 4]
+    assert "a tuple holds fields" in doubts[0]
+
+
+@pytest.mark.parametrize(("earlier", "later", "length"), [((9, 5), (1, 3), 2), ((1, 2, 3), (2, 2), 4)])
+def test_earlier_batches_settle_a_list(earlier, later, length):
+    memory = ListMemory()
+    join([rows(*earlier), rows(*earlier)], [3, 3], memory)
+    (batch, _), doubts = join([rows(*later), rows(*later)], [2, 2], memory)
+    assert (len(batch), doubts) == (length, [])
+
+
+def test_a_structure_without_such_lists_sends_only_its_tensors():
+    part = Part([Piece({"fields": rows(3, 3), "pair": tuple(rows(3, 3)), "name": "train"}, [3], ListMemory())])
+    assert (len(part.tensors), part.write_outlines()) == (4, b"")
+
+
+@pytest.mark.parametrize(("items", "text"), [([1, 2, 3], "not this list"), ([lambda: 0] * 2, "cannot be pickled")])
+def test_what_cannot_be_joined_is_refused(items, text):
+    with pytest.raises(OptionsError, match=text):
+        join([items, items], [2, 2])
+
+
+def test_a_declared_list_is_cut_by_its_items():
+    images = PerSample(rows(2, 2))
+    part = BatchLayout().take({"images": images}, slice(1, 2), 2)
+    assert_same_batch(part, {"images": PerSample([images[1]])})
