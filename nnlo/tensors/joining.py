@@ -36,6 +36,7 @@ class Joining:
     def __init__(self, outlines: Sequence[Sequence[Outline]] = (), memory: ListMemory | None = None) -> None:
         self._outlines = [outline for part in outlines for outline in part] if all(outlines) else []
         self._lists: list[Place] = []
+        self._undecided: set[Place] = set()  # those of `_lists` whose items may as well be fields
         self.doubts: list[str] = []
         for place in sorted(self._outlines[0].lists) if self._outlines else ():  # outer lists come first
             if all(place in outline.lists for outline in self._outlines) and not find_list(place, self._lists):
@@ -50,13 +51,17 @@ class Joining:
     def _read(self, place: Place, memory: ListMemory | None) -> None:
         lists = [outline.lists[place] for outline in self._outlines]
         holds_samples, doubt = read_list(lists)
+        failure = next((facts.pickled for facts in lists if isinstance(facts.pickled, str)), "")
         if doubt and len(lists) > 1:
             self.doubts.append(doubt)
+        elif doubt and lists[0].container is not tuple:
+            # One part has all samples, and both readings give it its list back. A worker with a padding batch needs
+            # that very list, since its own may have another length.
+            holds_samples = not failure
+            self._undecided.add(place)
         if not holds_samples:
             return
-        if failure := next((facts.pickled for facts in lists if isinstance(facts.pickled, str)), ""):
-            if len(lists) == 1:  # then it may as well hold fields
-                return
+        if failure:
             raise OptionsError(
                 f"the items of a gathered list cannot be pickled ({failure}): give tensors, strings, numbers, or "
                 "objects of a class at the top of a module"
@@ -68,10 +73,11 @@ class Joining:
     def _find_column(self, slot: Slot) -> Hashable:
         """What the tensors of one column share; None outside lists of samples.
 
-        Each entry of a sample has a column of its own, so that an entry which the loss does not use gets no gradient.
+        Each entry of a sample, or each possible field, has its own column: if no loss uses it, it gets no gradient.
         """
         for place in find_list(slot.place, self._lists):
-            return place, slot.place[len(place) + 1 :], slot.dtype, slot.requires_grad, slot.device
+            entry = slot.place if place in self._undecided else slot.place[len(place) + 1 :]
+            return place, entry, slot.dtype, slot.requires_grad, slot.device
         return None
 
     @property

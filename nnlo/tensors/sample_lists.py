@@ -65,8 +65,6 @@ def _read_items(by_part: Sequence[list[Item]], have_other_values: bool) -> Readi
     samples = len(by_part[0])
     if any(len(own) != samples for own in by_part):
         return _SAMPLES
-    if len(by_part) == samples == 1:  # both readings give this item back, but a padding batch has another
-        return _SAMPLES
 
     items = [item for own in by_part for item in own if item.kind is not None]
     has_tensors = any(item.forms for own in by_part for item in own)

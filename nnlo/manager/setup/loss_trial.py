@@ -34,7 +34,7 @@ from nnlo.model.step import eval_mode, training_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.joining import Joining, Parts
 from nnlo.tensors.named import compute_checksum, named_tensors, parameter_dtype
-from nnlo.tensors.parts import ListMemory, Part, Piece
+from nnlo.tensors.parts import ListMemory, Outline, Part, Piece
 from nnlo.tensors.rows import digest_rows, list_rows
 from nnlo.tensors.structure import is_array, list_arrays, list_non_tensors, map_tensors
 from nnlo.training.job import Job
@@ -89,7 +89,8 @@ class _BatchLoss(NamedTuple):
         value: The loss; NaN if it has failed.
         weight: The weight of the samples in means.
         rounding: How far rounding may have moved the loss.
-        part: What the loss was to be computed from, on the host.
+        rows: The tensors that the loss was to be computed from, on the host.
+        outlines: Those of the `Part` that has these tensors.
         output_bytes: The size of the output.
         failure: The error of the loss, if any.
         is_comparable: False if the samples have influenced each other, as by statistics that the step updates.
@@ -100,7 +101,8 @@ class _BatchLoss(NamedTuple):
     value: float
     weight: float
     rounding: float
-    part: Part
+    rows: list[Tensor]
+    outlines: list[Outline]
     output_bytes: int
     failure: str
     is_comparable: bool
@@ -254,7 +256,7 @@ class _LossTrial:
         """Switch to training mode and return True if the outputs differ in form there, as with an auxiliary head."""
         self._mode = training_mode
         with suppress(Exception):  # BatchNorm may need more samples
-            if digest_rows(self.run(batch).part.tensors) != digest_rows(whole.part.tensors):
+            if digest_rows(self.run(batch).rows) != digest_rows(whole.rows):
                 return True
         self._mode = eval_mode
         return False
@@ -272,14 +274,14 @@ class _LossTrial:
             outcomes = list(map(self.run, parts))
         is_mean = _is_mean(whole, noise, outcomes)
         batches, pair = (parts[:2], outcomes[:2]) if outcomes else ([batch, batch], [whole, whole])
-        joining = Joining([outcome.part.outlines for outcome in pair])
-        all_rows, *rows = (joining.pack_own(outcome.part) for outcome in (whole, *pair))
+        joining = Joining([outcome.outlines for outcome in pair])
+        all_rows, *rows = (joining.pack(outcome.outlines, outcome.rows) for outcome in (whole, *pair))
         if outcomes:
             can_join = _add_up_to(all_rows, *rows)
         else:  # a batch that cannot be cut has to show a row for each sample
             can_join = all(len(tensor) == batch.samples for tensor in all_rows[: len(all_rows) - joining.columns])
         if not (all_rows and can_join):
-            shapes = describe_shapes(whole.part.tensors)
+            shapes = describe_shapes(whole.rows)
             obstacle = f"the tensors of {batch.samples} samples cannot be joined by rows: {shapes}"
             return LossFindings(is_mean, "; ".join([obstacle, *joining.doubts[:1]]))
         weights = [outcome.weight for outcome in pair]
@@ -308,8 +310,8 @@ class _LossTrial:
             with GatherCalls(doubles * batch.samples) as in_step:
                 result = run_step(module, *batch_on_device(batch, module), self._loss)._replace(**self._fixed)
             inputs = {} if result.loss is not None else get_loss_inputs(result)
-            inputs = map_tensors(inputs, lambda tensor: tensor.detach().to("cpu", copy=True))
             part = Part([Piece(inputs, [batch.samples], self._lists)])
+            rows = [tensor.detach().to("cpu", copy=True) for tensor in part.tensors]
             failure = ""
             try:
                 with GatherCalls() as in_loss, isolated_rng(seed):
@@ -328,7 +330,7 @@ class _LossTrial:
         output_bytes = sum(tensor.nbytes for tensor in list_rows(result.output))
         rounding = tolerance * abs(value) + _ABSOLUTE_TOLERANCE
         gathers = in_step.count > 0, in_loss.count > 0
-        return _BatchLoss(value, weight, rounding, part, output_bytes, failure, is_comparable, *gathers)
+        return _BatchLoss(value, weight, rounding, rows, part.outlines, output_bytes, failure, is_comparable, *gathers)
 
 
 def _can_cut(batch: Batch) -> bool:

@@ -18,6 +18,8 @@ from tests.support.nested_batches import (
     score,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def fit(workers, model, data, **options):
     return batch_losses.fit(VirtualWorld(1 + workers), model, data, **options)
@@ -28,7 +30,7 @@ def step(model, batch):
 
 
 @pytest.mark.parametrize("way", ["step", "loss"])
-@pytest.mark.parametrize(("workers", "options"), [(3, {}), (2, {"micro_batch": 2}), (1, {"micro_batch": 4})])
+@pytest.mark.parametrize(("workers", "options"), [(3, {}), (2, {"micro_batch": 3}), (1, {"micro_batch": 4})])
 def test_a_detector_trains_and_validates_as_in_plain_torch(way, workers, options, caplog):
     model, plain = Detector(), Detector()
     loader = detection_loader(12)  # the last batch has 2 samples
@@ -39,6 +41,27 @@ def test_a_detector_trains_and_validates_as_in_plain_torch(way, workers, options
     validation = [detection_loss(plain(x), y).item() for x, y in detection_loader(7)]
     assert last["val_loss"] == pytest.approx(sum(validation) / 2, abs=1e-9)
     assert "PerSample" not in caplog.text
+
+
+def test_a_step_with_its_own_optimizer_gathers_lists_while_a_worker_has_no_samples():
+    def manual_step(model, batch, optimizers):
+        loss = step(model, batch)
+        optimizers.zero_grad()
+        loss.backward()
+        optimizers.step()
+        return loss
+
+    model, plain = Detector(), Detector()
+    fit(
+        3,
+        model,
+        detection_loader(9),
+        step=manual_step,
+        optimizer=lambda net: torch.optim.SGD(net.parameters(), 0.05),
+        lr=None,
+    )
+    train_plainly(plain, detection_loss, detection_loader(9))
+    assert_same_model(model, plain)
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 4])

@@ -404,7 +404,7 @@ def local_step(model, batch):
         (lambda: WithSum(*build()), {"loss": LOCAL["a sum over the part"][1], "gather_loss": True}, "do not give the"),
         (
             build,
-            {"step": lambda net, xy: nnlo.gather((net(xy[0]), xy[1].tolist()))[0].mean()},
+            {"step": lambda net, xy: nnlo.gather((net(xy[0]), xy[1].numpy()))[0].mean()},
             "takes tensors",
         ),
         (build, {"loss": LOSSES["sum"], "gather_loss": False}, "is a sum"),
