@@ -121,7 +121,7 @@ class Detector(nn.Module):
         self.scores = nn.Linear(4, 1).double()
 
     def forward(self, images):
-        counts = [1 + int(image[0] * 100) % 3 for image in images]
+        counts = [1 + int(image[1] * 100) % 3 for image in images]
         parts = zip(self.boxes(images).view(-1, 3, 4), self.scores(images), counts, strict=True)
         return [{"boxes": boxes[:count], "score": score, "count": count} for boxes, score, count in parts]
 

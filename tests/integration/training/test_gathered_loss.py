@@ -364,8 +364,18 @@ COLLATED = {
 }
 
 
-@pytest.mark.parametrize("can_be_tried", [True, False])
-@pytest.mark.parametrize("name", COLLATED)
+def test_a_list_with_a_label_for_each_sample_is_joined(log):
+    loader = DataLoader(SAMPLES, 10, collate_fn=with_list)
+    model, plain = build(), build()
+    fit(3, model, loader, loss=lambda output, labels: zipped_loss(output, labels).square())
+    train_plainly(plain, lambda output, labels: zipped_loss(output, labels).square(), loader)
+    assert_same_model(model, plain)
+    assert NOT_GATHERED not in log.text
+
+
+@pytest.mark.parametrize(
+    ("name", "can_be_tried"), [*itertools.product(["positions", "count"], [True, False]), ("list", False)]
+)
 def test_labels_that_belong_to_their_part_are_not_joined(name, can_be_tried, log):
     collate, loss = COLLATED[name]
     loader = DataLoader(SAMPLES, 10, collate_fn=collate)

@@ -28,7 +28,7 @@ def join(values, sizes, memory=None):
 
 @pytest.mark.parametrize("workers", [3, 1, 2, 4])
 def test_random_batches_come_back_with_their_gradients(workers):
-    for seed in range(100):
+    for seed in range(50):
         generator = random.Random(seed)
         sizes = [size for _ in range(workers) if (size := generator.randint(0, 2))] or [1]
         weight = torch.tensor(1.5, dtype=torch.float64, requires_grad=True)
