@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from nnlo.model.global_batch.step_group import gather
     from nnlo.optimize.function.trial import Trial
     from nnlo.runtime.worker_info import get_worker_info
-    from nnlo.tensors.parts import PerSample
+    from nnlo.tensors.gather.parts import PerSample
     from nnlo.training.algo import Algo
     from nnlo.training.callbacks import Callback
 
@@ -61,7 +61,7 @@ _MODULES = {
     "ModelBuilder": "nnlo.model",
     "ModelFromJson": "nnlo.model",
     "ModelPytorch": "nnlo.model",
-    "PerSample": "nnlo.tensors.parts",
+    "PerSample": "nnlo.tensors.gather.parts",
     "Run": "nnlo.loop",
     "Trial": "nnlo.optimize.function.trial",
     "TrialPruned": "nnlo.errors",

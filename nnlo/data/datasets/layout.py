@@ -14,7 +14,7 @@ from torch import Tensor
 from nnlo.compatibility import NO_ROWS, TWO_READINGS, refuse
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
-from nnlo.tensors.parts import PerSample
+from nnlo.tensors.gather.parts import PerSample
 from nnlo.tensors.structure import is_array, list_arrays, map_leaves
 
 #: Stands for the length of an array or a list that has had a row or an item for each sample.

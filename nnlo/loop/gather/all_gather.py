@@ -20,7 +20,7 @@ from nnlo.loop.data.iterators import Use
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.gather.whole_batch import BatchGatherer
 from nnlo.model.global_batch.step_group import check_untransformed
-from nnlo.tensors.parts import ListMemory, Part, Piece
+from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.structure import map_leaves
 
 #: Two workers' losses that are this close come from the same rows.

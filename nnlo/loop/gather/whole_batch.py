@@ -18,8 +18,8 @@ from nnlo.loop.gather.rows import TensorParts, interleave_samples
 from nnlo.loop.group import GATHER, Answer
 from nnlo.model.global_batch.backflow import Backflow, with_summed_gradients
 from nnlo.model.global_batch.step_group import list_warnings, read_part
-from nnlo.tensors.joining import Joined, Joining, join_alone
-from nnlo.tensors.parts import ListMemory, Part, read_outlines
+from nnlo.tensors.gather.joining import Joined, Joining, join_alone
+from nnlo.tensors.gather.parts import ListMemory, Part, read_outlines
 from nnlo.torch_compat import is_in_autograd_function, is_in_backward_pass
 
 _BACKWARD = "differentiates the result of a gather"

@@ -24,8 +24,8 @@ from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, is_check
 from nnlo.model.micro_batches.state import ModelState, list_buffer_names
 from nnlo.observer import Observer
 from nnlo.runtime.rng import RngState
-from nnlo.tensors.joining import Joined
-from nnlo.tensors.parts import ListMemory
+from nnlo.tensors.gather.joining import Joined
+from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import count_samples, list_arrays, map_tensors
 

@@ -32,9 +32,9 @@ from nnlo.model.inspect.walker import Member
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode, training_mode
 from nnlo.runtime.rng import isolated_rng
-from nnlo.tensors.joining import Joining, Parts
+from nnlo.tensors.gather.joining import Joining, Parts
+from nnlo.tensors.gather.parts import ListMemory, Outline, Part, Piece
 from nnlo.tensors.named import compute_checksum, named_tensors, parameter_dtype
-from nnlo.tensors.parts import ListMemory, Outline, Part, Piece
 from nnlo.tensors.rows import digest_rows, list_rows
 from nnlo.tensors.structure import is_array, list_arrays, list_non_tensors, map_tensors
 from nnlo.training.job import Job

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from nnlo.model.batch_step import StepResult
 from nnlo.model.losses import Loss
-from nnlo.tensors.joining import Parts
-from nnlo.tensors.parts import ListMemory, Part, Piece
+from nnlo.tensors.gather.joining import Parts
+from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.rows import list_rows
 
 

@@ -11,8 +11,8 @@ from torch.autograd.forward_ad import unpack_dual
 
 from nnlo.errors import OptionsError
 from nnlo.observer import Observer
-from nnlo.tensors.joining import Joined, Joining, join_alone
-from nnlo.tensors.parts import ListMemory, Part, Piece
+from nnlo.tensors.gather.joining import Joined, Joining, join_alone
+from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.torch_compat import is_in_func_transform, outside_compiler
 
 T = TypeVar("T")

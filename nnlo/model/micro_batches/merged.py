@@ -17,8 +17,8 @@ from nnlo.model.micro_batches.accumulation import average
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass
 from nnlo.model.micro_batches.state import ModelState, list_buffer_names
 from nnlo.runtime.rng import RngState
-from nnlo.tensors.joining import Joining
-from nnlo.tensors.parts import ListMemory, Part, Piece
+from nnlo.tensors.gather.joining import Joining
+from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.rows import digest_rows
 from nnlo.tensors.structure import map_tensors
 

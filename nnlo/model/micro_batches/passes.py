@@ -26,8 +26,8 @@ from nnlo.model.global_batch.same_random import RepeatedNumbers
 from nnlo.model.global_batch.step_group import GatherContext, check_untransformed, find_gather
 from nnlo.model.micro_batches.state import ModelState
 from nnlo.runtime.rng import RNG_LOCK, RngState
-from nnlo.tensors.joining import Joined, Joining, join_alone
-from nnlo.tensors.parts import ListMemory, Part, Piece
+from nnlo.tensors.gather.joining import Joined, Joining, join_alone
+from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.structure import map_tensors
 
 #: What the step gets at a call of `gather` that is not known yet, given its own piece.

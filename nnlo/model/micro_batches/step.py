@@ -20,7 +20,7 @@ from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, is_check
 from nnlo.model.micro_batches.state import ModelState
 from nnlo.model.step import GradientStep
 from nnlo.model.weighted_loss import WeightedLoss
-from nnlo.tensors.parts import ListMemory
+from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.structure import map_tensors
 
 

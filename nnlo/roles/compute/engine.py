@@ -35,8 +35,8 @@ from nnlo.runtime.accelerator import device_generator
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.flat import Arena, FlatModel
-from nnlo.tensors.joining import Joined, Parts
-from nnlo.tensors.parts import ListMemory, Part
+from nnlo.tensors.gather.joining import Joined, Parts
+from nnlo.tensors.gather.parts import ListMemory, Part
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job

@@ -28,9 +28,9 @@ from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import has_streams
-from nnlo.tensors.joining import Joined, Joining, Parts
+from nnlo.tensors.gather.joining import Joined, Joining, Parts
+from nnlo.tensors.gather.parts import Part
 from nnlo.tensors.named import as_real
-from nnlo.tensors.parts import Part
 from nnlo.training.job import Job
 
 T = TypeVar("T")

@@ -15,8 +15,8 @@ from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport
 from nnlo.errors import TrainingError
-from nnlo.tensors.joining import Joining, Parts
-from nnlo.tensors.parts import Outline, Part, read_outlines
+from nnlo.tensors.gather.joining import Joining, Parts
+from nnlo.tensors.gather.parts import Outline, Part, read_outlines
 from nnlo.tensors.rows import align, count_message_bytes, digest_rows, list_forms, read_rows, write_rows
 
 #: A message begins with a `_Head` in doubles. Its rows follow at a multiple of 16 bytes.

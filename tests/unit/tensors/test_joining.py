@@ -9,8 +9,8 @@ import torch
 from nnlo import PerSample
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.errors import OptionsError
-from nnlo.tensors.joining import Joining
-from nnlo.tensors.parts import ListMemory, Part, Piece, read_outlines
+from nnlo.tensors.gather.joining import Joining
+from nnlo.tensors.gather.parts import ListMemory, Part, Piece, read_outlines
 from tests.support.nested_batches import assert_same_batch, make_batch, score
 
 

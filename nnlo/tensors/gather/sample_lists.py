@@ -5,41 +5,41 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from nnlo.tensors.parts import Item, ListFacts, PerSample, are_alike
+from nnlo.tensors.gather.parts import Item, ListFacts, PerSample, are_alike
 
 _SPELLINGS = "write a tuple for fields, or nnlo.PerSample(items) for an item for each sample"
 #: More fields seldom differ in nothing but their rows. This decides what is said, never how a list is joined.
 _FEW = 2
 
 
-class Reading(NamedTuple):
+class ListReading(NamedTuple):
     """How a list is joined: item by item if it `holds_samples`, and else field by field. `doubt` is for a warning."""
 
     holds_samples: bool
     doubt: str = ""
 
 
-_SAMPLES = Reading(True)
-_FIELDS = Reading(False)
-_MAY_BE_SAMPLES = Reading(
+_SAMPLES = ListReading(True)
+_FIELDS = ListReading(False)
+_MAY_BE_SAMPLES = ListReading(
     False, f"a gathered list has as many items as each part has samples, and nnlo takes them for fields: {_SPELLINGS}"
 )
-_MAY_BE_FIELDS = Reading(
+_MAY_BE_FIELDS = ListReading(
     True, f"a gathered list has as many items as each part has samples, and nnlo takes them for samples: {_SPELLINGS}"
 )
-_TUPLE = Reading(
+_TUPLE = ListReading(
     False,
     "a gathered tuple has as many items as each part has samples, but a tuple holds fields: write "
     "nnlo.PerSample(items) for an item for each sample, or a dict for fields",
 )
-_STAYS = Reading(
+_STAYS = ListReading(
     False,
     "a gathered list of strings or numbers differs between the parts, but has no item for each sample, so it stays "
     "as it is: write nnlo.PerSample(items) to join it, or leave it out",
 )
 
 
-def read_list(lists: Sequence[ListFacts]) -> Reading:
+def read_list(lists: Sequence[ListFacts]) -> ListReading:
     """How to join a list or a tuple, of which each part or micro-batch that has samples gives its facts."""
     if all(facts.container is PerSample for facts in lists):
         return _SAMPLES
@@ -56,11 +56,11 @@ def read_list(lists: Sequence[ListFacts]) -> Reading:
     was_samples = any(facts.was_samples for facts in lists)
     is_settled = reading is _FIELDS or have_other_values or len(set(map(len, by_part))) > 1
     if was_fields != was_samples and (reading.doubt or not is_settled):
-        return Reading(was_samples)
+        return ListReading(was_samples)
     return reading
 
 
-def _read_items(by_part: Sequence[list[Item]], have_other_values: bool) -> Reading:
+def _read_items(by_part: Sequence[list[Item]], have_other_values: bool) -> ListReading:
     """The reading of a list that has as many items as samples in every part, by this batch alone."""
     samples = len(by_part[0])
     if any(len(own) != samples for own in by_part):
@@ -80,7 +80,7 @@ def _read_items(by_part: Sequence[list[Item]], have_other_values: bool) -> Readi
     return _read_shapes(by_part, have_rows)
 
 
-def _read_shapes(by_part: Sequence[list[Item]], have_rows: bool) -> Reading:
+def _read_shapes(by_part: Sequence[list[Item]], have_rows: bool) -> ListReading:
     """The reading of a list of like items with tensors. `have_rows` says that each has a row for each sample."""
     samples = len(by_part[0])
     widths = [tuple(map(_describe_widths, own)) for own in by_part]

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from nnlo.errors import OptionsError
 from nnlo.runtime.accelerator import has_streams
-from nnlo.tensors.parts import Hole, ListMemory, Outline, Part, Place, Slot, find_list, join_fields
-from nnlo.tensors.sample_lists import read_list
+from nnlo.tensors.gather.parts import Hole, ListMemory, Outline, Part, Place, Slot, find_list, join_fields
+from nnlo.tensors.gather.sample_lists import read_list
 from nnlo.tensors.structure import map_leaves, map_tensors
 
 
@@ -77,7 +77,7 @@ class Joining:
         """
         for place in find_list(slot.place, self._lists):
             entry = slot.place if place in self._undecided else slot.place[len(place) + 1 :]
-            return place, entry, slot.dtype, slot.requires_grad, slot.device
+            return place, entry, slot.dtype, slot.device
         return None
 
     @property
@@ -123,12 +123,13 @@ class Joining:
                 elif slot.shape:
                     rows.append(tensor)
         packed = join_fields(fields)
-        for column, (slot, *_) in self._columns.items():
-            if column in columns:
-                packed.append(torch.cat(columns[column]))
-            else:  # a worker without such tensors still has to take part in the sum of their gradients
-                empty = torch.zeros(0, dtype=slot.dtype, device=slot.device if is_own else "cpu")
-                packed.append(empty.requires_grad_(is_own and slot.requires_grad))
+        for column, slots in self._columns.items():
+            empty = torch.zeros(0, dtype=slots[0].dtype, device=slots[0].device if is_own else "cpu")
+            own = columns.get(column, [empty])
+            has_gradient = any(tensor.requires_grad for tensor in own)
+            if is_own and not has_gradient and any(slot.requires_grad for slot in slots):
+                own = [*own, empty.requires_grad_()]  # this worker still has to take part in the sum of the gradients
+            packed.append(torch.cat(own))
         return packed
 
     # From the concatenated tensors to the global batch.
