@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
 from typing import Any, Protocol, Self, TypeVar
 
+import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
