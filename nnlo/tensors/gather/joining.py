@@ -167,7 +167,7 @@ class Joining:
     def _unpack(self, columns: Sequence[Tensor]) -> dict[Place, list[Any]]:
         """The items of all samples, for each list that holds samples."""
         flat = {
-            column: iter(joined.split([math.prod(slot.shape) for slot in slots]))
+            column: iter(torch.split(joined, [math.prod(slot.shape) for slot in slots]))
             for (column, slots), joined in zip(self._columns.items(), columns, strict=True)
         }
 
