@@ -91,9 +91,16 @@ def _read_shapes(by_part: Sequence[list[Item]], have_rows: bool) -> ListReading:
 
     # Fields may have other rows than samples, such as tokens or nodes, but then all have as many within a part.
     is_ragged = not are_even if samples > 1 else any(own[0].forms != by_part[0][0].forms for own in by_part)
-    if is_ragged and len(set(widths[0])) == 1:
+    if is_ragged and len(set(widths[0])) == 1 and not _have_rows_by_sample(by_part):
         return _SAMPLES if samples > _FEW else _MAY_BE_FIELDS
     return _MAY_BE_SAMPLES
+
+
+def _have_rows_by_sample(by_part: Sequence[list[Item]]) -> bool:
+    """Whether each item could have a fixed number of rows for each sample, as a query with its four passages has."""
+    forms = [[item.forms for item in own] for own in by_part]
+    rows = [shape[0] if shape else 0 for item in forms[0] for _, shape in item]
+    return all(own == forms[0] for own in forms) and all(count and not count % len(forms[0]) for count in rows)
 
 
 def _describe_widths(item: Item) -> tuple[object, ...]:

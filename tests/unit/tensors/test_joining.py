@@ -49,6 +49,7 @@ def rows(*lengths, width=4):
     ("first", "second", "length", "warning"),
     [
         (rows(2, 2), rows(2, 2), 2, "takes them for fields"),
+        (rows(2, 8), rows(2, 8), 2, "takes them for fields"),
         (rows(5, 5), rows(7, 7), 2, "takes them for fields"),
         ([torch.rand(2, 3), torch.ones(2).long()], [torch.rand(2, 3), torch.ones(2).long()], 2, ""),
         ([*rows(5), *rows(2, width=3)], [*rows(7), *rows(2, width=3)], 2, "takes them for fields"),
