@@ -29,7 +29,7 @@ _MOST_SLOTS = 100_000
 _TENSOR_KINDS = {torch.bool: "b", torch.int32: "i", torch.int64: "i"}
 _LRU_CACHE = type(lru_cache(len))
 #: Iterators whose `__length_hint__` is Python's own, and falls with each item.
-_SEQUENCE_ITERATORS = tuple(type(iter(items)) for items in ([], (), range(0), np.empty(0)))
+_SEQUENCE_ITERATORS = tuple(type(iter(items)) for items in ([0], (0,), range(1), np.zeros(1)))
 
 
 @dataclass
