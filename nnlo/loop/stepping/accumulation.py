@@ -255,7 +255,8 @@ class _LoopLearner:
                 accumulation.finish(self._driver.worker.world_size, worker.mean.total_weight)
             else:
                 accumulation.finish(gradient)
-            loss.data.copy_(accumulation.loss)  # a gathered loss may have a term for each micro-batch
+            if current.needs_row_gradients:  # a gathered loss may have a term for each micro-batch
+                loss.data.copy_(accumulation.loss)
 
         with self._unsynced:
             for root in replicated if count > 1 or learns_graph else ():
@@ -277,9 +278,10 @@ class _LoopLearner:
                 self._stepping.backward(loss, weight, named, "mean", {}, differentiate)
             finally:
                 self.rescale(1.0)
-            with RngState():
-                for micro_batch, result in () if self.scores else current.results():  # no backward pass was due
-                    self.score(micro_batch, result)
+            if not self.scores:  # no backward pass was due
+                with RngState():
+                    for micro_batch, result in current.results():
+                        self.score(micro_batch, result)
         return loss.detach()
 
     def _check(self, current: MicroBatchPass) -> None:

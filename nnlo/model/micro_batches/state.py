@@ -13,7 +13,7 @@ from nnlo.model.inspect.state import DECLARATION, list_declared, read_version
 from nnlo.model.inspect.walker import SCALARS
 from nnlo.tensors.flat import LARGE
 from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, saved_name, view_bytes
-from nnlo.torch_compat import non_persistent_buffers
+from nnlo.torch_compat import non_persistent_buffers, own_parameters
 
 #: Of a tensor that has no copy, so many elements along each axis are compared, to notice a write through `.data`.
 _PROBED = 16
@@ -60,7 +60,8 @@ class _Watched:
 
     @property
     def current(self) -> Any:
-        return getattr(self._owner, self._leaf)
+        tensor = own_parameters(self._owner).get(self._leaf)  # several times as fast as a module's `__getattr__`
+        return getattr(self._owner, self._leaf) if tensor is None else tensor
 
     @property
     def keeps_form(self) -> bool:
