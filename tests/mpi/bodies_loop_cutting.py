@@ -12,10 +12,10 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate
 import nnlo
 from nnlo.errors import OptionsError
 from tests.mpi.bodies import bodies_test
-from tests.support import collations, loops, sharded
-from tests.support.collations import DOUBTFUL, EXACT, load
+from tests.support import loops, micro_collations, sharded
 from tests.support.loops import Alone, running
 from tests.support.micro_batches import SIZES, STEPS, Network, assert_exact, batches, make_optimizer
+from tests.support.micro_collations import DOUBTFUL, EXACT, load
 from tests.support.micro_data import Graphs, X, Y, build_model, graph_loss, join_graphs
 
 test = bodies_test(ranks=(3,), seconds=90, others=())
@@ -200,13 +200,13 @@ def body_each_function_gets_the_micro_batches_that_it_needs(comm, other):
         """Has the batch's loss only if the numbers begin with 0."""
         return model(batch["x"]).square().mean() * (1 + batch["labels"][0])
 
-    steps = [collations.contrast, collations.by_numbers]
+    steps = [micro_collations.contrast, micro_collations.by_numbers]
     if other == "after many gathers":
-        steps = [*[collations.contrast] * 9, by_own_numbers]
+        steps = [*[micro_collations.contrast] * 9, by_own_numbers]
 
     def train_in_turn(run):
         model = build_model()
-        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), load(collations.number))
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), load(micro_collations.number))
         for _ in run.epochs(2):
             for batch in loader:
                 for step in steps:
@@ -230,7 +230,7 @@ def body_distributed_models_begin_again_on_all_workers(comm, wrap):
         return F.cross_entropy(*nnlo.gather((model(batch[0]), batch[1])))
 
     def loaders():
-        return [DataLoader(collations.PAIRS[:14], 7, collate_fn=lambda samples: default_collate(samples))]
+        return [DataLoader(micro_collations.PAIRS[:14], 7, collate_fn=lambda samples: default_collate(samples))]
 
     expected, _ = train(Alone(), loaders(), tuple, step, build_model())
     with sharded.running(comm, split_batches=True, micro_batch=2) as run:

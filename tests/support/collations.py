@@ -1,96 +1,112 @@
-"""Loaders whose `collate_fn` makes something else of a micro-batch than of the whole batch, and their losses."""
+"""Loaders whose `collate_fn` needs the whole batch, with their losses. An epoch ends with a batch of two samples."""
 
 from __future__ import annotations
 
+import random
+
+import numpy as np
 import torch
-import torch.nn.functional as F
+from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, default_collate
 
 import nnlo
-from tests.support.micro_data import BATCH, X, Y
+from tests.support.split_cases import Stream
 
-SEQUENCES = [(X[key : key + 1 + key * 5 % 14], Y[key : key + 1 + key * 5 % 14]) for key in range(2 * BATCH - 8)]
-PAIRS = list(zip(X, Y, strict=True))
-
-
-def pad(samples):
-    return pad_sequence([x for x, _ in samples], True), pad_sequence([y for _, y in samples], True, -100)
-
-
-def pad_with_mask(samples):
-    x, y = pad(samples)
-    return {"x": x, "y": y, "mask": y >= 0}
+BATCH = 7
+_GENERATOR = torch.Generator().manual_seed(0)
+#: Sequences of features. The last two have two rows each, as many as their batch has samples.
+SEQUENCES = [
+    torch.randn(length, 4, dtype=torch.float64, generator=_GENERATOR) for length in [1, 5, 2, 3, 1] * 4 + [4, 2, 2]
+]
 
 
-def token_loss(output, y):
-    return F.cross_entropy(output.flatten(0, 1), y.flatten())
+class Padded:
+    """As in DETR, no tuple and no dataclass."""
+
+    def __init__(self, tensors, mask):
+        self.tensors = tensors
+        self.mask = mask
+
+    def to(self, device):
+        return Padded(self.tensors.to(device), self.mask.to(device))
 
 
-def gathered_tokens(model, batch):
-    return token_loss(*nnlo.gather((model(batch[0]), batch[1])))
+def build_model():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 4)).double()
 
 
-def masked_tokens(model, batch):
-    return {"loss": token_loss(model(batch["x"]), batch["y"]), "samples": batch["mask"].sum()}
+def mirror(sequences):
+    x = default_collate([sequence[0] for sequence in sequences])
+    return 0.7 * x + 0.3 * x.flip(0), x, x.flip(0), 0.7
 
 
-def last_position(model, batch):
-    """Depends on the padding."""
-    return F.cross_entropy(model(batch[0])[:, -1], batch[1][:, 0])
+def mix_at_random(sequences):
+    """Draws from all three global generators, and from what it is told of the worker."""
+    info = nnlo.get_worker_info()
+    share = np.random.beta(2, 2) * random.uniform(0.5, 1) / (info.id + info.num_workers)
+    x = default_collate([sequence[0] for sequence in sequences])
+    others = x[torch.randperm(len(x))]
+    return share * x + (1 - share) * others, x, others, torch.tensor([share])
 
 
-def number(samples):
-    x, _ = default_collate(samples)
-    return {"x": x, "other": x.flip(1), "labels": torch.arange(len(x)), "names": [str(y) for _, y in samples]}
+def mixed_loss(model, batch):
+    mixed, first, second, share = batch
+    output = model(mixed)
+    return (share * (output - first).square() + (1 - share) * (output - second).square()).mean()
 
 
-def number_beside_table(samples):
-    """Has no row for each sample."""
-    return number(samples) | {"table": torch.zeros(2 * len(samples) + 1)}
+def pad(sequences):
+    padded = pad_sequence(sequences, batch_first=True)
+    return Padded(padded, padded == 0), [{"boxes": sequence.cos()} for sequence in sequences]
 
 
-def contrast(model, batch):
-    assert len(batch["names"]) == len(batch["x"])
-    first, second, labels = nnlo.gather((model(batch["x"]), model(batch["other"]), batch["labels"]))
-    return F.cross_entropy(first @ second.T, labels)
+def padded_loss(model, batch):
+    """The model sees the padding."""
+    outputs = model(batch[0].tensors + batch[0].mask).mean(1)
+    return _average_errors(outputs, [target["boxes"] for target in batch[1]])
 
 
-def by_numbers(model, batch):
-    """A mean over samples, which uses the numbers as indices, as for a table of boxes."""
-    return model(batch["x"])[batch["labels"]].square().mean()
+def keep_lists(sequences):
+    return tuple(sequences), tuple(sequence.cos() for sequence in sequences)
 
 
-def centre(samples):
-    x, y = default_collate(samples)
-    return x - x.mean(0), y
+def listed_loss(model, batch):
+    return _average_errors(map(model, batch[0]), batch[1])
 
 
-def swap_pairs(samples):
-    """Needs an even number of samples, as the mixup of timm does."""
-    x, y = default_collate(samples)
-    return x + 0.1 * x.view(-1, 2, 6).flip(1).flatten(0, 1), y
+def _average_errors(outputs, targets):
+    return torch.stack([(one - target).square().mean() for one, target in zip(outputs, targets, strict=True)]).mean()
 
 
-def classify(model, batch):
-    return F.cross_entropy(model(batch[0]), batch[1])
-
-
-def load(collate, **keywords):
-    samples = SEQUENCES if collate in (pad, pad_with_mask) else PAIRS[: 2 * BATCH]
-    return DataLoader(samples, BATCH, collate_fn=collate, **keywords)
-
-
-#: These train as in plain torch, and get no warning.
-EXACT = {
-    "padding and a gather": (pad, gathered_tokens),
-    "padding and a mask": (pad_with_mask, masked_tokens),
-    "numbered labels": (number, contrast),
-    "pairs": (swap_pairs, classify),
+#: A `collate_fn` and its loss.
+COLLATIONS = {
+    "mirror": (mirror, mixed_loss),
+    "random": (mix_at_random, mixed_loss),
+    "padding": (pad, padded_loss),
+    "lists": (keep_lists, listed_loss),
 }
-#: These get a warning with that text. All but the last train as in plain torch with `collate_whole`.
-DOUBTFUL = {
-    "batch[0] is padded less": (pad, last_position),
-    "batch[0] has other values": (centre, classify),
-    "compute that entry after nnlo.gather()": (number_beside_table, contrast),
+_KEYS = [list(range(start, min(start + BATCH, len(SEQUENCES)))) for start in range(0, len(SEQUENCES), BATCH)]
+#: Each makes a loader with a `collate_fn`.
+LOADERS = {
+    "dataset": lambda collate: DataLoader(SEQUENCES, BATCH, collate_fn=collate),
+    "processes": lambda collate: DataLoader(SEQUENCES, BATCH, collate_fn=collate, num_workers=1),
+    "batch sampler": lambda collate: DataLoader(SEQUENCES, batch_sampler=_KEYS, collate_fn=collate),
+    "stream": lambda collate: DataLoader(Stream(SEQUENCES), BATCH, collate_fn=collate),
 }
+
+
+#: Images of three channels with their targets. Batches of 3 have as many samples as an image has channels.
+IMAGES = [(sequence[0].repeat(3, 1).cumsum(0), sequence.cos()[:1]) for sequence in SEQUENCES[:11]]
+#: Samples whose three views torch's own `collate_fn` puts into a list.
+VIEWS = [(list(image), target[0]) for image, target in IMAGES]
+
+
+def list_images(samples):
+    return tuple(map(list, zip(*samples, strict=True)))
+
+
+def views_loss(model, batch):
+    views, target = batch
+    return (model(views[0] * views[1] - views[2]) - target).square().mean()

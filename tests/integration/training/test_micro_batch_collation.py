@@ -11,9 +11,9 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.datasets.whole_collation import WholeCollation
 from nnlo.data.sources import as_data
-from tests.support import collations, loops
-from tests.support.collations import DOUBTFUL, EXACT, load
+from tests.support import loops, micro_collations
 from tests.support.jobs import Built
+from tests.support.micro_collations import DOUBTFUL, EXACT, load
 from tests.support.micro_data import BATCH, Damaged, build_model, drop_damaged
 from tests.support.split_cases import assert_same_weights
 
@@ -45,11 +45,11 @@ def test_the_weights_are_those_of_plain_torch(case, options):
 
 @pytest.mark.parametrize("processes", [0, 1])
 def test_a_loss_of_the_user_gets_padded_outputs_in_training_and_validation(processes):
-    loader = load(collations.pad, num_workers=processes)
-    val_loader = DataLoader(collations.SEQUENCES[:BATCH], BATCH, collate_fn=collations.pad)
-    model, history = fit(loader, val_loader, loss=collations.token_loss)
-    assert_same_weights(model.state_dict(), train_plainly(loader, collations.gathered_tokens))
-    expected = collations.gathered_tokens(model, next(iter(val_loader))).item()
+    loader = load(micro_collations.pad, num_workers=processes)
+    val_loader = DataLoader(micro_collations.SEQUENCES[:BATCH], BATCH, collate_fn=micro_collations.pad)
+    model, history = fit(loader, val_loader, loss=micro_collations.token_loss)
+    assert_same_weights(model.state_dict(), train_plainly(loader, micro_collations.gathered_tokens))
+    expected = micro_collations.gathered_tokens(model, next(iter(val_loader))).item()
     assert history["validations"][-1]["val_loss"] == pytest.approx(expected, rel=1e-6)
 
 
@@ -60,7 +60,7 @@ def test_an_evaluation_alone_takes_padded_outputs(is_mean):
             return super().forward(x).transpose(1, 2)
 
     model = PerToken(6, 3, dtype=torch.float64)
-    loader = DataLoader(collations.SEQUENCES[:BATCH], BATCH, collate_fn=collations.pad)
+    loader = DataLoader(micro_collations.SEQUENCES[:BATCH], BATCH, collate_fn=micro_collations.pad)
     x, y = next(iter(loader))
     algo = nnlo.Algo("sgd", loss=nn.CrossEntropyLoss() if is_mean else lambda output, y: F.cross_entropy(output, y))
     options = {"output": None, "micro_batch": 3, "val_data": as_data(loader)}
@@ -69,15 +69,15 @@ def test_an_evaluation_alone_takes_padded_outputs(is_mean):
 
 
 def test_a_resumed_run_cuts_its_batches_alike(tmp_path):
-    options = {"step": collations.contrast, "split_batches": True}
-    fit(load(collations.number), checkpoint=tmp_path, epochs=1, **options)
-    model, _ = fit(load(collations.number), restore=tmp_path, **options)
-    assert_same_weights(model.state_dict(), train_plainly(load(collations.number), collations.contrast))
+    options = {"step": micro_collations.contrast, "split_batches": True}
+    fit(load(micro_collations.number), checkpoint=tmp_path, epochs=1, **options)
+    model, _ = fit(load(micro_collations.number), restore=tmp_path, **options)
+    assert_same_weights(model.state_dict(), train_plainly(load(micro_collations.number), micro_collations.contrast))
 
 
 def test_a_mean_gets_indices_that_refer_to_its_micro_batch():
-    model, _ = fit(load(collations.number), step=collations.by_numbers)
-    assert_same_weights(model.state_dict(), train_plainly(load(collations.number), collations.by_numbers))
+    model, _ = fit(load(micro_collations.number), step=micro_collations.by_numbers)
+    assert_same_weights(model.state_dict(), train_plainly(load(micro_collations.number), micro_collations.by_numbers))
 
 
 def test_a_gathered_loss_goes_on_if_a_worker_has_lost_all_its_samples():
@@ -106,12 +106,12 @@ def test_the_cure_of_the_warning_gives_the_weights_of_plain_torch(text):
 
 def test_an_error_of_the_collate_fn_is_not_hidden():
     def collate(samples):
-        if any(x is collations.PAIRS[BATCH + 1][0] for x, _ in samples) or len(samples) == 1:
+        if any(x is micro_collations.PAIRS[BATCH + 1][0] for x, _ in samples) or len(samples) == 1:
             raise KeyError("a damaged sample")
-        return collations.centre(samples)
+        return micro_collations.centre(samples)
 
     with pytest.raises(Exception, match="a damaged sample"):
-        fit(load(collate), step=collations.classify, micro_batch=1)
+        fit(load(collate), step=micro_collations.classify, micro_batch=1)
 
 
 class Closed:

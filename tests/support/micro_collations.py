@@ -1,0 +1,96 @@
+"""Loaders whose `collate_fn` makes something else of a micro-batch than of the whole batch, and their losses."""
+
+from __future__ import annotations
+
+import torch
+import torch.nn.functional as F
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import DataLoader, default_collate
+
+import nnlo
+from tests.support.micro_data import BATCH, X, Y
+
+SEQUENCES = [(X[key : key + 1 + key * 5 % 14], Y[key : key + 1 + key * 5 % 14]) for key in range(2 * BATCH - 8)]
+PAIRS = list(zip(X, Y, strict=True))
+
+
+def pad(samples):
+    return pad_sequence([x for x, _ in samples], True), pad_sequence([y for _, y in samples], True, -100)
+
+
+def pad_with_mask(samples):
+    x, y = pad(samples)
+    return {"x": x, "y": y, "mask": y >= 0}
+
+
+def token_loss(output, y):
+    return F.cross_entropy(output.flatten(0, 1), y.flatten())
+
+
+def gathered_tokens(model, batch):
+    return token_loss(*nnlo.gather((model(batch[0]), batch[1])))
+
+
+def masked_tokens(model, batch):
+    return {"loss": token_loss(model(batch["x"]), batch["y"]), "samples": batch["mask"].sum()}
+
+
+def last_position(model, batch):
+    """Depends on the padding."""
+    return F.cross_entropy(model(batch[0])[:, -1], batch[1][:, 0])
+
+
+def number(samples):
+    x, _ = default_collate(samples)
+    return {"x": x, "other": x.flip(1), "labels": torch.arange(len(x)), "names": [str(y) for _, y in samples]}
+
+
+def number_beside_table(samples):
+    """Has no row for each sample."""
+    return number(samples) | {"table": torch.zeros(2 * len(samples) + 1)}
+
+
+def contrast(model, batch):
+    assert len(batch["names"]) == len(batch["x"])
+    first, second, labels = nnlo.gather((model(batch["x"]), model(batch["other"]), batch["labels"]))
+    return F.cross_entropy(first @ second.T, labels)
+
+
+def by_numbers(model, batch):
+    """A mean over samples, which uses the numbers as indices, as for a table of boxes."""
+    return model(batch["x"])[batch["labels"]].square().mean()
+
+
+def centre(samples):
+    x, y = default_collate(samples)
+    return x - x.mean(0), y
+
+
+def swap_pairs(samples):
+    """Needs an even number of samples, as the mixup of timm does."""
+    x, y = default_collate(samples)
+    return x + 0.1 * x.view(-1, 2, 6).flip(1).flatten(0, 1), y
+
+
+def classify(model, batch):
+    return F.cross_entropy(model(batch[0]), batch[1])
+
+
+def load(collate, **keywords):
+    samples = SEQUENCES if collate in (pad, pad_with_mask) else PAIRS[: 2 * BATCH]
+    return DataLoader(samples, BATCH, collate_fn=collate, **keywords)
+
+
+#: These train as in plain torch, and get no warning.
+EXACT = {
+    "padding and a gather": (pad, gathered_tokens),
+    "padding and a mask": (pad_with_mask, masked_tokens),
+    "numbered labels": (number, contrast),
+    "pairs": (swap_pairs, classify),
+}
+#: These get a warning with that text. All but the last train as in plain torch with `collate_whole`.
+DOUBTFUL = {
+    "batch[0] is padded less": (pad, last_position),
+    "batch[0] has other values": (centre, classify),
+    "compute that entry after nnlo.gather()": (number_beside_table, contrast),
+}
