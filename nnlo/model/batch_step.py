@@ -110,6 +110,9 @@ class MicroBatching(Protocol):
     def cut(self, x: Any, y: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
         """The x, the y and the size of each micro-batch. `samples` is None for a trial of the set-up."""
 
+    def cut_fallback(self, x: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
+        """The same samples in another form, for a step that fails on the result of `cut`; [] if there is none."""
+
     def list_first_rows(self, x: Any) -> list[int]:
         """Where each micro-batch begins in its batch, if they were collated apart and so may lack samples; else []."""
 
@@ -183,7 +186,13 @@ class BatchStep:
         parts = self.micro_batching.cut(x, y, samples)
         if len(parts) == 1:
             return self(module, *parts[0][:2], validates)
-        return self.micro_batching.run_merged(partial(self, module, validates=validates), module, parts)
+        step = partial(self, module, validates=validates)
+        try:
+            return self.micro_batching.run_merged(step, module, parts)
+        except Exception:
+            if not (fallback := self.micro_batching.cut_fallback(x, samples)):
+                raise
+            return self.micro_batching.run_merged(step, module, fallback)
 
     def _run(self, module: nn.Module, x: Any, y: Any, validates: bool) -> StepResult:
         if self.input_names:

@@ -31,6 +31,8 @@ HEADER_BYTES = 64
 ALIGNMENT = 64
 #: A device's fast kernels need weights at multiples of so many bytes.
 PARAMETER_ALIGNMENT = 16
+#: A buffer with fewer elements is copied in each step of a loop, so that it can be resized.
+_MOST_RESIZABLE = 1 << 20
 #: The number of elements from which a tensor is large, so that a copy of it needs a reason.
 LARGE = 1 << 16
 
@@ -393,7 +395,7 @@ class FlatModel:
         the statistics of normalisation layers, which keep their shapes.
         """
         for index, (owner, name, view) in enumerate(self._float_buffers):
-            may_grow = view.numel() < LARGE or self.layout.buffers[index].name in declared
+            may_grow = view.numel() < _MOST_RESIZABLE or self.layout.buffers[index].name in declared
             if may_grow and not hasattr(owner, "num_batches_tracked"):
                 own = view.clone()
                 self._float_buffers[index] = (owner, name, own)

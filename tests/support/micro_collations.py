@@ -40,6 +40,36 @@ def last_position(model, batch):
     return F.cross_entropy(model(batch[0])[:, -1], batch[1][:, 0])
 
 
+def pad_sorted(samples):
+    x, y = pad(sorted(samples, key=lambda sample: -len(sample[1])))
+    return {"x": x, "lengths": (y >= 0).sum(1), "y": y[:, 0]}
+
+
+def pool(model, batch):
+    """Fails unless the longest sample fills the padding."""
+    mask = torch.arange(batch["lengths"].max()) < batch["lengths"][:, None]
+    return (model(batch["x"]) * mask[..., None]).sum(1), batch["y"]
+
+
+def pooled_mean(model, batch):
+    return F.cross_entropy(*pool(model, batch))
+
+
+def pooled_and_gathered(model, batch):
+    return F.cross_entropy(*nnlo.gather(pool(model, batch)))
+
+
+def count(samples):
+    return *default_collate(samples), len(samples)
+
+
+def metered_sum(model, batch):
+    x, y, samples = batch
+    output = model(x)
+    nnlo.gather(output.detach())
+    return F.cross_entropy(output, y, reduction="sum") / samples
+
+
 def number(samples):
     x, _ = default_collate(samples)
     return {"x": x, "other": x.flip(1), "labels": torch.arange(len(x)), "names": [str(y) for _, y in samples]}
@@ -77,7 +107,7 @@ def classify(model, batch):
 
 
 def load(collate, **keywords):
-    samples = SEQUENCES if collate in (pad, pad_with_mask) else PAIRS[: 2 * BATCH]
+    samples = SEQUENCES if collate in (pad, pad_with_mask, pad_sorted) else PAIRS[: 2 * BATCH]
     return DataLoader(samples, BATCH, collate_fn=collate, **keywords)
 
 
@@ -85,6 +115,8 @@ def load(collate, **keywords):
 EXACT = {
     "padding and a gather": (pad, gathered_tokens),
     "padding and a mask": (pad_with_mask, masked_tokens),
+    "sorted samples": (pad_sorted, pooled_mean),
+    "a mask of the longest sample": (pad_sorted, pooled_and_gathered),
     "numbered labels": (number, contrast),
     "pairs": (swap_pairs, classify),
 }

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
+from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -138,39 +139,50 @@ def replace_entries(batch: Any, entries: list[Any]) -> Any:
     return _map_children(_TOP, batch, lambda *_: next(remaining))
 
 
-def align_entries(whole: Any, parts: Sequence[Any], sizes: Sequence[int]) -> tuple[dict[str, list[Any]], bool]:
-    """Find what has a row for each sample, both in a batch and in its `parts`, which have so many samples.
+@dataclass
+class Alignment:
+    """What a batch has in common with its parts. Each list has the entry of the batch, and then those of the parts.
 
-    Returns:
-        By their places, these arrays and lists: that of the batch, and then those of the parts. And whether all else
-        is without samples, such as a number, so that the batch can be cut.
+    Attributes:
+        rows: By their places, the arrays and lists that have a row for each sample.
+        numbers: By their places, the numbers and the arrays of one element.
+        is_complete: Whether all other entries are without samples too, so that the batch can be cut.
     """
-    found: dict[str, list[Any]] = {}
-    is_complete = len(parts) > 1 and _align(_TOP, [whole, *parts], [sum(sizes), *sizes], found)
-    return found, is_complete
 
+    rows: dict[str, list[Any]] = field(default_factory=dict)
+    numbers: dict[str, list[Any]] = field(default_factory=dict)
+    is_complete: bool = False
 
-def _align(place: str, entries: list[Any], sizes: list[int], found: dict[str, list[Any]]) -> bool:
-    """Add what has rows within these entries of several batches to `found`. Return whether the entries can be cut."""
-    if list(map(_count_rows, entries)) == sizes and not _is_sparse(entries[0]):
-        found[place] = entries
-        return True
-    if any(map(is_array, entries)):
-        return all(is_array(entry) and _is_one_value(entry) for entry in entries)
-    children = [dict(_list_children(place, entry)) for entry in entries]
-    if len(set(map(len, children))) > 1:
-        return False
-    if not children[0]:  # an object that is not looked into may hold samples
-        return entries[0] is entries[1] or not hasattr(entries[0], "__dict__")
-    can_cut = [_align(inner, [own[inner] for own in children], sizes, found) for inner in children[0]]
-    return all(can_cut)
+    @classmethod
+    def of(cls, whole: Any, parts: Sequence[Any], sizes: Sequence[int]) -> Alignment:
+        """Align a batch with its `parts`, which have so many samples."""
+        alignment = cls()
+        alignment.is_complete = len(parts) > 1 and alignment._add(_TOP, [whole, *parts], [sum(sizes), *sizes])
+        return alignment
 
+    def _add(self, place: str, entries: list[Any], sizes: list[int]) -> bool:
+        """Note what these entries of the batch and its parts hold, and return whether they can be cut."""
+        if list(map(_count_rows, entries)) == sizes and not _is_sparse(entries[0]):
+            self.rows[place] = entries
+            return True
+        if all(isinstance(entry, Real) or (is_array(entry) and _is_one_value(entry)) for entry in entries):
+            self.numbers[place] = entries
+            return True
+        children = [dict(_list_children(place, entry)) for entry in entries]
+        if any(map(is_array, entries)) or len(set(map(len, children))) > 1:
+            return False
+        if not children[0]:  # an object that is not looked into may hold samples
+            return entries[0] is entries[1] or not hasattr(entries[0], "__dict__")
+        can_cut = [self._add(inner, [own[inner] for own in children], sizes) for inner in children[0]]
+        return all(can_cut)
 
-def take_entries(batch: Any, places: Collection[str], rows: slice, place: str = _TOP) -> Any:
-    """A batch, or its part at `place`, that has only these rows of the entries at `places`, as views."""
-    if place in places:
-        return _slice(batch, rows)
-    return _map_children(place, batch, lambda inner, child: take_entries(child, places, rows, inner))
+    def take(self, batch: Any, rows: slice, numbers: Mapping[str, Any], place: str = _TOP) -> Any:
+        """Some rows of the batch, as views, with these `numbers` in their places."""
+        if place in self.rows:
+            return _slice(batch, rows)
+        if place in numbers:
+            return numbers[place]
+        return _map_children(place, batch, lambda inner, child: self.take(child, rows, numbers, inner))
 
 
 def describe_batch(batch: Any) -> Hashable:

@@ -207,6 +207,9 @@ class DatasetLoader(BatchLoader):
         batch = batches[0] if batches else EMPTY_PART
         if batches and len(self.reading.cut(given)) > 1:
             micro_batches = CollatedMicroBatches([join_sides(one.x, one.y) for one in batches], collations.rows)
+            if fallback := list(map(self._make_batch, collations.fallback, sizes)):
+                parts = [join_sides(one.x, one.y) for one in fallback]
+                micro_batches.fallback = CollatedMicroBatches(parts, collations.rows)
             batch = Batch(micro_batches, None, sum(sizes))
         return replace(batch, first_row=first_row, missing=given - batch.samples)
 

@@ -42,6 +42,11 @@ class MicroBatchCutter:
         """See `MicroBatching.list_first_rows`."""
         return [rows.start for rows in x.rows or ()] if isinstance(x, CollatedMicroBatches) else []
 
+    def cut_fallback(self, x: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
+        """See `MicroBatching.cut_fallback`."""
+        has_fallback = isinstance(x, CollatedMicroBatches) and x.fallback is not None
+        return self.cut(x.fallback, None, samples) if has_fallback else []
+
     def cut(self, x: Any, y: Any, samples: int | None) -> list[tuple[Any, Any, int]]:
         """See `MicroBatching.cut`."""
         if samples is not None and samples <= self.most and not isinstance(x, CollatedMicroBatches):

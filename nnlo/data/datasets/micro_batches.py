@@ -17,10 +17,12 @@ class CollatedMicroBatches:
     Attributes:
         batches: Each in the form that the whole batch would have.
         rows: The rows of each, which are fewer if it lacks samples; None for the rows of `cut_micro_batches`.
+        fallback: The same samples in another form, for a step that fails on these.
     """
 
     batches: list[Any]
     rows: list[slice] | None = None
+    fallback: CollatedMicroBatches | None = None
 
 
 def cut_micro_batches(samples: int, most: int) -> list[slice]:

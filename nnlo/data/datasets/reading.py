@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -32,12 +32,14 @@ class Collations(NamedTuple):
         batches: The micro-batches that have a sample.
         rows: For each, its first row in the part, and as many rows as it has samples.
         doubt: The warning that `Reading.compares` has led to, if any.
+        fallback: If `batches` are rows of the whole part, the micro-batches that were collated apart.
     """
 
     whole: Any
     batches: list[Any]
     rows: list[slice]
     doubt: str = ""
+    fallback: Sequence[Any] = ()
 
 
 @dataclass(frozen=True)
@@ -152,11 +154,10 @@ class PartKeys(list[Any]):
         if reading.keeps_whole:
             return apart._replace(whole=whole)
         collation = WholeCollation(whole, apart.batches, apart.rows)
+        doubt = collation.describe_doubt(reading.is_joined, reading.is_fixed) if compares else ""
         if cuts_rows and collation.has_rows:
-            return apart._replace(batches=collation.take_rows())
-        if compares:
-            return apart._replace(doubt=collation.describe_doubt(reading.is_joined, reading.is_fixed))
-        return apart
+            return Collations(None, collation.take_rows(), apart.rows, doubt, fallback=apart.batches)
+        return apart._replace(doubt=doubt)
 
     def _collate_apart(self, collate: Collate, groups: list[Any], cut: list[slice]) -> Collations:
         collations = Collations(None, [], [])

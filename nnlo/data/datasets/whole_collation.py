@@ -3,20 +3,25 @@
 There are two ways to make micro-batches, and each is wrong for some programs. A loss that gets the whole batch needs
 the rows of the whole collation, since only these are padded alike, and numbered through. A step that works on one
 micro-batch needs that collated apart, since a table of boxes or the edges of graphs refer to its own samples.
+So does a model that counts on its longest sample to fill the padding: if it fails on the rows, it gets that form.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
+from numbers import Real
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.data.datasets.layout import align_entries, name_entry, take_entries
+from nnlo.data.datasets.layout import Alignment, name_entry
 from nnlo.tensors.structure import is_array
+
+_COLLATE_WHOLE = "give --collate-whole (collate_whole=True)"
 
 
 class WholeCollation:
@@ -36,38 +41,87 @@ class WholeCollation:
         sizes = [part.stop - part.start for part in rows]
         self._whole = whole
         self._cut = [slice(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
-        self._entries, is_complete = align_entries(whole, batches, sizes)
-        self.has_rows = is_complete and bool(self._entries)
+        self._alignment = Alignment.of(whole, batches, sizes)
+        self.has_rows = self._alignment.is_complete and bool(self._alignment.rows)
 
     def take_rows(self) -> list[Any]:
-        """The rows of the whole batch that correspond to each micro-batch. The batch must have rows."""
-        return [take_entries(self._whole, self._entries.keys(), rows) for rows in self._cut]
+        """The rows of the whole batch that correspond to each micro-batch. The batch must have rows.
+
+        A count, as of samples or tokens, is that of the micro-batch, just as a worker gets that of its part.
+        """
+        counts = self._find_counts()
+        batches = []
+        for number, rows in enumerate(self._cut):
+            own = {place: parts[number] for place, parts in counts.items()}
+            batches.append(self._alignment.take(self._whole, rows, own))
+        return batches
+
+    def _find_counts(self) -> dict[str, list[Any]]:
+        """By their places, the micro-batches' numbers that add up to that of the whole batch."""
+        counts = {}
+        for place, (whole, *parts) in self._alignment.numbers.items():
+            total = _read_number(whole)
+            if total and math.isclose(total, sum(map(_read_number, parts)), rel_tol=1e-5):
+                counts[place] = parts
+        return counts
 
     def describe_doubt(self, is_joined: bool, is_fixed: bool) -> str:
-        """A warning if micro-batches that are collated apart may train otherwise than the batch; else "".
+        """A warning if the micro-batches may train otherwise than the whole batch; else "".
 
         Args:
             is_joined: Whether the loss gets the whole batch.
-            is_fixed: Whether the user has asked for micro-batches that stand by themselves.
+            is_fixed: Whether the user has asked for micro-batches that are collated apart.
         """
-        if not is_joined and (is_fixed or not self.has_rows):
-            return ""
-        tables = {place: arrays for place, arrays in self._entries.items() if all(map(_has_values, arrays))}
-        for place, (whole, *parts) in tables.items():
-            if not all(_equals_unpadded(whole[rows], part) for rows, part in zip(self._cut, parts, strict=True)):
-                return self._phrase(place, "has other values", "if it mixes or numbers the samples")
-        padded = {place: arrays[0] for place, arrays in tables.items() if len({one.shape[1:] for one in arrays}) > 1}
-        if padded and not _marks_padding([arrays[0] for arrays in tables.values()], list(padded.values())):
-            return self._phrase(next(iter(padded)), "is padded less", "if the model or the loss depends on the padding")
+        if not is_joined:
+            return self._describe_difference() if self.has_rows and not is_fixed else ""
+        if not self.has_rows:
+            return self._describe_numbering()
+        if is_fixed:
+            return self._describe_difference()
+        for place in self._find_counts():
+            return (
+                f"{name_entry(self._whole, place)} is a count for each micro-batch: if the loss of gathered rows needs "
+                "that of the whole batch, count these rows instead, or give --collate-whole (collate_whole=True)"
+            )
         return ""
 
-    def _phrase(self, place: str, difference: str, condition: str) -> str:
-        cure = "give --collate-whole (collate_whole=True)"
-        if not self.has_rows:
-            cure = "compute that entry after nnlo.gather(), since collate_whole=True needs a row for each sample"
+    def _describe_difference(self) -> str:
+        tables = {place: arrays for place, arrays in self._alignment.rows.items() if all(map(_has_values, arrays))}
+        for place, (whole, *parts) in tables.items():
+            are_equal = all(_equals_unpadded(whole[rows], part) for rows, part in zip(self._cut, parts, strict=True))
+            if not (are_equal or _may_be_reordered(whole, parts)):
+                return self._phrase(place, "has other values", f"if it mixes or numbers the samples, {_COLLATE_WHOLE}")
+        padded = {place: arrays[0] for place, arrays in tables.items() if len({one.shape[1:] for one in arrays}) > 1}
+        if padded and not _marks_padding([arrays[0] for arrays in tables.values()], list(padded.values())):
+            cure = f"if the model or the loss depends on the padding, {_COLLATE_WHOLE}"
+            return self._phrase(next(iter(padded)), "is padded less", cure)
+        return ""
+
+    def _describe_numbering(self) -> str:
+        """Offsets and other indices are what a step needs, but the samples' numbers may be labels for the loss."""
+        for place, (whole, *_) in self._alignment.rows.items():
+            if _has_values(whole) and whole.tolist() == list(range(len(whole))):
+                cure = "if the loss needs it, compute that entry after nnlo.gather(); collate_whole=True needs rows"
+                return self._phrase(place, "has other numbers", cure)
+        return ""
+
+    def _phrase(self, place: str, difference: str, cure: str) -> str:
         entry = name_entry(self._whole, place)
-        fault = f"collate_fn gets each micro-batch, in which {entry} {difference} than in the whole batch"
-        return f"{fault}: {condition}, {cure}"
+        return f"collate_fn gets each micro-batch, in which {entry} {difference} than in the whole batch: {cure}"
+
+
+def _read_number(value: Any) -> float:
+    """The value of a number or an array of one element; 0 if that is no real number."""
+    number = value.item() if is_array(value) else value
+    return float(number) if isinstance(number, Real) and not isinstance(number, bool) else 0.0
+
+
+def _may_be_reordered(whole: Any, parts: list[Any]) -> bool:
+    """Whether a batch has the values of its parts, and perhaps one for padding, as if its samples were only sorted."""
+    expected = torch.cat([_to_tensor(part).flatten() for part in parts]).unique()
+    found = _to_tensor(whole).unique()
+    is_padded = any(part.shape[1:] != whole.shape[1:] for part in parts)
+    return len(found) <= len(expected) + is_padded and bool(torch.isin(expected, found).all())
 
 
 def _marks_padding(arrays: list[Any], padded: list[Any]) -> bool:

@@ -256,8 +256,9 @@ class DatasetData(Data):
         if self.watch:
             batch = self.watch.receive(batch)
         if isinstance(batch, Collations):
-            keys = (rows[part] for part in batch.rows)
-            return batch._replace(batches=list(map(self.finish_batch, batch.batches, keys)))
+            keys = [rows[part] for part in batch.rows]
+            batches = list(map(self.finish_batch, batch.batches, keys))
+            return batch._replace(batches=batches, fallback=list(map(self.finish_batch, batch.fallback, keys)))
         if not isinstance(self.dataset, ArrayDataset):
             batch = self.sample_keys.select(batch) if self.sample_keys else batch
         elif not self.keeps_types:

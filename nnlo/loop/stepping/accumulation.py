@@ -117,7 +117,7 @@ class Accumulator:
         return result.loss.detach()
 
     def _accumulate(self, step: Callable[[Any], StepResult], batch: Any, named: Any) -> tuple[Tensor, list[_Score]]:
-        cut = self._cut(batch)
+        cut, fallback = self._cut(batch)
         micro_batches = cut.micro_batches
         samples = 0 if named is None and self._is_padding(batch) else cut.samples
         with self._stepping.accumulating(samples):
@@ -131,7 +131,7 @@ class Accumulator:
                 self._batches += 1
                 checks = is_checked(self._batches)
                 current = MicroBatchPass(step, micro_batches, self._state, self._lists, self._is_fixed, checks)
-                learner = _LoopLearner(self._collectives, self._stepping, samples)
+                learner = _LoopLearner(self._collectives, self._stepping, samples, fallback)
                 with closing(current):
                     loss = learner.run(current, named, len(micro_batches), self._most, self._batches == 1)
                 scores = learner.scores
@@ -146,28 +146,39 @@ class Accumulator:
             )
         return loss, scores
 
-    def _cut(self, batch: Any) -> CutBatch:
+    def _cut(self, batch: Any) -> tuple[CutBatch, Callable[[], list[MicroBatch]]]:
         """Cut the batch for the function, whose first run shows which micro-batches it needs.
 
         A function that gathers needs the rows of the whole batch, and any other the micro-batches that `collate_fn`
         has made. If the first run has had the others, the pass begins again. So earlier calls only save that run.
+
+        Returns:
+            The cut, and the `fallback` of `MicroBatchPass.start`.
         """
         reading = self._collectives.fetcher.find_reading()
-        expects_gather = self._always_gathers and self._batches >= _TRUSTED_BATCHES and not self._is_fixed
-        cut = self._cutter.cut(batch, reading, expects_gather)
+        by_rows = self._always_gathers and self._batches >= _TRUSTED_BATCHES and not self._is_fixed
+        cut = self._cutter.cut(batch, reading, by_rows)
         count = len(cut.micro_batches)
         has_choice = any(collation.has_rows for collation in cut.collations) and not self._is_fixed
-        if self._objects.distributed.roots:  # DDP and FSDP need the same number of forward passes on all workers
+        is_distributed = bool(self._objects.distributed.roots)
+        if is_distributed:  # DDP and FSDP need the same number of forward passes on all workers
             answers = self._collectives.exchange("calls run.accumulate()", [count, has_choice])
             count = max(answer.value[0] for answer in answers)
             has_choice = any(answer.value[1] for answer in answers)
 
+        def switch() -> list[MicroBatch]:
+            nonlocal by_rows
+            by_rows = not by_rows
+            self._check_cut = None
+            return _fill_up(self._cutter.cut(batch, reading, by_rows).micro_batches, count)
+
         def check(gathers: bool) -> None:
-            if gathers != expects_gather:
-                raise Recut(_fill_up(self._cutter.cut(batch, reading, gathers).micro_batches, count))
+            if gathers != by_rows:
+                raise Recut(switch())
 
         self._check_cut = check if has_choice and count > 1 else None
-        return cut._replace(micro_batches=_fill_up(cut.micro_batches, count))
+        fallback = switch if has_choice and not is_distributed else list
+        return cut._replace(micro_batches=_fill_up(cut.micro_batches, count)), fallback
 
     def _settle_cut(self, gathers: bool) -> None:
         """Call this when the function gathers or returns. The first call for a batch may raise `Recut`."""
@@ -176,14 +187,13 @@ class Accumulator:
             check(gathers)
 
     def _warn_of_collation(self, cut: CutBatch) -> None:
-        """Warn if micro-batches were collated apart, and differ from a batch that this worker has read whole."""
+        """Warn if the micro-batches may train otherwise than a batch that this worker has read whole."""
         is_part = self._collectives.fetcher.splitter and self._collectives.driver.worker.world_size > 1
         if is_part or not is_checked(self._batches):
             return
         gathers = self._gathered > Gathered.NOTHING
         for collation in cut.collations:
-            has_taken_rows = gathers and collation.has_rows and not self._is_fixed
-            if doubt := not has_taken_rows and collation.describe_doubt(gathers, self._is_fixed):
+            if doubt := collation.describe_doubt(gathers, self._is_fixed):
                 self._collectives.progress.warnings.warn(doubt)
 
     def _log(self, scores: list[_Score]) -> None:
@@ -221,12 +231,20 @@ class _LoopLearner:
         collectives: The workers' collective calls.
         stepping: The mode's implementation of `Run.backward`.
         samples: As in `CutBatch`.
+        fallback: As in `MicroBatchPass.start`.
 
     Attributes:
         scores: What each micro-batch has given.
     """
 
-    def __init__(self, collectives: Collectives, stepping: Stepping, samples: int | None) -> None:
+    def __init__(
+        self,
+        collectives: Collectives,
+        stepping: Stepping,
+        samples: int | None,
+        fallback: Callable[[], list[MicroBatch]],
+    ) -> None:
+        self._fallback = fallback
         self._driver = collectives.driver
         self._objects = collectives.state.objects
         self._stepping = stepping
@@ -261,7 +279,7 @@ class _LoopLearner:
         with self._unsynced:
             for root in replicated if count > 1 or learns_graph else ():
                 self._unsynced.enter_context(root.no_sync())
-            current.start()
+            current.start(self._fallback)
             if learns_graph:
                 self._unsynced.close()
                 current.forget_first()

@@ -107,7 +107,6 @@ class MicroBatchPass:
 
     Attributes:
         samples: The size of the batch.
-        last: The last micro-batch.
     """
 
     def __init__(
@@ -134,9 +133,13 @@ class MicroBatchPass:
         self._is_complete = False  # whether all calls are known
         self._first: list[StepResult] = []  # the result of `start`, until it is used
         self.samples = sum(micro_batch.samples for micro_batch in micro_batches)
-        self.last = micro_batches[-1]
+        self._has_joined = False
         self._is_in_step = False
         state.begin(checks)
+
+    @property
+    def last(self) -> MicroBatch:
+        return self._micro_batches[-1]
 
     @property
     def has_gathered(self) -> bool:
@@ -152,23 +155,42 @@ class MicroBatchPass:
         """Whether there are `earlier_terms`."""
         return len(self._list_differentiable()) > 1
 
+    @property
+    def _can_check(self) -> bool:
+        """After a write that could not be undone, which has its own warning, a repeated run is bound to differ."""
+        return self._checks and not self._state.has_missed_write
+
     def _list_differentiable(self) -> list[_Call]:
         return [call for call in self._calls if any(tensor.requires_grad for tensor in call.given)]
 
     # The first pass.
 
-    def start(self) -> StepResult:
-        """Find the results of all calls of `gather`. Returns the step's result for one micro-batch."""
+    def start(self, fallback: Callable[[], Sequence[MicroBatch]] = tuple) -> StepResult:
+        """Find the results of all calls of `gather`. Returns the step's result for one micro-batch.
+
+        Args:
+            fallback: Returns the same samples in another form, if there is one. The pass begins again with these if
+                the step fails before anything has been gathered, since no other worker has noticed it until then.
+        """
         with RngState():
-            result = None
-            while result is None:
-                try:
-                    result = self._find_next_call()
-                except Recut as recut:
-                    self._micro_batches = recut.micro_batches
-                    self.last = recut.micro_batches[-1]
+            try:
+                result = self._find_calls()
+            except Exception:
+                if self._has_joined or not (micro_batches := fallback()):
+                    raise
+                self._micro_batches = micro_batches
+                result = self._find_calls()
         self._is_complete = True
         self._first = [result] if self.needs_row_gradients or not self._calls else []
+        return result
+
+    def _find_calls(self) -> StepResult:
+        result = None
+        while result is None:
+            try:
+                result = self._find_next_call()
+            except Recut as recut:
+                self._micro_batches = recut.micro_batches
         return result
 
     def _find_next_call(self) -> StepResult | None:
@@ -197,6 +219,7 @@ class MicroBatchPass:
         if len(call.pieces) < len(self._micro_batches):
             raise _Pause
         self._is_in_step = False
+        self._has_joined = True
         result = self._join(call.pieces)
         call.joined = list(result.tensors)
         call.given = [tensor.detach().requires_grad_(tensor.requires_grad) for tensor in call.joined]
@@ -249,7 +272,7 @@ class MicroBatchPass:
 
         weight = self._first[0].weight
         loss, gradients = differentiate(self._first.pop())
-        if self._checks and len(self._micro_batches) > 1:
+        if self._can_check and len(self._micro_batches) > 1:
             _, others = differentiate(self._run(len(self._micro_batches) - 2, _refuse_unequal_calls))
             _check_gradients(gradients, others)
         call.gradients = gradients
@@ -354,7 +377,7 @@ class MicroBatchPass:
         """The result of a known call. After the last call, all micro-batches draw the same numbers for their loss."""
         self._reseed(self._calls.index(call) + 1, 0 if is_last else self._micro_batches[number].first_row + 1)
         first = call.pieces[number].tensors
-        if self._checks and self._micro_batches[number].samples and any(map(_differ, own, first)):
+        if self._can_check and self._micro_batches[number].samples and any(map(_differ, own, first)):
             raise OptionsError(
                 "--micro-batch: a micro-batch gives other outputs when it runs again for a gathered loss: draw from "
                 "the global generators, and keep what the step changes in the model's buffers"

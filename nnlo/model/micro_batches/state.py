@@ -92,6 +92,10 @@ class _Watched:
         return self._tensor.requires_grad and getattr(self._owner, "sparse", False) is not True
 
     @property
+    def is_frozen_parameter(self) -> bool:
+        return isinstance(self._tensor, nn.Parameter) and not self._tensor.requires_grad
+
+    @property
     def is_persistent_buffer(self) -> bool:
         return not isinstance(self._tensor, nn.Parameter) and self._leaf not in non_persistent_buffers(self._owner)
 
@@ -179,13 +183,17 @@ class ModelState:
         self._checks = False
         self._samples = 0
 
+    @property
+    def has_missed_write(self) -> bool:
+        """Whether a run of this batch has written to a tensor that had no copy."""
+        return any(watched.is_late for watched in self._watched)
+
     def begin(self, checks: bool) -> None:
         """Start a batch. With `checks`, the host may wait for a GPU to compare values."""
         self._checks = checks
         self._samples = 0
         self._watched = list({one.current: one for model in self._list_models() for one in self._watch(model)}.values())
-        if checks:
-            self._copy_on_trial()
+        self._copy_on_trial()
         for watched in self._watched:
             if watched.before is None and self._may_compare(watched) and self._is_suspect(watched):
                 watched.keep_probe()
@@ -211,9 +219,13 @@ class ModelState:
         """Copy large tensors, such as those of a momentum encoder, until a run of the step has ended.
 
         They get as much memory as the gradients will take after that run, so the peak hardly rises.
+        Between the checked batches, only frozen parameters are copied: a teacher may be updated every few steps.
         """
-        room = _SPARE_BYTES + sum(watched.memory.nbytes for watched in self._watched if watched.has_dense_gradient)
-        uncopied = [watched for watched in self._watched if watched.before is None]
+        uncopied = [one for one in self._watched if one.before is None and (self._checks or one.is_frozen_parameter)]
+        if not uncopied:
+            return
+        room = sum(watched.memory.nbytes for watched in self._watched if watched.has_dense_gradient)
+        room += _SPARE_BYTES if self._checks else 0
         for watched in sorted(uncopied, key=lambda one: (one.current.requires_grad, one.memory.nbytes)):
             if watched.memory.nbytes <= room:
                 room -= watched.memory.nbytes

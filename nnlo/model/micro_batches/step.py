@@ -99,13 +99,22 @@ class MicroBatchStep(GradientStep):
             self.module.train()
         restart_step()
         self._batches += 1
-        micro_batches = number_micro_batches([(part, part[2]) for part in parts], plan.first_row)
-        for number, row in enumerate(self.loss.step.micro_batching.list_first_rows(x)):
-            micro_batches[number] = micro_batches[number]._replace(first_row=plan.first_row + row)
+        micro_batches = self._number(x, parts)
         checks = is_checked(self._batches)
         self._pass = MicroBatchPass(self._compute, micro_batches, plan.state, self._lists, plan.is_fixed, checks)
-        detached: StepResult = map_tensors(self._pass.start(), Tensor.detach)
+        cutter = self.loss.step.micro_batching
+        first = self._pass.start(lambda: self._number(x, cutter.cut_fallback(x, samples)))
+        detached: StepResult = map_tensors(first, Tensor.detach)
         return detached
+
+    def _number(self, x: Any, parts: list[tuple[Any, Any, int]]) -> list[MicroBatch]:
+        """The micro-batches that have been cut from `x`, each with its place in the global batch."""
+        assert self.loss.step.micro_batching is not None
+        start = self._plan.first_row
+        micro_batches = number_micro_batches([(part, part[2]) for part in parts], start)
+        for number, row in enumerate(self.loss.step.micro_batching.list_first_rows(x) if parts else ()):
+            micro_batches[number] = micro_batches[number]._replace(first_row=start + row)
+        return micro_batches
 
     def _compute(self, part: tuple[Any, Any, int]) -> StepResult:
         assert self._pass is not None

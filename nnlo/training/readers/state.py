@@ -134,6 +134,8 @@ def _note_cache(snapshot: Snapshot, path: str, value: Any) -> None:
         key, newest = next(reversed(dict.items(value)), (None, None))
         if not _is_integer(newest):
             snapshot.caches[path] = (count_items(value), hash(key))
+    elif type(value) is set:
+        snapshot.caches[path] = len(value)
     elif type(value) is list and len(value) <= _MOST_SLOTS:
         snapshot.caches[path] = sum(item is None for item in value)
     elif _is_array_of(value, "b", _MOST_SLOTS):

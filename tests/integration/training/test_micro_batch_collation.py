@@ -68,6 +68,20 @@ def test_an_evaluation_alone_takes_padded_outputs(is_mean):
     assert manager.evaluate()["val_loss"] == pytest.approx(F.cross_entropy(model(x), y).item(), rel=1e-6)
 
 
+def test_a_validation_may_count_on_its_longest_sample():
+    loader = load(micro_collations.pad_sorted)
+    val_loader = DataLoader(micro_collations.SEQUENCES[:BATCH], BATCH, collate_fn=micro_collations.pad_sorted)
+    model, history = fit(loader, val_loader, step=micro_collations.pooled_and_gathered)
+    expected = micro_collations.pooled_mean(model, next(iter(val_loader))).item()
+    assert history["validations"][-1]["val_loss"] == pytest.approx(expected, rel=1e-6)
+
+
+def test_a_count_is_that_of_the_micro_batch():
+    model, history = fit(load(micro_collations.count), step=micro_collations.metered_sum)
+    assert_same_weights(model.state_dict(), train_plainly(load(micro_collations.count), micro_collations.metered_sum))
+    assert ["batch[2] is a count for each micro-batch" in warning for warning in history["warnings"]] == [True]
+
+
 def test_a_resumed_run_cuts_its_batches_alike(tmp_path):
     options = {"step": micro_collations.contrast, "split_batches": True}
     fit(load(micro_collations.number), checkpoint=tmp_path, epochs=1, **options)
