@@ -74,8 +74,14 @@ class KerasStep(BatchStep):
         if self._defers(validates):
             masks = [getattr(tensor, "_keras_mask", None) for tensor in _flatten(output)]
             assert result.criterion is not None
-            function = partial(self._compute_deferred, module, constrained, result.state, len(_flatten(output)[0]))
-            result = result._replace(criterion=Criterion(function, (*result.criterion.arguments, masks)))
+            # The arguments travel as single tensors, so that a gather cannot take a list of outputs for samples.
+            tree = import_keras().tree
+            arguments = (*result.criterion.arguments, masks)
+            form = tree.map_structure(lambda _: 0, arguments)
+            function = partial(
+                self._compute_deferred, module, constrained, result.state, len(_flatten(output)[0]), form
+            )
+            result = result._replace(criterion=Criterion(function, tuple(tree.flatten(arguments))))
         if self.link:
             output, y = self._as_logits(_flatten(output), _flatten(result.labels), _probability_outputs[module])
         elif self.takes_logits:  # a loss by name, which takes lists
@@ -100,10 +106,10 @@ class KerasStep(BatchStep):
         return self.reduction is not None and (self.defers_validation if validates else self.defers_loss)
 
     def _compute_deferred(
-        self, module: KerasModule, constrained: Any, state: Tensor | None, own_rows: int, *arguments: Any
+        self, module: KerasModule, constrained: Any, state: Tensor | None, own_rows: int, form: Any, *arguments: Any
     ) -> Tensor:
         """The compiled loss of any rows. What Keras tracks of it is added to `state`, at the share of `own_rows`."""
-        y, output, weights, masks = arguments
+        y, output, weights, masks = import_keras().tree.pack_sequence_as(form, arguments)
         for tensor, mask in zip(_flatten(output), masks, strict=True):
             if mask is not None:
                 tensor._keras_mask = mask  # type: ignore[attr-defined]

@@ -30,6 +30,7 @@ from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import FOLLOW, START
 from nnlo.reporting.loggers.progress import metric_parts
 from nnlo.storage.checkpoint.serialize import Tree, save_to_bytes
+from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.recorder import NON_METRIC_KEYS
 
@@ -48,6 +49,7 @@ class Collectives:
         self.fetcher = fetcher
         self.options = options
         self.warnings = StepWarnings(progress, options)
+        self.gathered_lists = ListMemory()
         self._handover = self.driver.handover
         self._published: dict[str, float] = {}
         self._has_late_logs = False

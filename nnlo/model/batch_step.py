@@ -20,7 +20,7 @@ from nnlo.model.inputs import forward, split_labels
 from nnlo.model.tracker import MetricTracker
 from nnlo.runtime.forks import EndForks
 from nnlo.tensors.placement import read_on_host
-from nnlo.tensors.structure import get_entry
+from nnlo.tensors.structure import count_samples, get_entry
 
 #: A user's step: (model, batch) -> the loss, or a mapping with "loss".
 StepFunction = Callable[[Any, Any], Any]
@@ -172,6 +172,8 @@ class BatchStep:
         """
         with EndForks():
             result = self._run(module, x, y, validates)
+        if type(result.labels) in (list, tuple) and 1 < len(result.labels) == count_samples(x):
+            return result  # several samples, whose labels may have one row each, such as their boxes
         output = _restore_sample_axis(result.output, result.labels)
         if output is result.output:
             return result

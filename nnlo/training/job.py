@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -398,8 +399,10 @@ def _with_optional_labels(data: Data) -> Data:
 def _with_micro_batches(loss: Loss, most: int, data: Data) -> Loss:
     from nnlo.data.datasets.micro_batch_cutter import MicroBatchCutter
     from nnlo.model.micro_batches.merged import run_merged
+    from nnlo.tensors.gather.parts import ListMemory
 
-    return loss.with_step(replace(loss.step, micro_batching=MicroBatchCutter.for_data(most, data, run_merged)))
+    cutter = MicroBatchCutter.for_data(most, data, partial(run_merged, lists=ListMemory()))
+    return loss.with_step(replace(loss.step, micro_batching=cutter))
 
 
 def _with_hooks(loss: Loss, builder: ModelBuilder, optimizer: OptimizerSpec | None) -> Loss:

@@ -19,7 +19,7 @@ from nnlo.loop.group import GATHER, Answer
 from nnlo.model.global_batch.backflow import Backflow, with_summed_gradients
 from nnlo.model.global_batch.step_group import check_untransformed, list_warnings, read_part
 from nnlo.tensors.gather.joining import Joined, Joining, join_alone
-from nnlo.tensors.gather.parts import ListMemory, Part, read_outlines
+from nnlo.tensors.gather.parts import Part, read_outlines
 from nnlo.torch_compat import is_in_autograd_function, is_in_backward_pass, is_in_func_transform
 
 _BACKWARD = "differentiates the result of a gather"
@@ -57,7 +57,7 @@ class BatchGatherer:
         self._fetcher = collectives.fetcher
         self._state = collectives.state
         self._held = HeldPart(collectives)
-        self._lists = ListMemory()
+        self._lists = collectives.gathered_lists
         self._has_checkpoint_gathered = True  # whether the latest call within a reentrant checkpoint has joined rows
 
     def gather(self, value: Any) -> Joined | None:

@@ -24,13 +24,16 @@ from nnlo.tensors.structure import map_tensors
 
 
 def run_merged(
-    step: Callable[[Any, Any], StepResult], module: nn.Module, parts: Sequence[tuple[Any, Any, int]]
+    step: Callable[[Any, Any], StepResult], module: nn.Module, parts: Sequence[tuple[Any, Any, int]], lists: ListMemory
 ) -> StepResult:
-    """Run the step on micro-batches, each (x, y, samples), and merge the results. Only the last keeps its graph."""
+    """Run the step on micro-batches, each (x, y, samples), and merge the results. Only the last keeps its graph.
+
+    `lists` has what is known of the gathered lists of earlier batches.
+    """
     micro_batches = number_micro_batches([((x, y), samples) for x, y, samples in parts], 0)
     state = ModelState(lambda: [module] if module.training else [], list_buffer_names)
     results: list[StepResult] = []
-    current = MicroBatchPass(lambda sides: step(*sides), micro_batches, state, ListMemory(), trains=False)
+    current = MicroBatchPass(lambda sides: step(*sides), micro_batches, state, lists, trains=False)
     with RngState(), closing(current):
         current.start()
         for micro_batch, result in current.results():
@@ -55,7 +58,7 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> S
         for result, size in zip(results, sizes, strict=True)
     ]
     mean = partial(average, weights=weights)
-    join = partial(join_rows, sizes=sizes, has_gathered=has_gathered)
+    join = partial(join_rows, sizes=sizes, has_gathered=has_gathered, warns=last.criterion is None)  # Keras has fields
     criterion = last.criterion and last.criterion._replace(
         arguments=join([result.criterion and result.criterion.arguments for result in results])
     )
@@ -73,12 +76,12 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> S
     )
 
 
-def join_rows(values: Sequence[Any], sizes: Sequence[int], has_gathered: bool) -> Any:
+def join_rows(values: Sequence[Any], sizes: Sequence[int], has_gathered: bool, warns: bool = True) -> Any:
     """Join structures as a gather does, and average their scalars. What comes from gathered rows is kept once."""
     memory = ListMemory()
     parts = [Part([Piece(value, [size], memory)]) for value, size in zip(values, sizes, strict=True)]
     joining = Joining([part.outlines for part in parts])
-    for doubt in joining.doubts:
+    for doubt in joining.doubts if warns else ():
         warn_once(doubt)
     rows = list(map(joining.pack_own, parts))
     if len(set(map(digest_rows, rows))) > 1:

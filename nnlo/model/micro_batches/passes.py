@@ -239,7 +239,7 @@ class MicroBatchPass:
             joined = join_alone(part)
         if not self._is_local:
             joined.joining.check(part)
-        for doubt in joined.joining.doubts if self._trains else ():
+        for doubt in joined.joining.doubts:
             warn_once(doubt)
         return joined
 

@@ -30,6 +30,7 @@ class AccumulationPlan:
 
     Attributes:
         state: Keeps what a forward pass changes in the model.
+        lists: What this worker knows of gathered lists.
         joins_outputs: Whether the loss gets the outputs and labels of all micro-batches.
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
         is_weighted: Whether batches count by their weights, such as tokens, and not by their samples.
@@ -39,6 +40,7 @@ class AccumulationPlan:
     """
 
     state: ModelState
+    lists: ListMemory
     joins_outputs: bool
     calls_gather: bool
     is_weighted: bool
@@ -70,7 +72,6 @@ class MicroBatchStep(GradientStep):
         self.complete = _compute_criterion
         self._gradients = gradients
         self._plan = plan
-        self._lists = ListMemory()
         self._batches = 0
         self._pass: MicroBatchPass | None = None
         self._sums: Tensor | None = None
@@ -101,7 +102,7 @@ class MicroBatchStep(GradientStep):
         self._batches += 1
         micro_batches = self._number(x, parts)
         checks = is_checked(self._batches)
-        self._pass = MicroBatchPass(self._compute, micro_batches, plan.state, self._lists, plan.is_fixed, checks)
+        self._pass = MicroBatchPass(self._compute, micro_batches, plan.state, plan.lists, plan.is_fixed, checks)
         cutter = self.loss.step.micro_batching
         first = self._pass.start(lambda: self._number(x, cutter.cut_fallback(x, samples)))
         detached: StepResult = map_tensors(first, Tensor.detach)

@@ -79,7 +79,7 @@ class ComputeResult:
     unread: int = 0
 
 
-def _plan_accumulation(job: Job, context: RankContext) -> AccumulationPlan | None:
+def _plan_accumulation(job: Job, context: RankContext, lists: ListMemory) -> AccumulationPlan | None:
     if job.loss.step.micro_batching is None:
         return None
     from nnlo.model.micro_batches.state import ModelState
@@ -93,6 +93,7 @@ def _plan_accumulation(job: Job, context: RankContext) -> AccumulationPlan | Non
     warns = context.train_data.locator.worker == job.topology.workers - 1 if is_fixed else context.local_state.warns
     return AccumulationPlan(
         ModelState(lambda: [module], lambda _: changing, LOG.warning if warns else None, lambda _: changing),
+        lists,
         joins_outputs=job.loss_rule.gathers,
         calls_gather=job.loss_rule.calls_gather,
         is_weighted=job.weight_index is not None,
@@ -147,10 +148,10 @@ class GradientEngine:
         self._warns_of_weightless = job.loss.has_weightless_terms
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
-        self._accumulation = None if job.loop else _plan_accumulation(job, context)
+        self._lists = ListMemory()
+        self._accumulation = None if job.loop else _plan_accumulation(job, context, self._lists)
         self._step = self._make_step(job, context)
         self._has_whole_batches = job.batch_parts == 1
-        self._lists = ListMemory()
         self._joiner: LossJoiner | None = None
         if job.loss_rule.gathers and not self._has_whole_batches:
             self._joiner = LossJoiner(job.loss_rule, self.batch_gradient.step.loss, context.local_state.warns)

@@ -86,6 +86,7 @@ class ListFacts(NamedTuple):
         pickled: With `items`, the list with a `Hole` for each tensor; or the reason why it cannot be pickled.
         was_fields: Whether it has had this length for a part of another size.
         was_samples: Whether it has been joined item by item.
+        has_names: With `items`, whether they are several strings that all differ.
     """
 
     container: type
@@ -95,6 +96,7 @@ class ListFacts(NamedTuple):
     pickled: bytes | str = b""
     was_fields: bool = False
     was_samples: bool = False
+    has_names: bool = False
 
 
 class Outline(NamedTuple):
@@ -194,6 +196,7 @@ class Piece:
             b"" if container is tuple else _pickle(items),
             (key, len(items)) in self.memory.fields,
             key in self.memory.samples,
+            all(isinstance(item, str) for item in items) and 1 < len(set(items)) == len(items),
         )
         if container is not tuple:
             self._open.add(place)

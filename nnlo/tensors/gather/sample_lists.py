@@ -48,6 +48,8 @@ def read_list(lists: Sequence[ListFacts]) -> ListReading:
     if len(by_part) < len(lists):
         return _STAYS if have_other_values else _FIELDS
     reading = _read_items(by_part, have_other_values)
+    if len(lists) > 1 and lists[0].has_names and not have_other_values:  # constants, such as the names of tasks
+        reading = _MAY_BE_SAMPLES
     if lists[0].container is tuple:
         has_tensors = any(item.forms for item in by_part[0])
         return _TUPLE if reading is _SAMPLES and (has_tensors or have_other_values) else _FIELDS
@@ -91,7 +93,7 @@ def _read_shapes(by_part: Sequence[list[Item]], have_rows: bool) -> ListReading:
 
     # Fields may have other rows than samples, such as tokens or nodes, but then all have as many within a part.
     is_ragged = not are_even if samples > 1 else any(own[0].forms != by_part[0][0].forms for own in by_part)
-    if is_ragged and len(set(widths[0])) == 1 and not _have_rows_by_sample(by_part):
+    if is_ragged and len(set(widths[0])) == 1 and not (_have_rows_by_sample(by_part) or _divide_samples(by_part)):
         return _SAMPLES if samples > _FEW else _MAY_BE_FIELDS
     return _MAY_BE_SAMPLES
 
@@ -101,6 +103,12 @@ def _have_rows_by_sample(by_part: Sequence[list[Item]]) -> bool:
     forms = [[item.forms for item in own] for own in by_part]
     rows = [shape[0] if shape else 0 for item in forms[0] for _, shape in item]
     return all(own == forms[0] for own in forms) and all(count and not count % len(forms[0]) for count in rows)
+
+
+def _divide_samples(by_part: Sequence[list[Item]]) -> bool:
+    """Whether the items of each part have a row for each sample between them, as the rows of each class have."""
+    rows = [sum(item.forms[0][1][0] for item in own if item.forms and item.forms[0][1]) for own in by_part]
+    return all(count == len(by_part[0]) for count in rows)
 
 
 def _describe_widths(item: Item) -> tuple[object, ...]:

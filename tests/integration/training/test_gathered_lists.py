@@ -43,6 +43,36 @@ def test_a_detector_trains_and_validates_as_in_plain_torch(way, workers, options
     assert "PerSample" not in caplog.text
 
 
+def box_loss(output, boxes):
+    return sum((row - own).square().sum() for row, own in zip(output, boxes, strict=True)) / sum(map(len, boxes))
+
+
+def load_boxes(counts, size):
+    generator = torch.Generator().manual_seed(0)
+    samples = [torch.randn(1 + count, 4, generator=generator, dtype=torch.float64) for count in counts]
+    return DataLoader(samples, size, collate_fn=lambda own: (torch.stack([s[0] for s in own]), [s[1:] for s in own]))
+
+
+def test_labels_with_one_box_for_each_image_are_not_taken_for_one_sample():
+    loader = load_boxes([2, 1, 3, 5] * 3 + [1] * 12, 12)
+    model, plain = (nn.Linear(4, 4).double() for _ in range(2))
+    plain.load_state_dict(model.state_dict())
+    fit(3, model, loader, loss=box_loss)
+    train_plainly(plain, box_loss, loader)
+    assert_same_model(model, plain)
+
+
+def test_a_validation_in_micro_batches_remembers_that_a_list_holds_samples():
+    def gathering_step(model, batch):
+        return box_loss(*nnlo.gather((model(batch[0]), batch[1])))
+
+    val_loader = load_boxes([2, 1, 4, 5, 1, 2] + [2] * 6, 6)
+    model = nn.Linear(4, 4).double()
+    history = fit(1, model, load_boxes([2, 1, 4] * 2, 6), val_data=val_loader, step=gathering_step, micro_batch=3)
+    expected = sum(box_loss(model(x), boxes).item() for x, boxes in val_loader) / 2
+    assert history["epochs"][-1]["val_loss"] == pytest.approx(expected, abs=1e-9)
+
+
 def test_a_step_with_its_own_optimizer_gathers_lists_while_a_worker_has_no_samples():
     def manual_step(model, batch, optimizers):
         loss = step(model, batch)

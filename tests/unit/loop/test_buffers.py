@@ -94,9 +94,9 @@ def test_micro_batches_of_fit_neither_copy_nor_compare_a_large_constant():
 
 def test_a_large_buffer_that_is_declared_may_grow():
     def grow(table):
-        table.resize_(600, 256).fill_(0.5)
+        table.resize_(SHAPE[0] + 1, SHAPE[1]).fill_(0.5)
 
-    plain, model = (Lookup("persistent", grow, (512, 256)) for _ in range(2))
+    plain, model = (Lookup("persistent", grow) for _ in range(2))
     model.changing_state = ["table"]
     train(Alone(), plain, batches(), accumulates=False)
     with running() as run:
@@ -148,6 +148,29 @@ def test_a_large_tensor_without_a_copy_is_named_and_changed_once_from_the_next_b
         train(run, model, batches(3), after_step=lambda: values.append(model.table[0, 0].item()))
     assert values[1:] == [values[0] / 2, values[0] / 4]
     assert ["changing_state" in text for text in texts if "'table'" in text] == [True]
+
+
+class Distilled(nn.Module):
+    """Its teacher follows the student in the third batch, which is not among those that nnlo checks."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.student = nn.Embedding(512, 256)
+        self.teacher = nn.Embedding(512, 256).requires_grad_(False)
+
+    def forward(self, rows):
+        if rows[0] >= 8:
+            self.teacher.weight.lerp_(self.student.weight.detach(), 0.5)
+        return self.student(rows) * self.teacher(rows)
+
+
+def test_a_large_teacher_may_be_updated_only_now_and_then():
+    plain, model = Distilled(), Distilled()
+    train(Alone(), plain, batches(), accumulates=False)
+    with running(micro_batch=2) as run:
+        train(run, model, batches())
+    assert_close(model.state_dict(), plain.state_dict())
 
 
 class FrozenEncoder(nn.Module):

@@ -49,6 +49,9 @@ def rows(*lengths, width=4):
     ("first", "second", "length", "warning"),
     [
         (rows(2, 2), rows(2, 2), 2, "takes them for fields"),
+        (rows(0, 2), rows(1, 1), 2, "takes them for fields"),
+        (["size", "age"], ["size", "age"], 2, "takes them for fields"),
+        (["train", "train"], ["train", "train"], 4, ""),
         (rows(2, 8), rows(2, 8), 2, "takes them for fields"),
         (rows(5, 5), rows(7, 7), 2, "takes them for fields"),
         ([torch.rand(2, 3), torch.ones(2).long()], [torch.rand(2, 3), torch.ones(2).long()], 2, ""),
