@@ -67,12 +67,14 @@ class Item(NamedTuple):
         forms: Those of its tensors.
         has_lists: Whether it has a list of its own with an item for each sample.
         has_rows: Whether it has such a list or tensors, and all tensors outside such lists have a row for each sample.
+        is_tensor: Whether it is a single tensor.
     """
 
     kind: Hashable
     forms: list[Form]
     has_lists: bool
     has_rows: bool
+    is_tensor: bool
 
 
 class ListFacts(NamedTuple):
@@ -212,7 +214,8 @@ class Piece:
             key = str(next(iter(item))) if isinstance(item, Mapping) else None
             content = (tensors[0].dtype, tensors[0].dim()) if tensors else type(leaves[0][1]).__name__
             kind = type(item).__name__, key, content
-        return Item(kind, [(tensor.dtype, tuple(tensor.shape)) for tensor in tensors], has_lists, has_rows)
+        forms: list[Form] = [(tensor.dtype, tuple(tensor.shape)) for tensor in tensors]
+        return Item(kind, forms, has_lists, has_rows, isinstance(item, Tensor))
 
     def _digest_values(self, leaves: list[Leaf]) -> int:
         values = [leaf for place, leaf in leaves if np.isscalar(leaf) and not find_list(place, self._open)]

@@ -48,7 +48,8 @@ def read_list(lists: Sequence[ListFacts]) -> ListReading:
     if len(by_part) < len(lists):
         return _STAYS if have_other_values else _FIELDS
     reading = _read_items(by_part, have_other_values)
-    if len(lists) > 1 and lists[0].has_names and not have_other_values:  # constants, such as the names of tasks
+    is_one_part = all(facts is lists[0] for facts in lists)  # which a trial of the set-up repeats
+    if lists[0].has_names and not (have_other_values or is_one_part):  # constants, such as the names of tasks
         reading = _MAY_BE_SAMPLES
     if lists[0].container is tuple:
         has_tensors = any(item.forms for item in by_part[0])
@@ -106,9 +107,10 @@ def _have_rows_by_sample(by_part: Sequence[list[Item]]) -> bool:
 
 
 def _divide_samples(by_part: Sequence[list[Item]]) -> bool:
-    """Whether the items of each part have a row for each sample between them, as the rows of each class have."""
-    rows = [sum(item.forms[0][1][0] for item in own if item.forms and item.forms[0][1]) for own in by_part]
-    return all(count == len(by_part[0]) for count in rows)
+    """Whether the items are tensors that have a row for each sample between them, as the rows of each class have."""
+    if not all(item.is_tensor and item.forms[0][1] for own in by_part for item in own):
+        return False
+    return all(sum(shape[0] for item in own for _, shape in item.forms) == len(own) for own in by_part)
 
 
 def _describe_widths(item: Item) -> tuple[object, ...]:
