@@ -118,8 +118,8 @@ def _read_number(value: Any) -> float:
 
 def _may_be_reordered(whole: Any, parts: list[Any]) -> bool:
     """Whether a batch has the values of its parts, and perhaps one for padding, as if its samples were only sorted."""
-    expected = torch.cat([_to_tensor(part).flatten() for part in parts]).unique()
-    found = _to_tensor(whole).unique()
+    expected = torch.unique(torch.cat([_to_tensor(part).flatten() for part in parts]))
+    found = torch.unique(_to_tensor(whole))
     is_padded = any(part.shape[1:] != whole.shape[1:] for part in parts)
     return len(found) <= len(expected) + is_padded and bool(torch.isin(expected, found).all())
 
