@@ -45,12 +45,12 @@ def interrupt_fit(name):
 
 
 def interrupt_loop(name):
-    job = release8.launch_loop(name, interrupts=True, forks=False)
+    job = release8.launch_loop(name, interrupts=True)
     assert job.code == Preempted.exit_code, job
 
 
 def finish_loop(name):
-    job = release8.launch_loop(name, forks=False)
+    job = release8.launch_loop(name)
     assert job.code == 0, job
     return release5.read_loop_result()
 

@@ -43,8 +43,8 @@ def fit(name, interrupt_at=0, workers=3):
     return {"weights": weights, **release3.summarize(history)}
 
 
-def launch_loop(name, interrupts=False, forks=True):
+def launch_loop(name, interrupts=False):
     """Start or resume release8_loop.py in the folder `stored`; returns how the job has ended."""
     script = Path(__file__).with_name("release8_loop.py")
-    root = {"PYTHONPATH": str(Path(__file__).parents[2])}
-    return launch(LOOPS[name], [script, name, str(MID_LOOP if interrupts else 0)], env=root, forks=forks)
+    root = {"PYTHONPATH": str(Path(__file__).parents[2])}  # which a forked rank would not read
+    return launch(LOOPS[name], [script, name, str(MID_LOOP if interrupts else 0)], env=root, forks=False)

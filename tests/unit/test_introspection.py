@@ -18,7 +18,7 @@ KINDS = {
 KNOWN = {
     "comm/excepthook.py": {"_cut_at_library"},
     "comm/shutdown.py": {"_flush_files"},
-    "loop/data/queue.py": {"_release_unused"},
+    "loop/data/queue.py": {"release_unused"},
     "loop/distributed/adoption.py": {"check_at_start"},
     "manager/setup/own_model.py": {"_find_views"},
     "model/inspect/settings.py": {"_list_methods", "_list_function_variables", "_list_names", "assign_setting"},
