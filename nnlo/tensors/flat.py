@@ -33,8 +33,6 @@ ALIGNMENT = 64
 PARAMETER_ALIGNMENT = 16
 #: A buffer with fewer elements is copied in each step of a loop, so that it can be resized.
 _MOST_RESIZABLE = 1 << 20
-#: The number of elements from which a tensor is large, so that a copy of it needs a reason.
-LARGE = 1 << 16
 
 NamedShape: TypeAlias = tuple[str, Sequence[int]]
 

@@ -15,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 
 from nnlo.errors import OptionsError
 from nnlo.model.inspect.walker import list_members, refill
-from nnlo.tensors.flat import LARGE, StateChanges, is_all_finite
+from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import as_bytes, named_tensors
 from nnlo.torch_compat import COMPILED_MODULE, is_compiler_imported, tensor_version
 
@@ -25,6 +25,8 @@ DECLARATION = "changing_state"
 _WRITING_OPERATORS = ("__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__ior__", "__iand__")
 _METADATA_METHODS = ("requires_grad_", "detach_", "share_memory_")
 _COUNTER_TYPES = (torch.int32, torch.int64)
+#: The number of elements from which a tensor is large, so that a copy of it needs a reason.
+LARGE = 1 << 16
 
 
 class _SavedTensor:

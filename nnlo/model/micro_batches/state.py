@@ -9,9 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from nnlo.model.inspect.state import DECLARATION, list_declared, read_version
+from nnlo.model.inspect.state import DECLARATION, LARGE, list_declared, read_version
 from nnlo.model.inspect.walker import SCALARS
-from nnlo.tensors.flat import LARGE
 from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, saved_name, view_bytes
 from nnlo.torch_compat import non_persistent_buffers, own_parameters
 
