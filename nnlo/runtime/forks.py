@@ -3,7 +3,8 @@
 A child inherits signal handlers, locked files, exit handlers and the call stack, all of which would act on the parent's
 ranks and files. So right after a fork, the child gives up each `ParentOnly` resource. It also ends as a child of
 `multiprocessing` does, without the parent's exit handlers, finalizers and MPI_Finalize: at the end of the script, or
-where the user's code returns to nnlo (`EndForks`).
+where the user's code returns to nnlo (`EndForks`). Nor does it collect the parent's garbage, whose finalizers may wait
+for threads that only the parent has, as that of a DistributedDataParallel model does.
 
 A process that has only imported nnlo forks as usual, and any child may begin a training of its own.
 """
@@ -11,6 +12,7 @@ A process that has only imported nnlo forks as usual, and any child may begin a 
 from __future__ import annotations
 
 import atexit
+import gc
 import os
 import signal
 import sys
@@ -99,18 +101,24 @@ def _recording_exit(status: Any = None) -> NoReturn:
     _sys_exit(status)
 
 
-def _block_signals() -> None:
-    """A signal that reaches the child before it has given up the parent's handler would be lost."""
+def _prepare_fork() -> None:
+    """Hold back signals and garbage collections, which must not reach the child before it has left the job."""
     _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() if _resources else ())
+    _forking_thread.pauses_collector = bool(_resources) and gc.isenabled()
+    if _forking_thread.pauses_collector:
+        gc.disable()
 
 
-def _unblock_signals() -> None:
+def _end_fork() -> None:
+    if _forking_thread.pauses_collector:
+        gc.enable()
     signal.pthread_sigmask(signal.SIG_SETMASK, _forking_thread.mask)
 
 
 def _leave_job() -> None:
     try:
         if _resources:
+            gc.freeze()
             record_exits()
             atexit.register(lambda: _exit(find_exit_code()))  # runs after the child's handlers, before the inherited
         while _resources:
@@ -121,7 +129,7 @@ def _leave_job() -> None:
         for reset in _resets:
             reset()
     finally:
-        _unblock_signals()
+        _end_fork()
 
 
 def _exit(code: int) -> NoReturn:
@@ -132,4 +140,4 @@ def _exit(code: int) -> NoReturn:
         os._exit(code)
 
 
-os.register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_leave_job)
+os.register_at_fork(before=_prepare_fork, after_in_parent=_end_fork, after_in_child=_leave_job)

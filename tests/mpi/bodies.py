@@ -12,6 +12,7 @@ from __future__ import annotations
 import functools
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +22,7 @@ from typing import Any
 import pytest
 
 from tests.mpi.cases import list_cases
-from tests.mpi.launch import IMPLEMENTATIONS, JobFailure, Result, launch
+from tests.mpi.launch import IMPLEMENTATIONS, SLOW, Job, JobFailure, Result
 from tests.mpi.run_bodies import merge
 
 HERE = Path(__file__).parent
@@ -109,17 +110,28 @@ def run_bodies(bodies: Sequence[Body], mpi: str, np: int, forks: bool = True) ->
 
 def _one_job(bodies: list[Body], mpi: str, np: int, forks: bool) -> tuple[dict[Body, dict[str, Any]], str]:
     by_text = {str(body): body for body in bodies}
-    timeout = START + sum(body.seconds for body in bodies)
+    patience = SLOW * START + max(body.seconds for body in bodies)
     with tempfile.TemporaryDirectory() as records:
         listing = Path(records, "bodies.txt")  # too long for the command line of a launcher
         listing.write_text("\n".join(by_text))
         runner = [sys.executable, HERE / "run_bodies.py", f"@{listing}", "--records", records]
         try:
-            result: Result | JobFailure = launch(np, runner, mpi=mpi, timeout=timeout, forks=forks)
+            with Job(np, runner, mpi=mpi, forks=forks) as job:
+                _wait_while_records_grow(job, Path(records), patience)
+                result: Result | JobFailure = job.finish(timeout=0)
         except JobFailure as failure:
             result = failure
         found = merge(Path(records), list(by_text), np)
         return {by_text[text]: verdict for text, verdict in found.items()}, str(result)
+
+
+def _wait_while_records_grow(job: Job, records: Path, patience: float) -> None:
+    """Returns when the job has ended, or when no body has for `patience` seconds, however many bodies are left."""
+    size, deadline = 0, time.monotonic() + patience
+    while job.process.poll() is None and time.monotonic() < deadline:
+        time.sleep(0.05)
+        if (grown := sum(path.stat().st_size for path in records.glob("*.jsonl"))) > size:
+            size, deadline = grown, time.monotonic() + patience
 
 
 def _explain_last(found: dict[Body, dict[str, Any]], said: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import gc
 import os
 import signal
 import threading
@@ -107,7 +106,6 @@ def _start_process(users_function: Callable[[int], None] | None, number: int) ->
 
     A launcher signals all processes of a job, but the worker needs batches until it has saved its checkpoint.
     """
-    gc.freeze()  # a collection would run the finalizers of the worker's garbage, such as other loaders
     hide_proxy()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     if hasattr(signal, "sigwaitinfo"):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import signal
 import subprocess
 import sys
+import weakref
 
 from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.watchdog import Watchdog
@@ -34,6 +36,26 @@ def test_a_child_gives_up_only_what_is_not_released():
     code = exit_code_of_child(lambda: sys.exit(sum(given_up)))
     held.release()
     assert (code, given_up) == (1, [])
+
+
+def test_a_child_leaves_the_garbage_of_a_job_to_the_parent():
+    def collect():
+        gc.collect()
+        sys.exit(garbage() is None or not gc.isenabled())
+
+    held = ParentOnly()
+    cycle = ParentOnly()
+    cycle.release()
+    cycle.itself = cycle
+    garbage = weakref.ref(cycle)
+    gc.collect()  # so that the next one is far off
+    del cycle
+    code = exit_code_of_child(collect)
+    held.release()
+    assert code == 0
+    assert gc.isenabled()
+    gc.collect()
+    assert garbage() is None
 
 
 def test_a_child_survives_the_warning_of_a_preemption():
