@@ -32,7 +32,8 @@ class TimedLoss:
     def __call__(self, output: Tensor, labels: Tensor) -> Tensor:
         if output.requires_grad:
             self._times.append(time.perf_counter())
-            time.sleep(self._sleep)
+            if self._sleep:  # even a sleep of no time gives up the core
+                time.sleep(self._sleep)
         return self._loss(output, labels)
 
     def median_seconds(self, steps: int, period: int = 1) -> float:

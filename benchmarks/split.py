@@ -7,7 +7,8 @@ python benchmarks/split.py --rows 24-layers 24-norms      # sums that have to tr
 
 A perceptron of 4 MB trains on 32 samples for each rank, and each batch sleeps, as if an accelerator computed it. In the
 rows of layers, one of 96 MB trains with SGD on 2 samples for each rank, and the time lies in its layers: together they
-sleep for 1.44 s forwards and 2.88 s backwards. These rows time a third of the steps.
+sleep for 1.44 s forwards and 2.88 s backwards. These rows time a third of the steps. The row `readme` has the
+README's model, which does not sleep, and times 50 times the steps.
 
 As in the README's loop, `nnlo.gather` joins the outputs and labels before the loss, also in `fit`. The perceptron is a
 classifier too, unless `--classes 0` leaves its outputs as wide as its layers. Both programs also run without a gather.
@@ -72,6 +73,7 @@ class Row(NamedTuple):
 
     With `sleeping_layers`, the model has that many layers, which share `sleep` forwards and twice that backwards.
     With `norms`, BatchNorm follows every fourth of them: nnlo synchronises it, and DDP does not.
+    With `is_tiny`, the model is the README's, whose step is all fixed cost.
     """
 
     title: str
@@ -83,14 +85,23 @@ class Row(NamedTuple):
     fp16: bool = False
     sleeping_layers: int = 0
     norms: bool = False
+    is_tiny: bool = False
 
     @property
     def part(self) -> int:
         """The samples of a rank in a batch."""
         return 2 if self.sleeping_layers else PART
 
+    @property
+    def relative_steps(self) -> float:
+        """How many steps are timed, as a multiple of `--steps`."""
+        if self.is_tiny:
+            return 50
+        return 1 / 3 if self.sleeping_layers else 1
+
 
 ROWS = {
+    "readme": Row("the README's model, 2 ranks of one host, no sleep", 2, sleep=0, is_tiny=True),
     "two": Row("2 ranks of one host", 2),
     "four": Row("4 ranks of one host", 4),
     **{str(hosts): Row(f"{hosts} hosts at 100 Mbit/s", hosts, hosts) for hosts in range(2, 9)},
@@ -143,7 +154,17 @@ def make_sleeping_layers(row: Row, samples: int) -> Workload:
     return model, TensorDataset(*torch.randn(2, samples, width)), TimedLoss(F.mse_loss)
 
 
+def make_tiny_model(samples: int) -> Workload:
+    torch.manual_seed(0)
+    x = torch.randn(samples, 20)
+    model = nn.Sequential(nn.Linear(20, 64), nn.ReLU(), nn.Linear(64, 2))
+    model.make_optimizer = partial(torch.optim.AdamW, lr=0.01)
+    return model, TensorDataset(x, (x.sum(1) > 0).long()), TimedLoss(F.cross_entropy)
+
+
 def make_workload(row: Row, samples: int, classes: int) -> Workload:
+    if row.is_tiny:
+        return make_tiny_model(samples)
     if row.sleeping_layers:
         return make_sleeping_layers(row, samples)
     model, data, _ = make_perceptron(LAYERS, samples)
@@ -177,7 +198,7 @@ def run_rank(names: list[str], fields: list[Any], classes: int, steps: int, fold
 
 def run_job(row: Row, mpi: str, arguments: argparse.Namespace) -> list[tuple[str, dict[str, float]]]:
     with tempfile.TemporaryDirectory() as folder:
-        steps = math.ceil(arguments.steps / 3) if row.sleeping_layers else arguments.steps
+        steps = math.ceil(arguments.steps * row.relative_steps)
         task = json.dumps([arguments.programs, row, arguments.classes, steps, folder])
         if row.hosts == 1:
             return list(ranks_of(__file__, row.ranks, task).items())

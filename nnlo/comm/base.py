@@ -19,6 +19,7 @@ from nnlo.comm import inside_job
 from nnlo.comm.messages import Header, Opening
 from nnlo.comm.trace import Trace
 from nnlo.errors import RanksLost
+from nnlo.tensors.rows import Bytes
 
 T = TypeVar("T")
 
@@ -198,22 +199,24 @@ class Doorbell(Waitable):
         """Have these ranks check whether their own bells are ready."""
 
 
-class Averaging(ABC):
-    """Weighted means over a group whose ranks can read each other's memory; they are collectives like a transport's."""
+class SharedParts(Waitable):
+    """Once ready, `parts` has the memory that each rank has shared, which may go on beyond its end."""
 
-    @abstractmethod
-    def uses_slices(self, nbytes: int) -> bool:
-        """Whether vectors of this size are long, so that each rank sums one slice of them."""
+    parts: list[Bytes]
+
+
+class SharedCollectives(ABC):
+    """The further collectives of a group whose ranks can read each other's memory."""
 
     @abstractmethod
     def average(self, memory: Tensor, samples: Sequence[int]) -> Waitable:
         """Replace `memory` with its mean over the group, weighted by each rank's `samples`, which all of them know."""
 
     @abstractmethod
-    def gather_and_average(self, record: Sequence[float], table: Tensor, memory: Tensor, weight: float) -> Waitable:
-        """`all_gather` of records into float64, and `average` of a short vector, as one collective.
+    def share(self, nbytes: int, write: Callable[[Bytes], None]) -> SharedParts:
+        """Have `write` fill `nbytes` bytes for all ranks to read, until they start their next collective.
 
-        This rank's vector counts with `weight` in the mean. If all weights are 0, `memory` stays as it is.
+        The ranks need not agree on `nbytes`.
         """
 
 
@@ -417,9 +420,13 @@ class CollectiveTransport(Transport):
         """Replace `memory`, which has the same type and shape on all ranks, with its sum over the group."""
 
     @property
-    def averaging(self) -> Averaging | None:
-        """Means that are quicker than those by `all_reduce`, if there are any."""
+    def shared(self) -> SharedCollectives | None:
+        """The group's collectives in shared memory, if it has any."""
         return None
+
+    def is_short(self, nbytes: int) -> bool:
+        """Whether a vector is so short that every rank should get that of each, in a collective that is due anyway."""
+        return False
 
     @abstractmethod
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:

@@ -19,6 +19,8 @@ MAX_MEMBERS = 64
 #: With fewer buckets, or larger ones, too much of a gradient would leave only after the backward pass.
 MIN_BUCKETS = 4
 MAX_BUCKET_BYTES = 32 << 20
+#: Up to this size for all ranks together, it is quicker to send a vector to each rank than to add a collective.
+MOST_GATHERED_BYTES = 64 << 10
 
 
 def suits_ring(nbytes: int, members: int) -> bool:

@@ -174,11 +174,10 @@ class Rendezvous:
             if rows is not None:
                 self.warnings.compare_reading(bool(rows[:, RECORD].all()))
                 return [own]
-        elif parts := self.driver.ask(partial(worker.rendezvous.exchange, own.encode())):
-            answers = list(map(Answer.decode, parts))
+        elif answers := self.driver.ask(partial(worker.rendezvous.exchange, own)):
             self._compare_reading(answers)
             _check_calls(answers)
-            return answers
+            return list(answers)
         micro_step = self.driver.handover.micro_step
         is_within_micro_step = micro_step is not None and not (micro_step.steps and worker.rendezvous.lost)
         has_drawn_part = worker.rendezvous.lost is not None and bool(self.state.iterators.drawn.waiting)

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
-from nnlo.runtime.accelerator import has_float64
+from nnlo.runtime.accelerator import has_float64, has_streams
 from nnlo.tensors.named import list_places
 from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.torch_compat import MODULE_INTERNALS, accumulation_hooks, backward_hooks
@@ -49,6 +49,11 @@ def read_on_host(tensor: Tensor) -> Tensor:
     """`host_values`, or else a copy, for which the host waits."""
     values = host_values(tensor)
     return tensor.cpu() if values is None else values
+
+
+def upload(tensor: Tensor, device: torch.device) -> Tensor:
+    """A CPU tensor on `device`. The host does not wait for the kernels that are queued, if the device has streams."""
+    return tensor if device.type == "cpu" else tensor.to(device, non_blocking=has_streams(device))
 
 
 class _CopyingTo(TorchFunctionMode):

@@ -1,22 +1,26 @@
-"""The rows of a worker's tensors as one message."""
+"""Tensors with rows, and their raw bytes in messages."""
 
 from __future__ import annotations
 
 import math
 import zlib
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, TypeAlias
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
-from nnlo.tensors.placement import read_on_host
+from nnlo.tensors.named import view_bytes
 from nnlo.tensors.structure import map_tensors
 
 #: Each tensor in a message begins at a multiple of this, so that it can be viewed as any type.
 _ALIGNMENT = 16
 #: The type and the shape of a tensor.
 Form = tuple[torch.dtype, Sequence[int]]
+#: Memory as a numpy array, since numpy copies small pieces faster than torch.
+Bytes: TypeAlias = NDArray[np.uint8]
 
 
 def list_rows(value: Any) -> list[Tensor]:
@@ -29,11 +33,6 @@ def list_rows(value: Any) -> list[Tensor]:
 def digest_rows(tensors: Sequence[Tensor]) -> int:
     """A number that is the same for lists of tensors that differ only in their numbers of rows."""
     return zlib.crc32(repr([(tensor.dtype, tensor.shape[1:]) for tensor in tensors]).encode())
-
-
-def list_forms(tensors: Sequence[Tensor]) -> list[Form]:
-    """The type and the shape of each tensor."""
-    return [(tensor.dtype, tensor.shape) for tensor in tensors]
 
 
 def count_bytes(forms: Sequence[Form]) -> int:
@@ -52,23 +51,20 @@ def view_tensors(memory: Tensor, forms: Sequence[Form]) -> list[Tensor]:
     return tensors
 
 
-def count_message_bytes(tensors: Sequence[Tensor]) -> int:
-    """The size of the message of these tensors."""
-    return align(8 * len(tensors)) + count_bytes(list_forms(tensors))
+def as_array(tensor: Tensor) -> Bytes:
+    """The raw bytes of a dense CPU tensor, shape (nbytes,): its own memory if it is contiguous, else a copy."""
+    # After `Tensor.numpy`, its owner could never resize the tensor.
+    data: Bytes = np.from_dlpack(view_bytes(tensor.detach().resolve_conj().resolve_neg()))
+    return data
 
 
-def write_rows(tensors: Sequence[Tensor], message: Tensor) -> None:
-    """Write the numbers of rows, and then the values, to `message`, which is uint8 on the CPU."""
-    message.numpy()[: 8 * len(tensors)].view("int64")[:] = [len(tensor) for tensor in tensors]
-    for place, tensor in zip(read_rows(message, list_forms(tensors)), tensors, strict=True):
-        place.copy_(read_on_host(tensor).detach())
-
-
-def read_rows(message: Tensor, like: Sequence[Form]) -> list[Tensor]:
-    """Views of the tensors in a message, which have the forms `like`, except for their numbers of rows."""
-    lengths = message.numpy()[: 8 * len(like)].view("int64").tolist()
-    forms = [(dtype, (rows, *shape[1:])) for rows, (dtype, shape) in zip(lengths, like, strict=True)]
-    return view_tensors(message[align(8 * len(like)) :], forms)
+def view_tensor(data: Bytes, dtype: torch.dtype, shape: Sequence[int], start: int = 0) -> Tensor:
+    """The tensor whose raw bytes begin at `start` in `data`."""
+    count = math.prod(shape)
+    if not count:  # which `frombuffer` refuses
+        return torch.empty(shape, dtype=dtype, device="cpu")
+    flat = torch.frombuffer(data, dtype=dtype, count=count, offset=start)
+    return flat if len(shape) == 1 else flat.view(shape)
 
 
 def align(nbytes: int) -> int:

@@ -81,8 +81,8 @@ def body_optimizers_may_step_within_the_backward_pass(comm):
 
 @contextmanager
 def counting_costs(costs):
-    """Appends the collectives that the package nnlo.loop starts, and the number of its lines that run."""
-    collectives = ("all_gather", "all_gather_bytes", "all_reduce", "broadcast", "gather_and_average")
+    """Appends the collectives and meetings that the package nnlo.loop starts, and the number of its lines that run."""
+    collectives = ("all_gather", "all_gather_bytes", "all_reduce", "broadcast", "start")
     count = Counter()
 
     def is_of_loop(frame):
@@ -130,7 +130,7 @@ def body_a_forward_pass_costs_one_collective_at_any_size(comm, kind):
         assert of_four == of_two, (of_two, of_four)
     for count in of_two + of_four:
         assert count.pop("lines") > 0
-        assert count in ({"all_gather": 1}, {"all_reduce": 1}), count
+        assert count in ({"start": 1}, {"all_reduce": 1}), count
 
 
 @pytest.mark.parametrize("is_within_pass", [True, False])

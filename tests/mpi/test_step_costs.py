@@ -88,7 +88,7 @@ def test_the_costs_of_a_step_do_not_grow_with_the_job(tmp_path: Path, mpi: str) 
     large = measure(tmp_path / "large", 5, mpi)
     assert large[2:] == [small[2]] * 3 and large[1] == small[1]
     assert all(costs["messages"] + costs["collectives"] > 0 for costs in small[2].values())
-    assert small[2]["loop-allreduce"]["collectives"] == small[2]["fit-allreduce"]["collectives"] == 2
+    assert small[2]["loop-allreduce"]["collectives"] == small[2]["fit-allreduce"]["collectives"] == 1
     for ranks in (small, large):
         assert not any(costs["opens"] for rank in ranks for costs in rank.values())
         assert [number for number, rank in enumerate(ranks) if any(costs["polls"] for costs in rank.values())] == [0]

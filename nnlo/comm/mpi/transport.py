@@ -12,7 +12,7 @@ from typing import Any, NoReturn, TypeVar
 from torch import Tensor
 
 from nnlo.comm.background import BackgroundExecutor, ThreadTask
-from nnlo.comm.base import Averaging, Channel, CollectiveTransport, SplitChannel, Task, Transport, Waitable
+from nnlo.comm.base import Channel, CollectiveTransport, SharedCollectives, SplitChannel, Task, Transport, Waitable
 from nnlo.comm.mpi.blocking import all_gather_variable, wait_for_request
 from nnlo.comm.mpi.channel import MpiChannel, MpiSplitChannel
 from nnlo.comm.mpi.collectives import MpiGroup
@@ -24,6 +24,7 @@ from nnlo.comm.shm.group import SharedGroup
 from nnlo.comm.shm.host import MAX_INLINE_BYTES, SharedDoorbell, channel_name
 from nnlo.comm.shm.mutex import Mutex
 from nnlo.comm.shutdown import exit_without_finalize
+from nnlo.comm.sum_sizes import MOST_GATHERED_BYTES
 from nnlo.errors import PeerLost
 from nnlo.logs import log_fatal_error
 from nnlo.runtime.memory import zeros
@@ -147,8 +148,13 @@ class MpiTransport(CollectiveTransport):
         return self._collectives.all_reduce(memory)
 
     @property
-    def averaging(self) -> Averaging | None:
-        return self._collectives if isinstance(self._collectives, Averaging) else None
+    def shared(self) -> SharedCollectives | None:
+        return self._collectives if isinstance(self._collectives, SharedGroup) else None
+
+    def is_short(self, nbytes: int) -> bool:
+        if isinstance(self._collectives, SharedGroup):
+            return not self._collectives.uses_slices(nbytes)
+        return nbytes * self.size <= MOST_GATHERED_BYTES
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self._collectives.all_gather(local, table)

@@ -25,10 +25,11 @@ from torch import Tensor
 from nnlo.comm.base import Channel, SendRequest, Transport
 from nnlo.comm.messages import Header, Opening
 from nnlo.comm.shm.host import MAX_INLINE_BYTES, MAX_SLEEP_WITH_MPI, HostEndpoint
-from nnlo.comm.shm.segments import Bytes, Payload
+from nnlo.comm.shm.segments import Payload
 from nnlo.comm.shm.socket_link import ELSEWHERE, IN_PLACE, INLINE, NOTICE
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, align_up
+from nnlo.tensors.rows import Bytes
 
 #: Behind an inbox lie three cache lines: its owner's counters, and the number and header of the last delivered message.
 COUNTER_BYTES = 2 * ALIGNMENT + HEADER_BYTES

@@ -8,22 +8,21 @@ whole by every rank, which saves the second round of messages.
 
 from __future__ import annotations
 
-import struct
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Waitable
+from nnlo.comm.base import SharedParts, Waitable
 from nnlo.comm.shm.host import HostEndpoint
-from nnlo.comm.shm.segments import Bytes
 from nnlo.comm.shm.socket_link import COPIED, PUBLISHED, SUMMED, TOTAL
 from nnlo.errors import PeerLost
 from nnlo.tensors.flat import ALIGNMENT
 from nnlo.tensors.ops import write_weighted_mean
+from nnlo.tensors.rows import Bytes
 
 
 class GroupMemory(Protocol):
@@ -195,36 +194,24 @@ class ShmShortSum(ShmCollective):
             self.done = True
 
 
-class ShmShortMean(ShmCollective):
-    """`Averaging.gather_and_average`: each rank publishes its record, weight and vector, and averages all vectors."""
+class ShmParts(ShmCollective, SharedParts):
+    """Each rank publishes `nbytes` bytes that `write` has filled, and the others read them where they lie."""
 
-    def __init__(
-        self, group: GroupMemory, number: int, record: Sequence[float], table: Tensor, memory: Tensor, weight: float
-    ) -> None:
+    def __init__(self, group: GroupMemory, number: int, nbytes: int, write: Callable[[Bytes], None]) -> None:
         super().__init__(group, number)
-        self._record = struct.pack(f"{len(record) + 1}d", *record, weight)
-        self._table = table
-        self._memory = memory
+        # The group keeps memory of each size that it has lent, so there are only four sizes between powers of two.
+        step = 1 << max(0, nbytes.bit_length() - 3)
+        self._room = group.borrow(number, torch.uint8, (-(-nbytes // step) * step,))
+        self._own = self._room.numpy()
+        write(self._own)
 
     def start(self) -> None:
-        head = len(self._record)
-        room = self.group.borrow(self.number, torch.uint8, (head + self._memory.nbytes,))
-        self._own = room.numpy()
-        self._own.data[:head] = self._record
-        self._vector = _view_like(self._own[head:], self._memory).copy_(self._memory)
-        self.group.publish(PUBLISHED, self.number, room)
+        self.group.publish(PUBLISHED, self.number, self._room)
 
     def advance(self) -> None:
-        if len(published := self.published(PUBLISHED)) < self.group.size - 1:
-            return
-        head = len(self._record)
-        parts = [published.get(rank, self._own) for rank in range(self.group.size)]
-        records = [part.data[:head].cast("d") for part in parts]
-        self._table.numpy().data.cast("B")[:] = b"".join(record[:-1] for record in records)
-        if any(weights := [record[-1] for record in records]):
-            vectors = [self._vector if part is self._own else _view_like(part[head:], self._memory) for part in parts]
-            write_weighted_mean(vectors, weights, self._memory, self._memory)
-        self.done = True
+        if len(published := self.published(PUBLISHED)) == self.group.size - 1:
+            self.parts = [published.get(rank, self._own) for rank in range(self.group.size)]
+            self.done = True
 
 
 class ShmAllGather(ShmCollective):

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Averaging, Waitable
+from nnlo.comm.base import SharedCollectives, SharedParts, Waitable
 from nnlo.comm.shm.collectives import (
     ShmAllGather,
     ShmAllocation,
@@ -23,16 +23,17 @@ from nnlo.comm.shm.collectives import (
     ShmCollective,
     ShmHostSum,
     ShmMean,
+    ShmParts,
     ShmRows,
-    ShmShortMean,
     ShmShortSum,
     ShmSum,
 )
 from nnlo.comm.shm.host import HostEndpoint, collective_name
-from nnlo.comm.shm.segments import Bytes, Payload
+from nnlo.comm.shm.segments import Payload
 from nnlo.comm.shm.socket_link import NOTICE
 from nnlo.errors import ProtocolError
 from nnlo.tensors.flat import ALIGNMENT
+from nnlo.tensors.rows import Bytes
 
 C = TypeVar("C", bound=ShmCollective)
 
@@ -60,7 +61,7 @@ class _GroupInbox:
         self._group.lost.append(self._group.peers[self._rank])
 
 
-class SharedGroup(Averaging):
+class SharedGroup(SharedCollectives):
     """One rank's end of a group of `peers`, all on this host; `name` is the same on all of them."""
 
     def __init__(self, host: HostEndpoint, peers: Sequence[int], name: tuple[object, ...]) -> None:
@@ -90,13 +91,14 @@ class SharedGroup(Averaging):
         return self._begin(ShmHostSum(self, self._started, memory))
 
     def uses_slices(self, nbytes: int) -> bool:
+        """Whether vectors of this size are long, so that each rank sums one slice of them."""
         return nbytes * (self.size - 1) > SHORT
 
     def average(self, memory: Tensor, samples: Sequence[int]) -> Waitable:
         return self._begin(ShmMean(self, self._started, memory, samples))
 
-    def gather_and_average(self, record: Sequence[float], table: Tensor, memory: Tensor, weight: float) -> Waitable:
-        return self._begin(ShmShortMean(self, self._started, record, table, memory, weight))
+    def share(self, nbytes: int, write: Callable[[Bytes], None]) -> SharedParts:
+        return self._begin(ShmParts(self, self._started, nbytes, write))
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self._begin(ShmAllGather(self, self._started, local, table))

@@ -12,14 +12,12 @@ from collections import deque
 from typing import TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor
 
 from nnlo.runtime.memory_file import create_memory_file
+from nnlo.tensors.rows import Bytes
 
-#: Memory as a numpy array, since numpy copies small pieces faster than torch.
-Bytes: TypeAlias = "npt.NDArray[np.uint8]"
 #: A message: in shared memory, or as it came on a socket. For the latter, numpy would have to be loaded into the caches
 #: of a processor that just ran another rank, which takes longer than reading the message.
 Payload: TypeAlias = "Bytes | memoryview"

@@ -8,8 +8,9 @@ import struct
 from collections import deque
 from typing import Protocol
 
-from nnlo.comm.shm.segments import Bytes, Payload, Segment
+from nnlo.comm.shm.segments import Payload, Segment
 from nnlo.errors import ProtocolError
+from nnlo.tensors.rows import Bytes
 
 #: The start of every notice on a socket: its kind, the name of a channel, the number of a segment, and an offset in
 #: that and a size, in bytes. For a collective, the name is that of a rank in its group, and its number replaces the

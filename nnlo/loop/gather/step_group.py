@@ -73,10 +73,10 @@ class LoopStepGroup:
         iterator = collectives.begin_call(call)
         if worker := driver.allreduce:
             worker.rendezvous.loader = name_loader(iterator)
-            rows = driver.ask(partial(worker.rendezvous.call_layer, place, vector))
+            rows, total = driver.ask(partial(worker.rendezvous.call_layer, place, vector))
             if rows is not None:
                 _check_places(rows[:, RECORD : RECORD + 2])
-                if (total := worker.rendezvous.read_sum(vector)) is not None:
+                if total is not None:
                     return total
                 if not vector.is_cpu:
                     vector = vector.clone()

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 from functools import partial
-from itertools import compress
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from nnlo.compatibility import MEETING_IN_STEP, refuse
-from nnlo.errors import OptionsError, TrainingError
+from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.loop.collectives import Collectives
-from nnlo.loop.gather.device_rows import RowTable, describe
+from nnlo.loop.gather.device_rows import RowTable
 from nnlo.loop.gather.held_part import HeldPart
-from nnlo.loop.gather.rows import TensorParts, interleave_samples
 from nnlo.loop.group import GATHER, Answer
-from nnlo.model.global_batch.backflow import Backflow, with_summed_gradients
+from nnlo.model.global_batch.backflow import Backflow, join_with_gradients
 from nnlo.model.global_batch.step_group import check_untransformed, list_warnings, read_part
 from nnlo.tensors.gather.joining import Joined, Joining, join_alone
-from nnlo.tensors.gather.parts import Part, read_outlines
+from nnlo.tensors.gather.messages import Message, pack_parts, read_message, write_part
+from nnlo.tensors.gather.parts import Part
+from nnlo.tensors.gather.rows import TensorParts, interleave_samples
 from nnlo.torch_compat import is_in_autograd_function, is_in_backward_pass, is_in_func_transform
 
 _BACKWARD = "differentiates the result of a gather"
@@ -106,65 +107,59 @@ class BatchGatherer:
         """All-gather the workers' parts. Raise TrainingError if they have different numbers of fields."""
         if self._driver.worker.world_size > 1:
             check_untransformed(part.tensors, is_in_func_transform)  # such a tensor has no storage to serialise
-        message = part.write_outlines()
-        head = [is_padding, torch.frombuffer(bytearray(message), dtype=torch.uint8) if message else None]
-        answers = self._send(part.tensors, head)
+        answers, messages = self._send(part, not is_padding)
         if len(answers) == 1:
             joining, own, _ = join_alone(part)
             return Exchanged(list(own), [], [], joining)
-        messages = [answer.value.pop() for answer in answers]
-        counts = [not answer.value.pop() for answer in answers]
-        outlines = [[] if sent is None else read_outlines(sent.numpy().tobytes()) for sent in messages]
-        joining = Joining(list(compress(outlines, counts)), part.memory)
-        own = joining.pack_own(part)
-        packed = []
-        for answer, pieces, is_counted in zip(answers, outlines, counts, strict=True):
-            if joining.joins_items and not is_counted:  # a padding batch need not have outlined its lists
-                packed.append([tensor.detach()[:0] for tensor in own])
-            else:
-                packed.append(joining.pack(pieces, answer.value))
-        numbers = list(map(len, packed))
+        assert self._driver.group is not None
+        worker = [answer.peer for answer in answers].index(self._driver.group.transport.id)
+        samples = [answer.samples for answer in answers]
+        parts = pack_parts(messages, worker, samples, part.memory)
+        numbers = list(map(len, parts.tensors))
         if min(numbers) != max(numbers):
             raise TrainingError(
                 f"gather: one worker gives {min(numbers)} tensors and another {max(numbers)}: give the same structure "
                 f"on all workers, with the samples along the first axis of each tensor; {_FOR_ITEMS}"
             )
-        assert self._driver.group is not None
-        worker = [answer.peer for answer in answers].index(self._driver.group.transport.id)
-        parts = [TensorParts(list(rows), counts, worker) for rows in zip(*packed, strict=True)]
-        return Exchanged(own, parts, [answer.samples for answer in answers], joining)
+        return Exchanged(parts.joining.pack_own(part), parts.by_tensor(), samples, parts.joining)
 
-    def _send(self, own: list[Tensor], head: list[Any]) -> list[Answer]:
-        """All-gather `[*own, *head]`, and return the answers. GPU tensors go by torch.distributed if possible."""
+    def _send(self, part: Part, counts: bool) -> tuple[list[Answer], list[Message]]:
+        """All-gather the workers' parts. GPU tensors go by torch.distributed if possible."""
         driver = self._driver
         group = driver.device_group
-        on_device = [tensor.detach() for tensor in own if group and not tensor.is_cpu]
-        entries = [describe(tensor) if group and not tensor.is_cpu else tensor.detach() for tensor in own]
-        answers = self._collectives.join(GATHER, [*entries, *head])
-        descriptions = [[entry for entry in answer.value if isinstance(entry, list)] for answer in answers]
-        if group is None or len(answers) == 1 or not any(descriptions):
-            return answers
+        answers, messages = self._send_by_host(part, counts, leaves_on_device=group is not None)
+        forms = [message.device_forms for message in messages]
+        if group is None or not any(forms):
+            return answers, messages
         if driver.allreduce and not driver.allreduce.rendezvous.are_buckets_level:  # as a checkpoint is recomputed
-            return self._collectives.join(GATHER, [*(tensor.detach() for tensor in own), *head])
-        rows = RowTable(descriptions, driver.device)
+            return self._send_by_host(part, counts, leaves_on_device=False)
+        rows = RowTable(forms, driver.device)
+        on_device = [tensor.detach() for tensor in part.tensors if not tensor.is_cpu]
         for target, tensor in zip(rows.tensors[driver.worker.rank], on_device, strict=True):
             target.copy_(tensor)
         self._collectives.rendezvous.wait(group.all_gather_in_place(rows.table))
-        for answer, tensors in zip(answers, rows.tensors, strict=True):
-            answer.value[:] = [tensors.pop(0) if isinstance(entry, list) else entry for entry in answer.value]
-        return answers
+        for message, tensors in zip(messages, rows.tensors, strict=True):
+            message.tensors[:] = [tensors.pop(0) if tensor is None else tensor for tensor in message.tensors]
+        return answers, messages
+
+    def _send_by_host(self, part: Part, counts: bool, leaves_on_device: bool) -> tuple[list[Answer], list[Message]]:
+        """Return the answers of all workers, and their messages unless this worker is alone."""
+        pieces = write_part(part, counts, leaves_on_device) if self._driver.worker.world_size > 1 else []
+        answers = self._collectives.join(GATHER, torch.from_numpy(np.concatenate(pieces)) if pieces else None)
+        return answers, [read_message(answer.value.numpy()) for answer in answers if len(answers) > 1]
 
     def join(self, exchanged: Exchanged, keeps_padding: bool = False) -> list[Tensor]:
         """Concatenate the gathered slices into differentiable tensors. `keeps_padding` keeps dummy rows too."""
         own, parts, samples, joining = exchanged
         if not parts:
             return own
-        joined = [part.join(tensor, self._name_cure()) for part, tensor in zip(parts, own, strict=True)]
+        for part in parts:
+            self._check_shapes(part.row_shapes)
+        joined = join_with_gradients(parts, own, self._make_backflow(parts[0].counts[parts[0].worker]))
         # A reentrant checkpoint gathers without gradients now, and with them in the backward pass.
         if is_in_autograd_function() or any(tensor.requires_grad for tensor in joined):
             self._state.has_gathered = True
             self._collectives.progress.warnings.has_gathered_outputs = True
-        joined = with_summed_gradients(joined, self._make_backflow(parts[0].counts[parts[0].worker]))
         if keeps_padding:
             joined = [part.insert_padding(rows) for part, rows in zip(parts, joined, strict=True)]
         for number in range(len(parts) - joining.columns) if self._is_interleaved else ():
@@ -172,6 +167,14 @@ class BatchGatherer:
         if tracker := self._state.iterators.padding_tracker:
             tracker.forget(joined)
         return joined
+
+    def _check_shapes(self, row_shapes: list[torch.Size]) -> None:
+        if len(row_shapes) > 1:
+            first, second = (", ".join(map(str, ["n", *shape])) for shape in row_shapes[:2])
+            raise DataError(
+                f"gather: the workers' parts have the shapes ({first}) and ({second}), which cannot be joined by rows: "
+                + self._name_cure()
+            )
 
     def _name_cure(self) -> str:
         """Return the advice for the error message about slices whose shapes differ between the workers."""
@@ -200,20 +203,18 @@ class BatchGatherer:
             return state.loss_weight is not None
 
         warn = self._collectives.progress.warnings.warn
-        return Backflow(self._find_used, self._add_up, self._add_up, is_training, warn, is_counted)
+        return Backflow(self._exchange_gradients, is_training, warn, is_counted)
 
-    def _find_used(self, are_used: list[bool]) -> list[bool]:
+    def _exchange_gradients(self, rows: Tensor, flags: list[bool], _: bool) -> tuple[Tensor, list[bool]]:
+        """Implement `Backflow.exchange`. A loop weights its losses first, so a derivative takes the same sum."""
         if worker := self._driver.allreduce:
-            used: list[bool] = self._driver.ask(partial(worker.mean.begin_sum, are_used))
-            return used
+            exchanged = self._driver.ask(partial(worker.mean.exchange_gradients, rows, flags))
+            return exchanged or (rows.clone(), flags)  # the gradients of an aborted step are discarded
         if not self._collectives.rendezvous.is_lockstep:
             refuse(MEETING_IN_STEP, call=_BACKWARD, mode=self._collectives.options["mode"])
-        answers = self._collectives.exchange(_BACKWARD, are_used)
-        return [any(flags) for flags in zip(*(answer.value for answer in answers), strict=True)]
-
-    def _add_up(self, vector: Tensor) -> Tensor:
-        if worker := self._driver.allreduce:
-            self._driver.ask(partial(worker.rendezvous.attempt, partial(worker.mean.add_up, vector)))
-            return vector
-        answers = self._collectives.exchange(_BACKWARD, vector.cpu())  # a derivative before a pass's first loss
-        return torch.stack([answer.value for answer in answers]).sum(0).to(vector)
+        answers = self._collectives.exchange(_BACKWARD, [rows.cpu(), flags])  # a derivative before a pass's first loss
+        if len(answers) != len(rows):  # a worker has been lost since the gather
+            return rows.clone(), flags
+        matrices, all_flags = zip(*(answer.value for answer in answers), strict=True)
+        received = torch.stack([matrix[self._driver.worker.rank] for matrix in matrices])
+        return received.to(rows.device), list(map(any, zip(*all_flags, strict=True)))

@@ -10,29 +10,29 @@ from functools import reduce
 from itertools import compress
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from nnlo.comm.base import CollectiveTransport, Waitable
 from nnlo.errors import PeerLost
-from nnlo.loop.roles.step_rendezvous import RECORD, WEIGHT, Call, StepRendezvous
+from nnlo.loop.roles.step_rendezvous import RECORD, UNWEIGHED, WEIGHT, Call, StepRendezvous
 from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
 from nnlo.roles.peers.buckets import BucketQueue
 from nnlo.roles.peers.device_link import DeviceLink, DirectLink
 from nnlo.roles.peers.encoded.cast_buckets import BucketedCast
 from nnlo.roles.peers.reducers import Exchange, Reducer
 from nnlo.tensors.flat import Layout, make_slots
+from nnlo.tensors.gather.messages import read_flags, read_gradients, write_gradients
 from nnlo.tensors.gradients import GradientVector
 from nnlo.tensors.named import as_real
-from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
+from nnlo.tensors.ops import divide_by_samples, multiply_by_samples, write_weighted_mean
+from nnlo.tensors.placement import upload
+from nnlo.tensors.rows import view_tensor
 
 #: In shared memory, gradients are averaged in buckets of this size, one after another in the same buffer.
 _SHARED_BUCKET_BYTES = 2 << 20
 #: The limit on all-reduces in flight, since MPI allocates a buffer for each.
 _MOST_OPEN_SUMS = 8
-#: A float64 holds this many flags exactly. Further flags share these bits.
-_FLAG_BITS = 52
 
 
 class GradientMean(Exchange):
@@ -67,7 +67,9 @@ class GradientMean(Exchange):
         self._link = link
         self._codec = codec
         self._bucket_bytes = bucket_bytes if codec is None or isinstance(codec, BucketedCast) else 0
-        self._averaging = None if link or codec or bucket_bytes else transport.averaging
+        self._shared = None if link or codec or bucket_bytes else transport.shared
+        self._is_short = False  # whether the gradient travels with the call
+        self._assumed_total = 0.0  # if some worker has left out `weigh`, the sum of the weights that all go by
         self._buckets: list[GradientVector] = []
         self._tracker: GradientTracker | None = None
         self._weights: list[Any] = []  # of all workers, in the mean under way
@@ -93,10 +95,11 @@ class GradientMean(Exchange):
         slots = make_slots(("", as_real(parameter).shape) for parameter in parameters)
         layout = Layout(dtype, slots, (), (), "")
         self._nbytes = layout.numel * dtype.itemsize
-        is_short = self._averaging is not None and not self._averaging.uses_slices(self._nbytes)
-        takes_turns = self._averaging is not None and not is_short
+        is_plain = not (self._link or self._codec) and not 0 < self._bucket_bytes <= self._nbytes
+        self._is_short = is_plain and self._transport.is_short(self._nbytes)
+        takes_turns = self._shared is not None and not self._is_short
         nbytes = _SHARED_BUCKET_BYTES if takes_turns else self._bucket_bytes or self._nbytes + 1
-        runs = split_into_runs(layout, nbytes, tapers=self._bucket_bytes > 0)
+        runs = split_into_runs(layout, nbytes, tapers=self._bucket_bytes > 0 and not self._is_short)
         size = max(sum(slots[index].size for index in run) for run in runs) if takes_turns else layout.numel
         if parameters[0].is_cpu:
             memory = self._transport.alloc(size * dtype.itemsize).view(dtype)
@@ -106,7 +109,6 @@ class GradientMean(Exchange):
         for run in runs:
             start = 0 if takes_turns else slots[run[0]].offset
             self._buckets.append(GradientVector({parameters[index]: slots[index] for index in run}, memory[start:]))
-        self._rendezvous.short_gradient = self._buckets[0] if is_short else None
         self._vector = memory
         if isinstance(self._codec, BucketedCast):
             this = weakref.proxy(self)  # a cycle would hold the memory
@@ -152,23 +154,60 @@ class GradientMean(Exchange):
 
     # The requests of the script.
 
+    def foresee(self, weight: float) -> float | None:
+        """Return the result of `weigh` without a collective, if a gather has told all workers' samples; else None.
+
+        That assumes that each loss has the weight of its samples. If another worker calls `weigh` all the same, as to
+        leave out its batch, it goes by the same assumption, and `finish` corrects the scale of the mean.
+        """
+        samples = self._rendezvous.gathered_samples
+        if self._codec or not (samples and weight) or weight != samples[self._transport.rank]:
+            return None
+        self._rendezvous.is_unweighed = True
+        self._assumed_total = sum(samples)
+        return weight * len(samples) / self._assumed_total
+
     async def weigh(self, weight: float) -> float | None:
         """All-gather the loss weights, and return the factor that makes a plain mean of gradients a weighted mean.
 
         Return None if all weights are 0.
         """
+        samples = self._rendezvous.gathered_samples
         rows = await self._rendezvous.call(Call.WEIGH, record=[weight])
         if rows is None:
             return 1.0
-        total = self.total_weight = float(sum(rows[:, RECORD].tolist()))
-        return weight * len(rows) / total if total else None
+        are_foreseen = rows[:, UNWEIGHED] > 0
+        weights = rows[:, RECORD].tolist()
+        if not are_foreseen.any():
+            total = self.total_weight = float(sum(weights))
+            return weight * len(rows) / total if total else None
+        self.total_weight = float(sum(compress(samples, are_foreseen)) + sum(compress(weights, ~are_foreseen)))
+        self._assumed_total = sum(samples)
+        # The correction must leave alone what `.grad` had before. Only the workers here have not yet added to that.
+        self._scale_gradients(1 + (self.total_weight / self._assumed_total - 1) / float((~are_foreseen).mean()))
+        return weight * len(rows) / self._assumed_total
+
+    def forget_weights(self) -> None:
+        """Call this after each backward pass and its `finish`, also if they have failed."""
+        self._rendezvous.gathered_samples = []
+        self._rendezvous.is_unweighed = False
+        self._assumed_total = 0.0
+
+    def _scale_gradients(self, factor: float) -> None:
+        for parameter in self.parameters if factor != 1 else ():
+            if parameter.grad is not None:
+                parameter.grad.mul_(factor)
 
     async def begin(self, share: float, weight: float, loss: Tensor | None = None) -> None:
         """Start averaging the gradients: before the backward pass of `loss` to overlap with it, else after that pass.
 
         `share` weights this worker's gradient. It equals `weight`, the loss's weight, unless that is applied already.
         """
-        rows = await self._rendezvous.call(Call.AVERAGE, share, record=[weight])
+        message = []
+        if self._is_short:  # then nothing overlaps, and the backward pass is over
+            self._buckets[0].pack()
+            message = [self._vector.view(torch.uint8).numpy()]
+        rows = await self._rendezvous.call(Call.AVERAGE, share, [weight], message)
         self.total_weight = weight if rows is None else float(rows[:, RECORD].sum())
         self._weights = [] if rows is None else rows[:, WEIGHT].tolist()
         self._queue.started = 0
@@ -185,20 +224,36 @@ class GradientMean(Exchange):
             self._is_tracking = False
         if any(self._weights) and self._buckets:
             await self._rendezvous.attempt(self._reduce)
+        if self._assumed_total and not self._rendezvous.is_aborted:
+            self._scale_gradients(self._assumed_total / self.total_weight)
 
     async def average(self, share: float, weight: float = 0.0) -> None:
         """All-reduce `.grad` to its mean over the workers, weighted by each worker's `share`; see `begin`."""
         await self.begin(share, weight)
         await self.finish()
 
-    async def begin_sum(self, flags: list[bool]) -> list[bool]:
-        """Check that all workers are about to call `add_up`, and return the element-wise OR of their `flags`."""
-        bits = [1 << number % _FLAG_BITS for number in range(len(flags))]
-        rows = await self._rendezvous.call(Call.SUM, record=[sum(set(compress(bits, flags)))])
-        if rows is None:
-            return flags
-        union = int(np.bitwise_or.reduce(rows[:, RECORD].astype(np.int64)))
-        return [bool(union & bit) for bit in bits]
+    async def exchange_gradients(self, rows: Tensor, flags: list[bool]) -> tuple[Tensor, list[bool]] | None:
+        """Implement `Backflow.exchange`; None if a worker is lost or has left its loop."""
+        return await self._rendezvous.attempt(lambda: self._exchange_gradients(rows, flags))
+
+    async def _exchange_gradients(self, rows: Tensor, flags: list[bool]) -> tuple[Tensor, list[bool]] | None:
+        rendezvous = self._rendezvous
+        if isinstance(self._link, DirectLink) and not rows.is_cpu:
+            await rendezvous.meet(Call.SUM, message=write_gradients(flags))
+            if rendezvous.is_aborted:
+                return None
+            flags = read_flags(await rendezvous.receive(), len(flags))
+            if rendezvous.are_buckets_level:  # so the collective has the same place in torch's group on all workers
+                received = rows.new_empty(rows.shape)
+                self._link.all_to_all(rows.contiguous(), received)
+                await self._finish_sums()
+                return received, flags
+        await rendezvous.meet(Call.SUM, message=write_gradients(flags, rows))
+        if rendezvous.is_aborted:
+            return None
+        messages = await rendezvous.receive()
+        flags = read_flags(messages, len(flags))
+        return upload(read_gradients(messages, [1] * len(messages), len(flags), rows), rows.device), flags
 
     async def add_up(self, vector: Tensor) -> None:
         """Sum the contiguous `vector` over the workers in place. All must be known to call this. May raise PeerLost.
@@ -223,12 +278,15 @@ class GradientMean(Exchange):
             await self._reduce_encoded(self._codec)
             return
         self.bytes_up = self.bytes_down = self.bytes_up + round(2 * (1 - 1 / self._transport.size) * self._nbytes)
-        if self._rendezvous.short_gradient:
-            self._unpack(self._rendezvous.short_gradient)
-        elif self._averaging:
+        if self._is_short:
+            mean = self._vector
+            vectors = [view_tensor(message, mean.dtype, mean.shape) for message in await self._rendezvous.receive()]
+            write_weighted_mean(vectors, self._weights, mean, mean)
+            self._unpack(self._buckets[0])
+        elif self._shared:
             for bucket in self._buckets:
                 bucket.pack()
-                await self._rendezvous.wait([self._averaging.average(bucket.vector, self._weights)])
+                await self._rendezvous.wait([self._shared.average(bucket.vector, self._weights)])
                 self._unpack(bucket)
         else:
             if not await self._sum_buckets():

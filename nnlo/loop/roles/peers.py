@@ -27,7 +27,6 @@ from nnlo.loop.roles.step_rendezvous import CALL, RECORD, Call, PostponedEnd, Ro
 from nnlo.loop.roles.sync_points import IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.manager.sharing import broadcast_tensors
-from nnlo.model.sync_norm import list_norms
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.device_link import HostFlag
@@ -198,22 +197,13 @@ class AllreduceWorker(LoopCollectiveWorker):
         self._buffer_sum = None
         distributed = self._state.objects.distributed
         record_size = row_size(len(self._job.sum_names)) + 2
-        self.rendezvous = StepRendezvous(
-            self._workers, self._engine, self._context.watchdog, record_size, distributed, self._longest_norm_sum
-        )
+        self.rendezvous = StepRendezvous(self._workers, self._engine, self._context.watchdog, record_size, distributed)
         self.mean = GradientMean(self.rendezvous, self._bucket_group, self._link, codec, self._bucket_bytes)
         slots = self._context.optimized.layout.parameters
         parameters = [find_parameter(self._context.module, slot.name) for slot in slots]
         if averaged := [parameter for parameter in parameters if parameter not in distributed.parameters]:
             self.mean.add_parameters(averaged)
         return self.mean
-
-    @property
-    def _longest_norm_sum(self) -> int:
-        """The length of the longest vector that a synchronised BatchNorm layer all-reduces; 0 without such layers."""
-        if not list_norms(self._context.module, bool(self._job.config.ranks.sync_batchnorm)):
-            return 0
-        return 1 + 2 * max((slot.size for slot in self._context.layout.buffers if len(slot.shape) == 1), default=0)
 
     async def _receive_initial_weights(self) -> None:
         await super()._receive_initial_weights()

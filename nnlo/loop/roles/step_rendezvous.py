@@ -1,6 +1,6 @@
 """The collectives of the `allreduce` workers during training, with detection of mismatched calls.
 
-Every call begins with one all-gather of the same form, in which each worker says what it is about to do. So none
+Every call begins with a `Meeting`, in which each worker says what it is about to do, and sends what is short. So none
 waits for what never comes. If a worker is lost or leaves its loop, the others' micro-step (batch) is aborted.
 The end of a micro-step is such a call too, but it may be postponed: it then travels with the next call of the next
 micro-step. By then, the script has fetched its batch, so a GPU is not idle while the host waits for the last loss.
@@ -19,26 +19,26 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Waitable
+from nnlo.comm.meeting import open_meeting
 from nnlo.comm.torch_group import TorchRequest
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.loop.distributed.models import DistributedModels
+from nnlo.loop.group import GATHER, Answer
 from nnlo.loop.roles.deadlock import DeadlockWatch
 from nnlo.loop.roles.engine import LoopEngine
 from nnlo.roles.peers.buckets import BucketQueue
 from nnlo.runtime.watchdog import Watchdog
-from nnlo.tensors.gradients import GradientVector
+from nnlo.tensors.rows import Bytes, as_array
 
 T = TypeVar("T")
 #: A row for each worker, which the next call overwrites. Read it by columns: there may be thousands of workers.
 Rows = NDArray[np.float64]
 
-#: The columns of a row: the worker's weight, its call, the loader whose batch it has, the buckets that it has started,
-#: and what else the call needs.
-WEIGHT, CALL, LOADER, BUCKETS, RECORD = range(5)
+#: The columns of a row: the worker's call, its weight, the loader whose batch it has, the buckets that it has started,
+#: whether it has left out `Call.WEIGH`, and what else the call needs.
+CALL, WEIGHT, LOADER, BUCKETS, UNWEIGHED, RECORD = range(6)
 #: The column after the records: whether the worker has postponed an end, and whether the row has that end's record.
 _NOT_POSTPONED, _HELD_BACK, _ENCLOSED = range(3)
-#: A row ends with room for a short vector, whose sum then needs no further collective. This limits all rows' room.
-_MOST_TERMS = 8192
 #: If collectives take longer than this on a device without streams, the host finds out whether that device hangs.
 _PATIENCE_SECONDS = 0.5
 
@@ -90,7 +90,7 @@ class PostponedEnd:
 
 
 class StepRendezvous:
-    """Begins each collective call of the script with a small all-gather, in which the workers compare their calls.
+    """Begins each collective call of the script with a `Meeting`, in which the workers compare their calls.
 
     Args:
         transport: The group of workers.
@@ -98,12 +98,12 @@ class StepRendezvous:
         watchdog: This worker's watchdog.
         record_size: The most numbers that `meet` is given.
         distributed: The DDP and FSDP models. With any, no micro-step can be aborted.
-        longest_sum: The length of the longest vector that `call_layer` is expected to get.
 
     Attributes:
         loader: The `name_loader` of the loader of the script's current batch; 0 without a batch.
         buckets: The queue of the gradient's buckets.
-        short_gradient: A gradient that is short enough to be averaged within `meet`.
+        is_unweighed: Whether this worker has begun its backward pass without `Call.WEIGH`, which others may make.
+        gathered_samples: The size of each worker's batch, if the workers have gathered since the last backward pass.
         postponed: The end of the last micro-step, if it waits for the next call. All workers postpone the same ends.
         waiting: Gives a context for time that is spent on waiting for other workers.
         deferred: A collective that all workers run before their next call, whichever that is.
@@ -118,7 +118,6 @@ class StepRendezvous:
         watchdog: Watchdog,
         record_size: int,
         distributed: DistributedModels,
-        longest_sum: int = 0,
     ) -> None:
         self._distributed = distributed
         self.transport = transport
@@ -126,19 +125,16 @@ class StepRendezvous:
         self.waiting = engine.waiting
         self._deadlock_watch = DeadlockWatch(transport, watchdog)
         self._padding = [0.0] * record_size
-        width = RECORD + 2 * record_size + 1
-        room = min(longest_sum, _MOST_TERMS // transport.size)
-        self._row = torch.zeros(width + room, dtype=torch.float64, device="cpu")
-        self._own_head, self._own_terms = np.split(self._row.numpy(), [width])
-        self._table = torch.zeros(transport.size, len(self._row), dtype=torch.float64, device="cpu")
-        columns, self._terms = np.split(self._table.numpy(), [width], axis=1)
+        self._meeting = open_meeting(transport, RECORD + 2 * record_size + 1)
+        columns = self._meeting.heads
         self._rows: Rows = columns[:, : RECORD + record_size]
         self._postponed_records = columns[:, RECORD + record_size : -1]
         self._postponed_states = columns[:, -1]
         self.postponed: PostponedEnd | None = None
         self.loader = 0
         self.buckets: BucketQueue | None = None
-        self.short_gradient: GradientVector | None = None
+        self.is_unweighed = False
+        self.gathered_samples: list[int] = []
         self.deferred: Callable[[], Awaitable[None]] | None = None
         self.lost: PeerLost | None = None
         self.is_cut_short = False
@@ -185,17 +181,21 @@ class StepRendezvous:
             self.deferred = None
             await deferred()
 
-    async def meet(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> Rows:
+    async def meet(
+        self, call: Call, weight: float = 0.0, record: Sequence[float] = (), message: Sequence[Bytes] = ()
+    ) -> Rows:
         """All-gather each worker's call, weight and `record`, and return a table with one row per worker.
+
+        `message` is as in `Meeting.start`, and `receive` returns those of all workers.
 
         Raises TrainingError if the calls differ, unless a worker has left its loop or only follows the others.
         """
         await self.run_deferred()
         loader = self.loader if Call.FOLLOW < call < Call.NEXT_STEP else 0
         started = self.buckets.started if self.buckets else 0
-        row = [weight, call, loader, started, *record, *self._padding[len(record) :]]
+        row = [call, weight, loader, started, self.is_unweighed, *record, *self._padding[len(record) :]]
         while True:
-            rows = await self._gather(row)
+            rows = await self._gather(row, message)
             calls = rows[:, CALL].tolist()
             if Call.EVALUATE in calls:
                 numbers = np.where(rows[:, CALL] == Call.EVALUATE, rows[:, RECORD], 0).astype(int).tolist()
@@ -203,7 +203,10 @@ class StepRendezvous:
                     continue
             if calls[self.transport.rank] in (Call.FOLLOW, Call.EVALUATE) or min(calls) == max(calls):
                 return rows
-            if Call.FOLLOW not in calls:
+            if Call.WEIGH in calls and ((rows[:, CALL] == Call.WEIGH) | (rows[:, UNWEIGHED] > 0)).all():
+                if call is Call.WEIGH:
+                    return rows
+            elif Call.FOLLOW not in calls:
                 break
         if Call.IDLE in calls and not self._distributed.roots:
             self.is_cut_short = True
@@ -215,25 +218,15 @@ class StepRendezvous:
             "on all workers; to leave a batch out, give run.backward() samples=0"
         )
 
-    async def _gather(self, row: list[float]) -> Rows:
-        transport = self.transport
+    async def _gather(self, row: list[float], message: Sequence[Bytes]) -> Rows:
         if row[CALL] != Call.NEXT_STEP:  # which comes before the fetch
             self.read_postponed()
         if self.postponed and self.postponed.record:
             row = [*row, *self.postponed.record, _ENCLOSED]
         else:
             row = [*row, *self._padding, _HELD_BACK if self.postponed else _NOT_POSTPONED]
-        self._own_head[:] = row
-        if transport.size == 1:
-            self._table[0] = self._row
-        elif self.short_gradient and transport.averaging:
-            if row[CALL] == Call.AVERAGE:
-                self.short_gradient.pack()
-            vector = self.short_gradient.vector
-            record = [*row, *self._own_terms]
-            await self.wait([transport.averaging.gather_and_average(record, self._table, vector, row[WEIGHT])])
-        else:
-            await self.wait([transport.all_gather(self._row, self._table)])
+        await self.wait([self._meeting.start(row, message)])
+        self._meeting.read_heads()
         await self._commit_postponed()
         return self._rows
 
@@ -247,7 +240,11 @@ class StepRendezvous:
             self.postponed = None
             await postponed.commit(self._postponed_records)
         elif least == _NOT_POSTPONED and self._postponed_states.any():
-            self._rows[self._postponed_states != _NOT_POSTPONED, :RECORD] = (0, Call.END, 0, 0)
+            self._rows[self._postponed_states != _NOT_POSTPONED, :RECORD] = (Call.END, 0, 0, 0, 0)
+
+    async def receive(self) -> list[Bytes]:
+        """After `meet`, return the message of each worker; see `Meeting.receive`. All workers call this, or none."""
+        return await self._meeting.receive(self.wait)
 
     async def attempt(self, work: Callable[[], Awaitable[T]]) -> T | None:
         """Await the collective `work`, and return its result; None if a worker is lost or has left its loop."""
@@ -261,25 +258,25 @@ class StepRendezvous:
 
     # The requests of the script.
 
-    async def call(self, call: Call, weight: float = 0.0, record: Sequence[float] = ()) -> Rows | None:
+    async def call(
+        self, call: Call, weight: float = 0.0, record: Sequence[float] = (), message: Sequence[Bytes] = ()
+    ) -> Rows | None:
         """Run `meet`, and return its table of all workers' calls; None if a worker is lost or has left its loop."""
-        return await self.attempt(lambda: self.meet(call, weight, record))
+        return await self.attempt(lambda: self.meet(call, weight, record, message))
 
-    async def call_layer(self, place: int, vector: Tensor) -> Rows | None:
-        """Announce a synchronised BatchNorm layer by `call`. A short CPU `vector` travels along, for `read_sum`.
+    async def call_layer(self, place: int, vector: Tensor) -> tuple[Rows | None, Tensor | None]:
+        """Announce a synchronised BatchNorm layer by `call`; `place` is its number, negated in a backward pass.
 
-        `place` is the number of the layer, negated in a backward pass.
+        Returns the table of calls, and the sum of the workers' vectors if they are short enough to travel along.
         """
-        if self._fits_row(vector):
-            self._own_terms[: len(vector)] = vector.numpy()
-        return await self.call(Call.NORM, record=[place, len(vector)])
-
-    def _fits_row(self, vector: Tensor) -> bool:
-        return vector.is_cpu and vector.dtype is torch.float64 and len(vector) <= len(self._own_terms)
-
-    def read_sum(self, vector: Tensor) -> Tensor | None:
-        """After `call_layer`, return the sum of the workers' vectors if they were short enough to go along, or None."""
-        return torch.from_numpy(self._terms[:, : len(vector)].sum(0)) if self._fits_row(vector) else None
+        is_short = vector.is_cpu and vector.dtype is torch.float64 and self.transport.is_short(vector.nbytes)
+        record = [place, len(vector)]
+        rows = await self.call(Call.NORM, record=record, message=[as_array(vector)] if is_short else ())
+        if rows is None or not is_short or (rows[:, RECORD : RECORD + 2] != record).any():
+            return rows, None
+        if (messages := await self.attempt(self.receive)) is None:
+            return None, None
+        return rows, torch.from_numpy(np.sum([message.view(np.float64) for message in messages], axis=0))
 
     async def add_up(self, vector: Tensor) -> Tensor | None:
         """All-reduce a CPU `vector` after a `call`, and return the sum; None if a worker is lost or left its loop."""
@@ -291,8 +288,25 @@ class StepRendezvous:
 
         return await self.attempt(add)
 
-    async def exchange(self, data: bytes) -> list[bytes] | None:
-        """All-gather `data`, and return each worker's bytes; None if a worker is lost or has left its loop."""
-        await self.call(Call.EXCHANGE)
-        with self.waiting():
-            return await self.attempt(lambda: self.transport.all_gather_bytes(data))
+    async def exchange(self, own: Answer) -> list[Answer] | None:
+        """All-gather the workers' answers; None if a worker is lost or has left its loop.
+
+        The value of a gather is a tensor of raw bytes, which travels with the call. Other values are serialised.
+        """
+        is_gather = own.call == GATHER
+        message = [own.value.numpy()] if is_gather else []
+        rows = await self.call(Call.EXCHANGE, record=[is_gather, own.samples, own.has_read], message=message)
+        if rows is None:
+            return None
+        are_gathers, samples, have_read = rows[:, RECORD : RECORD + 3].astype(int).T.tolist()
+        if not all(are_gathers):
+            with self.waiting():
+                parts = await self.attempt(lambda: self.transport.all_gather_bytes(own.encode()))
+            return None if parts is None else list(map(Answer.decode, parts))
+        if (messages := await self.attempt(self.receive)) is None:
+            return None
+        self.gathered_samples = samples
+        return [
+            Answer(peer, GATHER, torch.from_numpy(data), own.loader, count, False, bool(has_read), {})
+            for peer, data, count, has_read in zip(self.transport.peers, messages, samples, have_read, strict=True)
+        ]

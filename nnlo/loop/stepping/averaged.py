@@ -32,6 +32,7 @@ class AveragedStepping(Stepping):
     roles = AllreduceRoles
     is_lockstep = True
     _is_summed = False  # the last loss
+    _has_own_weight = False  # the last loss, by the script's `samples`
     _accumulated_samples: int | None = None
     _stepped_in_backward: tuple[Optimizer, ...] = ()
 
@@ -98,6 +99,7 @@ class AveragedStepping(Stepping):
         """
         self._stepped_in_backward = ()
         self._is_summed = reduction == "sum"
+        self._has_own_weight = samples is not None
         super().backward(loss, samples, batch, reduction, keywords, differentiate)
         if self.handover.micro_step is None or self._progress.is_halted:
             return
@@ -126,7 +128,10 @@ class AveragedStepping(Stepping):
         if worker.mean.is_needed:
             worker.rendezvous.loader = name_loader(next(iter(self.state.iterators.of_last_loss), None))
             self._follow_script(worker.mean)
-            self._average_backward(worker.mean, loss, batches, keywords, differentiate, held_gradients)
+            try:
+                self._average_backward(worker.mean, loss, batches, keywords, differentiate, held_gradients)
+            finally:
+                worker.mean.forget_weights()
             if micro_step.loss is None:
                 micro_step.total_weight = worker.mean.total_weight
         elif batches.weight:
@@ -174,7 +179,11 @@ class AveragedStepping(Stepping):
         weight = share = batches.weight
         untouched = []
         factor = None
-        if not self.syncs or self.state.gradients is Gradients.LOCAL or needs_all:
+        is_accumulated = not self.syncs or self.state.gradients is Gradients.LOCAL
+        is_usual = not (is_accumulated or objects.distributed.roots or batches.is_summed or self._has_own_weight)
+        if needs_all and is_usual and mean.parameters:
+            factor = mean.foresee(weight)
+        if factor is None and (is_accumulated or needs_all):
             factor = ask(partial(mean.weigh, weight))
             if factor is None and not held_gradients:  # a gradient of zero would still move weights by their momentum
                 untouched = [parameter for parameter in objects.list_optimized() if parameter.grad is None]
@@ -182,7 +191,8 @@ class AveragedStepping(Stepping):
         if batches.is_summed:
             factor = self._driver.worker.world_size if weight else 0.0
         if factor is not None:
-            keywords = keywords | {"gradient": factor * keywords.get("gradient", torch.ones_like(loss))}
+            gradient = keywords.get("gradient")
+            keywords = keywords | {"gradient": torch.full_like(loss, factor) if gradient is None else factor * gradient}
             share = 1.0
         # DDP and FSDP use torch's group in an order of their own.
         shares_group = objects.distributed.roots and self._driver.allreduce and self._driver.allreduce.torch_group

@@ -33,8 +33,9 @@ from nnlo.model.inspect.walker import Member
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode, training_mode
 from nnlo.runtime.rng import isolated_rng
-from nnlo.tensors.gather.joining import Joining, Parts
+from nnlo.tensors.gather.joining import Joining
 from nnlo.tensors.gather.parts import ListMemory, Outline, Part, Piece
+from nnlo.tensors.gather.rows import Parts
 from nnlo.tensors.named import compute_checksum, named_tensors, parameter_dtype
 from nnlo.tensors.rows import digest_rows, list_rows
 from nnlo.tensors.structure import is_array, list_arrays, list_non_tensors, map_tensors
@@ -353,7 +354,7 @@ class _LossTrial:
             obstacle = f"the tensors of {batch.samples} samples cannot be joined by rows: {shapes}"
             return LossFindings(is_mean, "; ".join([obstacle, *joining.doubts[:1]]))
         weights = [outcome.weight for outcome in pair]
-        joined = [self.run(part, Parts(rows, own, weights, joining)) for own, part in enumerate(batches)]
+        joined = [self.run(part, Parts(rows, own, weights, joining, [True, True])) for own, part in enumerate(batches)]
         if failure := joined[0].failure or joined[1].failure:
             return LossFindings(is_mean, f"it fails on joined rows ({failure})")
         if not outcomes:

@@ -1,4 +1,4 @@
-"""The backward pass of `nnlo.gather`: it sums the gradients of the gathered tensors over all workers."""
+"""The backward pass of `nnlo.gather`: each worker gets the sum of all workers' gradients of its own rows."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
 
 from nnlo.errors import OptionsError
+from nnlo.tensors.gather.rows import TensorParts
 from nnlo.torch_compat import hook_gradient, is_in_backward_pass, is_input_of_grad, is_transformed, will_get_gradient
 
 T = TypeVar("T")
-#: Returns the sum of the workers' vectors, in the type and on the device of this worker's.
-AddUp = Callable[[Tensor], Tensor]
 _OF_GATHERED_ROWS = (
     "a derivative of gathered rows alone leads through a gather, so it counts once for each worker, and is larger than "
     "in one process: take it before the gather, from this worker's own rows, and gather the result"
@@ -36,34 +36,42 @@ _TRANSFORMED = (
 
 
 class Backflow(NamedTuple):
-    """The collectives that the backward pass of an all-gather needs. Call `find_used` before each sum.
+    """What the backward pass of a gather needs from `fit` or a custom loop.
 
     Attributes:
-        find_used: Given which tensors have a gradient on this worker, tells which have one on any worker.
-        add_up: Sums a vector over the workers for a derivative that the step takes, which counts as forward pass.
-        add_up_gradients: Sums a vector that is linear in each worker's gradient, in an ordinary backward pass.
+        exchange: An all-to-all. It takes a matrix with a row for each worker, a flag for each gathered tensor, and
+            whether the pass is a derivative that the step takes, which counts as forward pass. It returns a matrix with
+            the row from each worker, and which flags any worker has set.
         is_training: Tells whether a `backward()` that runs now is the training loss's, as in `run.backward`.
         warn: Logs a warning once in a training, on one worker.
         is_counted: Tells whether this worker's gradient enters the sum.
     """
 
-    find_used: Callable[[list[bool]], list[bool]]
-    add_up: AddUp
-    add_up_gradients: AddUp
+    exchange: Callable[[Tensor, list[bool], bool], tuple[Tensor, list[bool]]]
     is_training: Callable[[], bool]
     warn: Callable[[str], None]
     is_counted: Callable[[], bool] = lambda: True
 
 
-def with_summed_gradients(tensors: Sequence[Tensor], flow: Backflow) -> list[Tensor]:
-    """Return the all-gathered `tensors` unchanged, but such that backward sums their gradients over the workers."""
-    if any(map(is_transformed, tensors)):
+def join_with_gradients(parts: Sequence[TensorParts], own: Sequence[Tensor], flow: Backflow) -> list[Tensor]:
+    """Concatenate the `parts` of each tensor. All workers' gradients flow back to `own`, this worker's tensors."""
+    if any(map(is_transformed, own)):
         flow.warn(_TRANSFORMED)
-    tracked = [tensor for tensor in tensors if tensor.requires_grad]
-    if not (tracked and torch.is_grad_enabled()):
-        return list(tensors)
-    summed = iter(_SummedGradients.apply(flow, *tracked))  # type: ignore[no-untyped-call]
-    return [next(summed) if tensor.requires_grad else tensor for tensor in tensors]
+    joined = []
+    tracked = {}
+    for number, (part, tensor) in enumerate(zip(parts, own, strict=True)):
+        rows = part.select(tensor)
+        if rows.requires_grad and torch.is_grad_enabled():
+            tracked[number] = rows
+            rows = rows.detach()
+        joined.append(part.join(rows))
+    if tracked:
+        values = [joined[number] for number in tracked]
+        lengths = [parts[number].lengths for number in tracked]
+        results = _Gathered.apply(flow, values, lengths, *tracked.values())  # type: ignore[no-untyped-call]
+        for number, result in zip(tracked, results, strict=True):
+            joined[number] = result
+    return joined
 
 
 def choose_backward_sum(add_up: T, add_up_gradients: T) -> tuple[T, T]:
@@ -75,60 +83,80 @@ def choose_backward_sum(add_up: T, add_up_gradients: T) -> tuple[T, T]:
     return (add_up, add_up_gradients) if torch.is_grad_enabled() else (add_up_gradients, add_up)
 
 
-class _SummedGradients(torch.autograd.Function):
-    """The identity, whose backward sums all gradients over the workers in one vector; unused tensors get None."""
+class _Gathered(torch.autograd.Function):
+    """Makes the `joined` tensors depend on this worker's `own` rows. One collective has the gradients of all of them.
+
+    `lengths` has the rows of each worker, for each tensor. A tensor that no worker uses gets no gradient.
+    """
 
     @staticmethod
-    def forward(context: Any, flow: Backflow, *tensors: Tensor) -> tuple[Tensor, ...]:
+    def forward(
+        context: Any, flow: Backflow, joined: list[Tensor], lengths: list[list[int]], *own: Tensor
+    ) -> tuple[Tensor, ...]:
         context.set_materialize_grads(False)
         context.backflow = flow
         context.is_recomputed = is_in_backward_pass()
-        context.forms = [(tensor.shape, tensor.dtype, tensor.device) for tensor in tensors]
-        return tuple(tensor.detach() for tensor in tensors)
+        context.lengths = lengths
+        context.forms = [(tensor.shape, tensor.dtype, tensor.device) for tensor in joined]
+        context.own_shapes = [tensor.shape for tensor in own]
+        return tuple(joined)
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
         flow: Backflow = context.backflow
         is_derivative = _check_call(context)
-        are_used = flow.find_used([gradient is not None for gradient in gradients])
-        used = {number: context.forms[number] for number, is_used in enumerate(are_used) if is_used}
-        results: list[Tensor | None] = [None] * len(gradients)
-        if not used:
-            return None, *results
-        shapes, dtypes, devices = zip(*used.values(), strict=True)
-        sizes = [shape.numel() for shape in shapes]
-        vector = torch.zeros(sum(sizes), dtype=reduce(torch.promote_types, dtypes), device=devices[0])
-        start = 0
-        for number, size in zip(used, sizes, strict=True):
-            if (gradient := gradients[number]) is not None:
-                vector[start : start + size] = gradient.flatten()
-            start += size
+        blocks = []
+        for gradient, lengths, (shape, dtype, device) in zip(gradients, context.lengths, context.forms, strict=True):
+            whole = torch.zeros(shape, dtype=dtype, device=device) if gradient is None else gradient.to_dense()
+            blocks.append(_cut_by_worker(whole, lengths))
+        rows = blocks[0] if len(blocks) == 1 else torch.cat([block.to(blocks[0].device) for block in blocks], 1)
         if not flow.is_counted():  # unlike `zero_`, this keeps the graphs of all derivatives, and so their collectives
-            vector = vector.masked_fill(vector.new_ones((), dtype=torch.bool), 0)
-        total = _VectorSum.apply(vector, flow, is_derivative or torch.is_grad_enabled())  # type: ignore[no-untyped-call]
-        for (number, (shape, dtype, device)), part in zip(used.items(), total.split(sizes), strict=True):
-            results[number] = (part if dtype.is_complex else part.real).view(shape).to(device, dtype)
+            rows = rows.masked_fill(rows.new_ones((), dtype=torch.bool), 0)
+        are_used = [gradient is not None for gradient in gradients]
+        received, are_used = _exchange(rows, are_used, flow, is_derivative or torch.is_grad_enabled())
+        total = received.sum(0)
+        results: list[Tensor | None] = []
+        start = 0
+        for block, is_used, shape, form in zip(blocks, are_used, context.own_shapes, context.forms, strict=True):
+            _, dtype, device = form
+            own = total[start : start + shape.numel()].view(shape)
+            results.append((own if dtype.is_complex else own.real).to(device, dtype) if is_used else None)
+            start += block.shape[1]
         if is_derivative:
             _follow(context, results, flow)
-        return None, *results
+        return None, None, None, *results
 
 
-class _VectorSum(torch.autograd.Function):
-    """A differentiable all-reduce within a backward pass, which is the training's unless `is_derivative`."""
+def _cut_by_worker(gradient: Tensor, lengths: list[int]) -> Tensor:
+    """Return a matrix whose row i has the gradient of the rows of worker i, filled up with zeros."""
+    longest = max(lengths)
+    if min(lengths) < longest:
+        gradient = pad_sequence(list(torch.split(gradient, lengths)), batch_first=True)
+    return gradient.reshape(len(lengths), gradient.numel() // len(lengths))
+
+
+def _exchange(rows: Tensor, flags: list[bool], flow: Backflow, is_derivative: bool) -> tuple[Tensor, list[bool]]:
+    """Run `flow.exchange` such that a derivative of its result can be taken, as for a gradient penalty."""
+    if not (rows.requires_grad and torch.is_grad_enabled()):
+        return flow.exchange(rows, flags, is_derivative)
+    received, flags = flow.exchange(rows.detach(), flags, is_derivative)
+    return _Exchanged.apply(rows, [received], flow), flags  # type: ignore[no-untyped-call]
+
+
+class _Exchanged(torch.autograd.Function):
+    """Makes the `received` matrix depend on the `rows` that were sent. An all-to-all is its own adjoint."""
 
     @staticmethod
-    def forward(context: Any, vector: Tensor, flow: Backflow, is_derivative: bool) -> Tensor:
+    def forward(context: Any, rows: Tensor, received: list[Tensor], flow: Backflow) -> Tensor:
         context.flow = flow
-        add_up = flow.add_up if is_derivative else flow.add_up_gradients
-        return add_up(vector.clone() if vector.requires_grad else vector)
+        return received[0]
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
         flow: Backflow = context.flow
-        flow.find_used([True])
         trains = _is_backward(context) and (flow.is_training() or all(_mark_weights(context)))
-        is_derivative = torch.is_grad_enabled() or not trains
-        return _VectorSum.apply(gradients[0].clone(), flow, is_derivative), None, None  # type: ignore[no-untyped-call]
+        received, _ = _exchange(gradients[0], [], flow, torch.is_grad_enabled() or not trains)
+        return received, None, None
 
 
 def _find_leaves(node: Any) -> Iterator[Any]:

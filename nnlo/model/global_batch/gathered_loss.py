@@ -17,8 +17,8 @@ from torch import Tensor
 
 from nnlo.model.batch_step import StepResult
 from nnlo.model.losses import Loss
-from nnlo.tensors.gather.joining import Parts
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
+from nnlo.tensors.gather.rows import Parts
 from nnlo.tensors.rows import list_rows
 
 
@@ -81,12 +81,13 @@ def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts) -> S
     Output and labels become the global batch's too, unless the step has its own `criterion`. With one part, `result` is
     returned unchanged.
     """
-    if len(parts.tensors) == 1:
+    if sum(parts.counts) == 1:
         return result
     weight = parts.weights[parts.own]
     factor = sum(parts.weights) / weight if weight else 0.0
     own = parts.joining.pack_own(read_loss_part(result, samples, ListMemory()))
-    rows = parts.join([_scale_gradient(tensor, factor) for tensor in own])
+    scaled = zip(parts.by_tensor(), (_scale_gradient(tensor, factor) for tensor in own), strict=True)
+    rows = [part.join(part.select(tensor)) for part, tensor in scaled]
     joined = replace_loss_inputs(result, parts.joining.fill(get_loss_inputs(result), rows))
     if criterion := joined.criterion:
         return result._replace(loss=criterion.function(*criterion.arguments))

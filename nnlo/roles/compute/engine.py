@@ -29,15 +29,15 @@ from nnlo.observer import Observer
 from nnlo.roles.compute.compiled import CompiledGradient
 from nnlo.roles.compute.loss_joiner import LossJoiner
 from nnlo.roles.compute.prefetch import Prefetcher
-from nnlo.roles.compute.step_calls import Obstacle, RowGather
+from nnlo.roles.compute.step_calls import StepCalls
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.flat import Arena, FlatModel
-from nnlo.tensors.gather.joining import Joined, Parts
-from nnlo.tensors.gather.parts import ListMemory, Part
+from nnlo.tensors.gather.joining import Joined
+from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job
@@ -52,6 +52,8 @@ T = TypeVar("T")
 BatchHook: TypeAlias = Callable[[Any], None]
 #: The updates before which what is taken for constant is checked, so that a warning comes early and costs little.
 _STATE_CHECKS = frozenset(8**power for power in range(2, 9))
+#: Up to this size for all workers together, the rows for a gathered loss take one collective between hosts.
+_MOST_LOSS_BYTES = 2 << 20
 _WEIGHTLESS = (
     "a batch has only labels with the weight 0, so what label smoothing adds for them is left out of the gradient: "
     "give each class of the loss a weight above 0"
@@ -202,7 +204,7 @@ class GradientEngine:
 
     def connect(self, workers: CollectiveTransport) -> None:
         """Name the workers that compute the other parts of each batch; again after one is lost."""
-        self._rows = RowGather(workers)
+        self.calls = StepCalls(workers, _MOST_LOSS_BYTES)
 
     def assign(self, span: BatchSpan) -> None:
         """Add a span of batches to compute."""
@@ -310,7 +312,7 @@ class GradientEngine:
     async def _skip_part(self) -> None:
         """Take part in what the other workers exchange within a batch that has no samples for this worker."""
         if self._joiner:
-            await self._wait(self._rows.follow)
+            await self._wait(self.calls.follow_one)
 
     async def _compute_with_all_rows(
         self, joiner: LossJoiner, batch: Batch, before: BatchHook, after: BatchHook
@@ -326,14 +328,11 @@ class GradientEngine:
             if self._staging:  # the time of the kernels that are queued is this worker's own
                 part = part.on_host()
             joiner.samples = batch.samples
-            joiner.parts = await self._wait(partial(self._gather_rows, part, weight, joiner.most_bytes))
+            joiner.parts = await self._wait(partial(self.calls.gather, part, weight, joiner.most_bytes))
             self._loss = await self._run(partial(self._run_step, x, y, sums, batch.samples), 0)
         weight = self._settle(sums, batch.samples)
         self._metric_sums.add_(sums)
         after(weight)
-
-    async def _gather_rows(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
-        return await self._rows(part, weight, most_bytes)
 
     async def _wait(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Await an exchange with the other workers within a batch. The wait does not count as computing."""

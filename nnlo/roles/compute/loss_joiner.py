@@ -8,7 +8,7 @@ from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.gathered_loss import LossRule, describe_shapes, join_result, list_loss_rows
 from nnlo.model.losses import Loss
 from nnlo.roles.compute.step_calls import Obstacle
-from nnlo.tensors.gather.joining import Parts
+from nnlo.tensors.gather.rows import Parts
 
 _CURES = {
     Obstacle.SHAPES: (

@@ -15,7 +15,7 @@ from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
-from nnlo.model.global_batch.backflow import Backflow, stop_nan, with_summed_gradients
+from nnlo.model.global_batch.backflow import Backflow, join_with_gradients, stop_nan
 from nnlo.model.global_batch.gathered_loss import describe_shapes
 from nnlo.model.global_batch.step_group import list_warnings, read_part
 from nnlo.model.manual.step import ManualStep
@@ -23,14 +23,14 @@ from nnlo.model.sync_norm import list_norms
 from nnlo.model.sync_norm.counts import BatchCounts
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_obstacle
-from nnlo.roles.compute.step_calls import COUNTS, GATHER_BACKWARD, GATHER_USED, WEIGHTS, Obstacle, StepCalls
+from nnlo.roles.compute.step_calls import COUNTS, WEIGHTS, NormCalls, Obstacle, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
-from nnlo.runtime.accelerator import has_streams
-from nnlo.tensors.gather.joining import Joined, Joining, Parts
+from nnlo.tensors.gather.joining import Joined, Joining
 from nnlo.tensors.gather.parts import Part
-from nnlo.tensors.named import as_real
+from nnlo.tensors.gather.rows import TensorParts
+from nnlo.tensors.placement import upload
 from nnlo.torch_compat import read_backward_pass
 from nnlo.training.job import Job
 
@@ -50,11 +50,14 @@ class PausingEngine(GradientEngine):
 
     Attributes:
         step_samples: The number of samples in the batch that is being computed; 0 if it does not count.
+        follows_later: Whether the worker follows the others' remaining calls when it exchanges the round's statistics,
+            by `StepCalls.finish_end`. That saves a collective in a round of one batch.
     """
 
     is_in_step = True
     sums_on_device = False
     step_samples = 0
+    follows_later = False
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, *arguments: Any) -> None:
         super().__init__(transport, job, context, *arguments)
@@ -68,8 +71,9 @@ class PausingEngine(GradientEngine):
         self._derivative_pass: int | None = None  # the last backward pass in which a gather has taken a plain sum
         self._warns = context.local_state.warns
         self._warnings: set[str] = set()
+        self._syncs_norms = context.plan.syncs_norms
         includes_plain = bool(job.config.ranks.sync_batchnorm)
-        self._counts = BatchCounts(list_norms(context.module, includes_plain) if context.plan.syncs_norms else [])
+        self._counts = BatchCounts(list_norms(context.module, includes_plain) if self._syncs_norms else [])
         self._saved_counts = self._counts.read()
         self._release_model = adapter_of(context.module).release_model
 
@@ -78,8 +82,7 @@ class PausingEngine(GradientEngine):
         return StepThread(device=self._device)
 
     def connect(self, workers: CollectiveTransport) -> None:
-        super().connect(workers)
-        self._calls = StepCalls(workers, self._rows, self._room)
+        self.calls = NormCalls(workers, self._room) if self._syncs_norms else StepCalls(workers)
 
     async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         self.step_samples = batch.samples
@@ -87,20 +90,20 @@ class PausingEngine(GradientEngine):
             await super()._compute_batch(batch, before, after)
         elif self._follows_batches:
             before(0)
-        if self._follows_batches:
+        if self._follows_batches and not self.follows_later:
             await self._wait(self._end_batch)
 
     async def _end_batch(self) -> None:
         """Follow the other workers to the end of a split batch. A worker without samples then gets their counts."""
-        if self.step_samples and self._calls.has_followers and len(self._saved_counts):
-            await self._calls.add_up(COUNTS, self._counts.read().cpu().double())
-        if (counts := (await self._calls.follow()).get(COUNTS)) is not None:
+        if self.step_samples and self.calls.has_followers and len(self._saved_counts):
+            await self.calls.add_up(COUNTS, self._counts.read().cpu().double())
+        if (counts := (await self.calls.follow()).get(COUNTS)) is not None:
             self._counts.write(counts.round().long())
 
     async def end_round(self) -> None:
         """Take part in the calls of workers that have more batches in this round."""
-        if self._follows_rounds:
-            await self._calls.follow()
+        if self._follows_rounds and not self.follows_later:
+            await self.calls.follow()
 
     def save_buffers(self) -> None:
         super().save_buffers()
@@ -114,9 +117,6 @@ class PausingEngine(GradientEngine):
         if samples:
             await self._transport.compute(lambda: None, samples)  # the time of the step on a virtual clock
         return await self._thread.run(work)
-
-    async def _gather_rows(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
-        return await self._calls.gather(part, weight, most_bytes)
 
     async def accompany(self, batch: Batch) -> None:
         """Run the step on a batch that does not count, in order to make the same calls as the other workers."""
@@ -180,18 +180,11 @@ class PausingEngine(GradientEngine):
     def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
         if read_backward_pass() == self._derivative_pass:  # its gradients have the same scale on all workers
             return self._call(-layer, vector)
-        return self._add_up_gradients(-layer, vector)
-
-    def _add_up_derivatives(self, vector: Tensor) -> Tensor:
-        self._derivative_pass = read_backward_pass()
-        return self._call(GATHER_BACKWARD, vector)
-
-    def _add_up_gradients(self, call: float, vector: Tensor) -> Tensor:
-        """Each worker's gradient is later multiplied by its share of the samples, and so must be this part of it."""
-        return self._call(call, vector * self.step_samples) / (self.step_samples or 1)
+        # Each worker's gradient is later multiplied by its share of the samples, and so must be this part of it.
+        return self._call(-layer, vector * self.step_samples) / (self.step_samples or 1)
 
     def _call(self, call: float, vector: Tensor) -> Tensor:
-        return self.wait_for(partial(self._calls.add_up, call, vector), is_device_idle=True)
+        return self.wait_for(partial(self.calls.add_up, call, vector), is_device_idle=True)
 
     def _gather(self, value: Any) -> Joined | None:
         if self._has_whole_batches:
@@ -199,7 +192,7 @@ class PausingEngine(GradientEngine):
         if not self.step_samples:
             return self._follow_gather(read_part(value, [], self._lists))
         part = read_part(value, [self.step_samples], self._lists)
-        gather = partial(self._calls.gather, part.on_host(), self.step_samples, math.inf)
+        gather = partial(self.calls.gather, part.on_host(), self.step_samples, math.inf)
         parts = self.wait_for(gather, is_device_idle=True)
         if isinstance(parts, Obstacle):
             shapes = describe_shapes(part.tensors)
@@ -209,21 +202,27 @@ class PausingEngine(GradientEngine):
         own = joining.pack_own(part)
         for text in list_warnings(joining, own, self.step_samples):
             self._warn(text)
-        add_up = partial(_add_on_host, self._add_up_derivatives)
-        add_up_gradients = partial(_add_on_host, partial(self._add_up_gradients, GATHER_BACKWARD))
-        flow = Backflow(self._find_used, add_up, add_up_gradients, self._is_training, self._warn)
-        return Joined(joining, with_summed_gradients(parts.join(own), flow))
+        return Joined(joining, join_with_gradients(parts.by_tensor(), own, self._make_backflow()))
 
     def _follow_gather(self, dummy: Part) -> Joined:
         """Take part with a batch that does not count. It stays as it is, unless the others have lists of samples."""
-        parts = self.wait_for(partial(self._calls.follow_gather, dummy), is_device_idle=True)
+        parts = self.wait_for(partial(self.calls.follow_gather, dummy), is_device_idle=True)
         joining = parts.joining if parts else Joining()
-        rows = joining.pack_own(dummy)
-        if parts:
-            empties = zip(rows, parts.tensors[parts.own], strict=True)
-            rows = parts.join([own[:0].reshape(empty.shape) for own, empty in empties])
-        flow = Backflow(self._find_used, self._follow_one, self._follow_one, self._is_training, self._warn)
-        return Joined(joining, with_summed_gradients(rows, flow))
+        own = joining.pack_own(dummy)
+        rows = parts.by_tensor() if parts else [TensorParts([tensor.detach()], [True], 0) for tensor in own]
+        return Joined(joining, join_with_gradients(rows, own, self._make_backflow()))
+
+    def _make_backflow(self) -> Backflow:
+        return Backflow(self._exchange_gradients, self._is_training, self._warn)
+
+    def _exchange_gradients(self, rows: Tensor, flags: list[bool], is_derivative: bool) -> tuple[Tensor, list[bool]]:
+        scale = self.step_samples
+        if is_derivative:  # which has the same scale on all workers
+            self._derivative_pass = read_backward_pass()
+            scale = min(scale, 1)
+        exchange = partial(self.calls.exchange_gradients, rows.cpu(), flags, scale)
+        received, flags = self.wait_for(exchange, is_device_idle=True)
+        return upload(received, rows.device), flags
 
     def _warn(self, text: str) -> None:
         if self._warns and text not in self._warnings:
@@ -235,22 +234,3 @@ class PausingEngine(GradientEngine):
         if isinstance(self._step, ManualStep) or self._accumulation is not None:
             return True
         return not self._step.step.is_in_forward
-
-    def _find_used(self, are_used: list[bool]) -> list[bool]:
-        if len(are_used) == 1:
-            return [True]
-        total = self._call(GATHER_USED, torch.tensor(are_used, dtype=torch.float64, device="cpu"))
-        return [count > 0 for count in total.tolist()]
-
-    def _follow_one(self, vector: Any = None) -> Any:
-        """Take part in a call with a batch that does not count, whose `vector` stays as it is."""
-        self.wait_for(self._calls.follow_one, is_device_idle=True)
-        return vector
-
-
-def _add_on_host(add_up: Callable[[Tensor], Tensor], vector: Tensor) -> Tensor:
-    """Add a vector of any type and device by a sum that takes float64 on the CPU."""
-    host = vector.cpu()
-    values = as_real(host)
-    values.copy_(add_up(values.flatten().double()).view_as(values))
-    return host.to(vector.device, non_blocking=has_streams(vector.device))

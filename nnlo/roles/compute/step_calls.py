@@ -1,4 +1,4 @@
-"""The collectives within a step: the rows of a global batch for its loss, and the sums of layers that need all samples.
+"""The collectives within a step of `fit`: gathers, their backward passes, and the sums of layers that need all samples.
 
 If a worker is lost, they raise `PeerLost` like any other collective of the round.
 """
@@ -8,31 +8,44 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from enum import Enum
+from itertools import compress
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import CollectiveTransport
+from nnlo.comm.base import CollectiveTransport, Waitable
+from nnlo.comm.meeting import open_meeting
+from nnlo.comm.sum_sizes import MOST_GATHERED_BYTES
 from nnlo.errors import TrainingError
-from nnlo.tensors.gather.joining import Joining, Parts
-from nnlo.tensors.gather.parts import Outline, Part, read_outlines
-from nnlo.tensors.rows import align, count_message_bytes, digest_rows, list_forms, read_rows, write_rows
-
-#: A message begins with a `_Head` in doubles. Its rows follow at a multiple of 16 bytes.
-_HEAD_DOUBLES = 5
-_HEAD_BYTES = 48
-#: Up to this size for all workers together, rows travel with their head. Larger ones follow if they can be joined.
-_MOST_EAGER_BYTES = 2 << 20
+from nnlo.tensors.gather.messages import (
+    pack_parts,
+    read_flags,
+    read_gradients,
+    read_message,
+    write_gradients,
+    write_part,
+)
+from nnlo.tensors.gather.parts import Part
+from nnlo.tensors.gather.rows import Parts
+from nnlo.tensors.rows import Bytes, as_array
 
 #: The calls besides those of layers: the layer of number i, from 1, makes the call i forwards and -i backwards.
 GATHER = 0.25
 GATHER_BACKWARD = 0.375
-GATHER_USED = 0.625
 COUNTS = 0.5
 WEIGHTS = 0.75
-#: A call begins with five sums: of 1, of its number, of its length, and of their squares.
+#: What a worker says in the place of a call: that it only follows the others, or that it is done with its round.
+_FOLLOW = 0.0
+_END = 0.125
+#: The columns of a meeting: the call, the weight of the worker's part, its size, and the limit for all parts.
+_CALL, _WEIGHT, _BYTES, _MOST_BYTES = range(4)
+#: The all-reduce of a call begins with five sums: of 1, of its number, of its length, and of their squares.
 _HEAD_NUMBERS = 5
+_MISMATCH = (
+    "workers are at different BatchNorm layers or calls of nnlo.gather(): run the same ones for every part of a batch"
+)
 
 
 class Obstacle(Enum):
@@ -47,198 +60,215 @@ class _CallSum(NamedTuple):
 
     call: float
     callers: float
-    total: Tensor
+    total: Tensor | None = None
 
 
-class _Head(NamedTuple):
-    """The start of a message. A worker without a part sends zeros.
+class StepCalls:
+    """The calls of a step, each of which is one `Meeting` of the workers unless its tensors are long.
+
+    A worker that has no samples, or whose step has ended, follows the calls of the others until all are done.
+
+    Args:
+        workers: All workers.
+        most_bytes: As for `open_meeting`.
 
     Attributes:
-        nbytes: The size of the message.
-        digest: The `digest_rows` of the part, if all its lists hold fields.
-        most_bytes: The size above which the parts of a batch are not sent.
-        weight: The weight of the part.
-        outline_bytes: The size of its outlines.
+        has_followers: Whether some worker has only followed the last call.
     """
 
-    nbytes: float = 0
-    digest: float = 0
-    most_bytes: float = 0
-    weight: float = 0
-    outline_bytes: float = 0
-
-
-class _Message(NamedTuple):
-    """A worker's part as it has arrived. The `body` has the rows, and then the outlines."""
-
-    head: _Head
-    body: Tensor
-
-    def read_outlines(self) -> list[Outline]:
-        size = int(self.head.outline_bytes)
-        return read_outlines(self.body.numpy()[-size:].tobytes()) if size else []
-
-
-class RowGather:
-    """Gives each of the `workers` the rows of all, in one collective unless the rows are many or have grown."""
-
-    def __init__(self, workers: CollectiveTransport) -> None:
+    def __init__(self, workers: CollectiveTransport, most_bytes: int = MOST_GATHERED_BYTES) -> None:
         self._workers = workers
-        self._width = _HEAD_BYTES
+        self._meeting = open_meeting(workers, _MOST_BYTES + 1, most_bytes)
+        self._are_callers: list[bool] = []
+        self.has_followers = False
 
-    async def __call__(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
-        """The parts of all workers that have one; all meet the same obstacle, if there is one.
+    async def add_up(self, call: float, vector: Tensor) -> Tensor:
+        """The sum of the workers' vectors, in float64. Raises TrainingError on all of them if their calls differ."""
+        await self._meet(call, [as_array(vector.double())])
+        vectors = [message.view(np.float64) for message in compress(await self._receive(), self._are_callers)]
+        if len(set(map(len, vectors))) > 1:
+            raise TrainingError(_MISMATCH)
+        return torch.from_numpy(np.sum(vectors, axis=0))
+
+    async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
+        """The parts of all workers. All meet the same obstacle, if there is one.
 
         Args:
             part: This worker's part.
             weight: The weight of the part.
             most_bytes: The size above which the parts of a batch are not sent.
         """
-        outlines = part.write_outlines()
-        like = part.pieces[0].rows
-        nbytes = _HEAD_BYTES + count_message_bytes(part.tensors) + len(outlines)
-        head = _Head(nbytes, digest_rows(like), most_bytes, weight, len(outlines))
-        messages = await self._exchange(head, part.tensors, outlines)
-        if isinstance(messages, Obstacle):
-            return messages
-        joining, tensors = _read_parts(list(messages.values()), part)
-        if head.outline_bytes and len(set(map(digest_rows, tensors))) > 1:
-            return Obstacle.SHAPES
-        weights = [message.head.weight for message in messages.values()]
-        return Parts(tensors, list(messages).index(self._workers.rank), weights, joining)
-
-    async def follow(self, dummy: Part | None = None) -> Parts | None:
-        """Take part without samples.
-
-        A worker that runs the step on a `dummy` gets the others' parts, after an empty one of its own, if they have
-        lists of samples. Its backward pass has to follow that of their tensors.
-        """
-        messages = await self._exchange(_Head(), [], b"")
-        if dummy is None or isinstance(messages, Obstacle):
-            return None
-        if not all(message.head.outline_bytes for message in messages.values()):
-            return None
-        joining, tensors = _read_parts(list(messages.values()), dummy)
-        if not joining.joins_items:
-            return None
-        return Parts([[tensor[:0] for tensor in tensors[0]], *tensors], 0, [], joining)
-
-    async def _exchange(
-        self, head: _Head, tensors: Sequence[Tensor], outlines: bytes
-    ) -> dict[int, _Message] | Obstacle:
-        """The messages of the workers that have a part, by their ranks."""
-        table = await self._all_gather(self._width, head, tensors, outlines)
-        numbers = table.numpy()[:, : 8 * _HEAD_DOUBLES].view("float64").tolist()
-        heads = {rank: _Head(*own) for rank, own in enumerate(numbers) if own[0]}
-        if not heads:
-            return {}
-        sizes, digests, limits, _, outline_sizes = zip(*heads.values(), strict=True)
-        if len(set(digests)) > 1 and not all(outline_sizes):  # lists of samples may have tensors of any shapes
-            return Obstacle.SHAPES
-        if sum(sizes) > min(limits):
+        message = write_part(part)
+        nbytes = sum(map(len, message))
+        await self._meet(GATHER, message if nbytes <= most_bytes else (), weight, nbytes, most_bytes)
+        if self._is_too_large:
             return Obstacle.SIZE
-        if (width := align(int(max(sizes)))) > self._width:
-            table = await self._all_gather(width, head, tensors, outlines)
-            if table.numel() <= _MOST_EAGER_BYTES:
-                self._width = width
-        return {rank: _Message(own, table[rank, _HEAD_BYTES : int(own.nbytes)]) for rank, own in heads.items()}
-
-    async def _all_gather(self, width: int, head: _Head, tensors: Sequence[Tensor], outlines: bytes) -> Tensor:
-        """The messages of all workers. Those that are longer than `width` have only their heads."""
-        workers = self._workers
-        message = torch.zeros(width, dtype=torch.uint8, device="cpu")
-        message.numpy()[: 8 * _HEAD_DOUBLES].view("float64")[:] = head
-        if 0 < (end := int(head.nbytes)) <= width:
-            write_rows(tensors, message[_HEAD_BYTES:])
-            message.numpy().data[end - len(outlines) : end] = outlines
-        if workers.size == 1:  # the others are lost
-            return message[None]
-        table = torch.empty(workers.size, width, dtype=torch.uint8, device="cpu")
-        await workers.wait([workers.all_gather(message, table)])
-        return table
-
-
-def _read_parts(messages: Sequence[_Message], own: Part) -> tuple[Joining, list[list[Tensor]]]:
-    """How the parts are joined, and the packed tensors of each. Without outlines, a part has the forms of `own`."""
-    outlines = [message.read_outlines() for message in messages]
-    joining = Joining(outlines, own.memory)
-    own_forms = list_forms(own.pieces[0].rows)
-    parts = []
-    for message, pieces in zip(messages, outlines, strict=True):
-        forms = [(slot.dtype, slot.shape) for outline in pieces for slot in outline.slots] if pieces else own_forms
-        parts.append(joining.pack(pieces, read_rows(message.body, forms)))
-    return joining, parts
-
-
-class StepCalls:
-    """The calls of a step that pauses any number of times. Each is a sum, whose size does not grow with the workers.
-
-    A worker that has no samples, or whose step has ended, adds zeros until all are done.
-
-    Args:
-        workers: All workers.
-        rows: Their `RowGather`.
-        room: The length up to which a vector takes one collective. A longer vector takes a second collective.
-
-    Attributes:
-        has_followers: Whether some worker has only followed the last call.
-    """
-
-    def __init__(self, workers: CollectiveTransport, rows: RowGather, room: int) -> None:
-        self._workers = workers
-        self._rows = rows
-        self._room = room
-        self.has_followers = False
-
-    async def add_up(self, call: float, vector: Tensor) -> Tensor:
-        """The sum of the workers' vectors, in float64. Raises TrainingError on all of them if their calls differ."""
-        return (await self._call(call, vector)).total
-
-    async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
-        """See `RowGather`."""
-        await self._call(GATHER, torch.zeros(0, device="cpu"))
-        return await self._rows(part, weight, most_bytes)
+        return await self._receive_parts(part)
 
     async def follow_gather(self, dummy: Part) -> Parts | None:
-        """Take part in the gather that the other workers call next. See `RowGather.follow`."""
-        result = await self._call(None, torch.zeros(0, device="cpu"))
-        return await self._rows.follow(dummy) if result.call == GATHER else None
+        """Take part in the gather that the other workers call next, with a batch that does not count.
+
+        Returns the others' parts if they have lists of samples, since the backward pass has to follow that of their
+        tensors.
+        """
+        if await self._meet(_FOLLOW) != GATHER or self._is_too_large:
+            await self._join_call()
+            return None
+        parts = await self._receive_parts(dummy)
+        return parts if isinstance(parts, Parts) and parts.joining.joins_items else None
+
+    async def _receive_parts(self, own: Part) -> Parts | Obstacle:
+        received = zip(await self._receive(), self._are_callers, strict=True)
+        messages = [read_message(data if is_caller else data[:0]) for data, is_caller in received]
+        parts = pack_parts(messages, self._workers.rank, self._read_weights(), own.memory)
+        forms = {tuple([(tensor.dtype, tensor.shape[1:]) for tensor in tensors]) for tensors in parts.tensors}
+        return Obstacle.SHAPES if len(forms) > 1 else parts
+
+    async def exchange_gradients(self, rows: Tensor, flags: list[bool], scale: float) -> tuple[Tensor, list[bool]]:
+        """See `Backflow.exchange`. The result allows for `scale`, by which this worker's gradient is later multiplied.
+
+        With a `scale` of 0, the worker sends only its flags, and gets its own `rows` back.
+        """
+        await self._meet(GATHER_BACKWARD, write_gradients(flags, rows if scale else None), scale)
+        messages = await self._receive()
+        flags = read_flags(list(compress(messages, self._are_callers)), len(flags))
+        if not scale:
+            return rows, flags
+        factors = [other / scale for other in self._read_weights()]
+        return read_gradients(messages, factors, len(flags), rows), flags
+
+    async def follow(self) -> dict[float, Tensor]:
+        """Take part in the calls of the other workers until they are done; returns the mean of each layer's vectors."""
+        means = {}
+        while (result := await self.follow_one()).callers:
+            if result.total is not None:
+                means[result.call] = result.total / result.callers
+        return means
 
     async def follow_one(self) -> _CallSum:
         """Take part in the next call of the other workers, without adding to it."""
-        result = await self._call(None, torch.zeros(0, device="cpu"))
-        if result.call == GATHER:
-            await self._rows.follow()
-        return result
+        call = await self._meet(_FOLLOW)
+        await self._join_call()
+        return _CallSum(call, sum(self._are_callers))
 
-    async def follow(self) -> dict[float, Tensor]:
-        """Take part in the calls of the other workers until they are done; returns the mean of each call's vectors."""
-        means = {}
-        while (result := await self.follow_one()).callers:
-            means[result.call] = result.total / result.callers
-        return means
+    # The last call of a round.
 
-    async def _call(self, call: float | None, vector: Tensor) -> _CallSum:
+    def start_end(self, message: Sequence[Bytes], weight: float) -> Waitable:
+        """Start to tell the others that this worker is done, and to send all of them `message` and `weight`."""
+        self._last_words = [_END, weight, 0, math.inf], message
+        return self._meeting.start(*self._last_words)
+
+    async def finish_end(self) -> tuple[list[Bytes], list[float]]:
+        """After the wait for `start_end`, follow the others until all are done; returns their messages and weights."""
+        self._compare_calls()
+        while set(self._meeting.heads[:, _CALL].tolist()) != {_END}:
+            await self._join_call()
+            await self._wait([self._meeting.start(*self._last_words)])
+            self._compare_calls()
+        return await self._receive(), self._meeting.heads[:, _WEIGHT].tolist()
+
+    # The meeting.
+
+    async def _meet(
+        self,
+        call: float,
+        message: Sequence[Bytes] = (),
+        weight: float = 0,
+        nbytes: int = 0,
+        most_bytes: float = math.inf,
+    ) -> float:
+        """Meet the other workers, and return the call that is made; `_FOLLOW` if nobody makes any."""
+        await self._wait([self._meeting.start([call, weight, nbytes, most_bytes], message)])
+        return self._compare_calls()
+
+    def _compare_calls(self) -> float:
+        self._meeting.read_heads()
+        calls = self._meeting.heads[:, _CALL].tolist()
+        self._are_callers = [call not in (_FOLLOW, _END) for call in calls]
+        made = set(compress(calls, self._are_callers))
+        self.has_followers = bool(made) and not all(self._are_callers)
+        if len(made) > 1:
+            raise TrainingError(_MISMATCH)
+        return made.pop() if made else _FOLLOW
+
+    def _read_weights(self) -> list[float]:
+        """The weight of each worker in the last call; 0 for those that have only followed it."""
+        weights: list[float] = (self._meeting.heads[:, _WEIGHT] * self._are_callers).tolist()
+        return weights
+
+    @property
+    def _is_too_large(self) -> bool:
+        _, _, sizes, limits = self._meeting.heads.T.tolist()
+        return bool(sum(sizes) > min(limits))
+
+    async def _join_call(self) -> None:
+        """Take part in the rest of a call that other workers have made in the last meeting."""
+        if any(self._are_callers) and not self._is_too_large:
+            await self._receive()
+
+    async def _receive(self) -> list[Bytes]:
+        return await self._meeting.receive(self._wait)
+
+    async def _wait(self, sources: list[Waitable]) -> None:
+        if not sources[0].ready:
+            await self._workers.wait(sources)
+
+
+class NormCalls(StepCalls):
+    """The calls of a step with synchronised BatchNorm. Each begins with an all-reduce, in which a layer's sums travel.
+
+    Such a step has many sums, and the size of an all-reduce does not grow with the number of workers.
+
+    Args:
+        workers: All workers.
+        room: The length up to which a vector takes one collective. A longer vector takes a second collective.
+    """
+
+    def __init__(self, workers: CollectiveTransport, room: int) -> None:
+        super().__init__(workers)
+        self._room = room
+
+    async def add_up(self, call: float, vector: Tensor) -> Tensor:
+        total = (await self._call(call, vector)).total
+        assert total is not None
+        return total
+
+    async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
+        await self._call(GATHER)
+        return await super().gather(part, weight, most_bytes)
+
+    async def follow_gather(self, dummy: Part) -> Parts | None:
+        is_meeting = (await self._call(_FOLLOW)).call in (GATHER, GATHER_BACKWARD)
+        return await super().follow_gather(dummy) if is_meeting else None
+
+    async def exchange_gradients(self, rows: Tensor, flags: list[bool], scale: float) -> tuple[Tensor, list[bool]]:
+        await self._call(GATHER_BACKWARD)
+        return await super().exchange_gradients(rows, flags, scale)
+
+    async def follow_one(self) -> _CallSum:
+        result = await self._call(_FOLLOW)
+        return await super().follow_one() if result.call in (GATHER, GATHER_BACKWARD) else result
+
+    async def _call(self, call: float, vector: Tensor | None = None) -> _CallSum:
+        own_length = 0 if vector is None else len(vector)
         message = torch.zeros(_HEAD_NUMBERS + self._room, dtype=torch.float64, device="cpu")
-        if call is not None:
-            message.numpy()[:_HEAD_NUMBERS] = 1, call, len(vector), call**2, len(vector) ** 2
-        if len(vector) <= self._room:
-            message[_HEAD_NUMBERS : _HEAD_NUMBERS + len(vector)] = vector
+        if call != _FOLLOW:
+            message.numpy()[:_HEAD_NUMBERS] = 1, call, own_length, call**2, own_length**2
+        if vector is not None and own_length <= self._room:
+            message[_HEAD_NUMBERS : _HEAD_NUMBERS + own_length] = vector
         await self._sum(message)
         callers, calls, lengths, call_squares, length_squares = message[:_HEAD_NUMBERS].tolist()
         self.has_followers = 0 < callers < self._workers.size
         if not callers:
-            return _CallSum(0, 0, vector)
+            return _CallSum(_FOLLOW, 0)
         if callers * call_squares != calls**2 or not math.isclose(callers * length_squares, lengths**2, rel_tol=1e-14):
-            raise TrainingError(
-                "workers are at different BatchNorm layers or calls of nnlo.gather(): run the same ones for every "
-                "part of a batch"
-            )
+            raise TrainingError(_MISMATCH)
         length = round(lengths / callers)
         total = message[_HEAD_NUMBERS : _HEAD_NUMBERS + length]
         if length > self._room:
             total = torch.zeros(length, dtype=torch.float64, device="cpu")
-            total[: len(vector)] = vector
+            if vector is not None:
+                total[:] = vector
             await self._sum(total)
         return _CallSum(calls / callers, callers, total)
 

@@ -23,6 +23,7 @@ from nnlo.model.sync_norm import SyncNorms
 from nnlo.observer import Observer
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
+from nnlo.roles.compute.step_calls import StepCalls
 from nnlo.roles.peers.buckets import BucketSource
 from nnlo.roles.peers.device_link import CpuLink, DeviceLink, DirectLink, HostLink
 from nnlo.roles.peers.device_reducers import (
@@ -46,7 +47,7 @@ from nnlo.roles.peers.reducers import (
     wait_for,
 )
 from nnlo.roles.peers.route import find_bucket_obstacle
-from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsWithBuffers
+from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsInLastCall, StatsWithBuffers
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
@@ -61,6 +62,8 @@ class CollectiveWorker(PeerWorker):
 
     _link: DeviceLink | None = None
     _buffer_sum: BufferSum | None = None
+    #: Whether the round's statistics travel with the last of the engine's calls.
+    _stats_end_calls = False
     #: The weight of this round's batches, as the engine has told it.
     _weight = 0.0
     _has_warned_of_batches = False
@@ -93,9 +96,34 @@ class CollectiveWorker(PeerWorker):
     def _make_stats_gather(self) -> StatsAllGather:
         buffers = self.model.arena.buffers
         is_between_cpu_hosts = not (self._link or self._workers.has_shared_memory)
+        arguments = self._workers, len(self._job.sum_names), self.model.full_report.sums
+        self._stats_end_calls = False
         if self._cut and is_between_cpu_hosts and 0 < buffers.numel() <= _MOST_BUFFERS_IN_STATS:
-            return StatsWithBuffers(self._workers, len(self._job.sum_names), self.model.full_report.sums, buffers)
+            return StatsWithBuffers(*arguments, buffers)
+        if self._may_end_calls:
+            self._stats_end_calls = True
+            return StatsInLastCall(*arguments, self._engine.calls)
+        if self._is_update_short:
+            return StatsInLastCall(*arguments, StepCalls(self._workers))
         return super()._make_stats_gather()
+
+    @property
+    def _may_end_calls(self) -> bool:
+        """Whether the step makes any number of calls, and the statistics can tell the others that these are over.
+
+        The worker may then have to follow calls after it has submitted its update. So that must neither block, as on
+        a device, nor start a collective in the group of the calls.
+        """
+        if not isinstance(self._engine, PausingEngine) or self._plan.syncs_norms or self._link:
+            return False
+        codec = self._job.collective.wire(self._context.optimized.layout)
+        starts_nothing = not (codec or self._plan.gathers or self._has_several_buckets)
+        return bool(self._workers.duplicates or (starts_nothing and (self._workers.shared or self._is_update_short)))
+
+    @property
+    def _is_update_short(self) -> bool:
+        layout = self._context.optimized.layout
+        return self._workers.is_short(layout.numel * layout.dtype.itemsize)
 
     def _make_exchange(self) -> Exchange:
         reducer = self._make_reducer()
@@ -120,11 +148,11 @@ class CollectiveWorker(PeerWorker):
             return BucketedAllReduce(CpuLink(self._bucket_group, model.staging), layout, self._bucket_source())
         if compressor:
             return CompressedAllReduce(workers, compressor, self._add_up)
-        if (averaging := workers.averaging) is None:
-            return AllReduceMean(self._bucket_group, layout)
-        if averaging.uses_slices(layout.numel * layout.dtype.itemsize):
-            return SharedMemoryMean(workers, layout, averaging)
-        return FusedStatsMean(workers, layout, averaging)
+        if self._is_update_short and isinstance(self._stats_gather, StatsInLastCall):
+            return FusedStatsMean(workers, layout)
+        if workers.shared:
+            return SharedMemoryMean(workers, layout, workers.shared)
+        return AllReduceMean(self._bucket_group, layout)
 
     def _make_encoded_reducer(self, codec: Codec[Any], seed: int) -> Reducer:
         link = self._link or CpuLink(self._bucket_group, self.model.staging)
@@ -234,11 +262,15 @@ class CollectiveWorker(PeerWorker):
             await super()._run_round()
 
     async def _compute(self) -> ComputeResult:
+        engine = self._engine
+        if not isinstance(engine, PausingEngine):
+            return await self._compute_batches()
+        has_one_batch = self._job.algorithm.batches(self.progress.epoch) == 1
+        engine.follows_later = has_one_batch and self._stats_end_calls
         result = await self._compute_batches()
-        if isinstance(self._engine, PausingEngine):
-            if not result.samples:
-                self._before_batch(0)
-            await self._engine.end_round()
+        if not result.samples:
+            self._before_batch(0)
+        await engine.end_round()
         return result
 
     def _after_batch(self, samples: int) -> None:

@@ -10,12 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Averaging, CollectiveTransport, Transport, Waitable
+from nnlo.comm.base import CollectiveTransport, SharedCollectives, Transport, Waitable
 from nnlo.comm.sum_sizes import choose_bucket_bytes
 from nnlo.compress import Compressor
 from nnlo.roles.peers.buckets import Buckets, BucketSource
 from nnlo.roles.peers.device_link import DeviceLink
-from nnlo.roles.peers.stats import RoundStats, StatsAllGather
+from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsInLastCall
 from nnlo.tensors.flat import Layout, is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
@@ -55,9 +55,9 @@ class Exchange:
     def submit_empty(self, vector: Tensor) -> None:
         """Take part without an update; `vector` may be overwritten."""
 
-    def start_stats_exchange(self, gather: StatsAllGather, stats: RoundStats) -> list[Waitable]:
-        """Start to exchange the statistics of the round; returns all that the round has to wait for."""
-        return [gather.start(stats), *self.started]
+    def start_stats_exchange(self, gather: StatsAllGather, stats: RoundStats) -> Waitable:
+        """Start to exchange the statistics of the round."""
+        return gather.start(stats)
 
     async def complete(self) -> None:
         """After the wait for `started`, end what else is under way, whether or not the round has a result."""
@@ -141,20 +141,20 @@ class AllReduceMean(Reducer):
 class SharedMemoryMean(AllReduceMean):
     """The mean by samples in shared memory: once all ranks know the samples, each computes a slice in one pass."""
 
-    def __init__(self, transport: CollectiveTransport, layout: Layout, averaging: Averaging) -> None:
+    def __init__(self, transport: CollectiveTransport, layout: Layout, shared: SharedCollectives) -> None:
         super().__init__(transport, layout)
-        self._averaging = averaging
+        self._shared = shared
 
     def _start(self, vector: Tensor, samples: int) -> None:
         """Start nothing: the exchange of statistics tells the others that this rank is ready."""
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         for piece in torch.split(vector, PIECE_BYTES // vector.itemsize):
-            await wait_for(self._transport, self._averaging.average(piece, samples))
+            await wait_for(self._transport, self._shared.average(piece, samples))
         return vector
 
 
-class FusedStatsMean(SharedMemoryMean):
+class FusedStatsMean(AllReduceMean):
     """The mean by samples of a short vector, which travels with the statistics, so that a round takes one collective.
 
     With two workers on the workload "tiny" of the benchmarks, a second collective costs about a sixth of the speed.
@@ -164,8 +164,9 @@ class FusedStatsMean(SharedMemoryMean):
         self._vector = vector
         self._weight = samples
 
-    def start_stats_exchange(self, gather: StatsAllGather, stats: RoundStats) -> list[Waitable]:
-        return [self._averaging.gather_and_average(stats.to_row(), gather.table, self._vector, self._weight)]
+    def start_stats_exchange(self, gather: StatsAllGather, stats: RoundStats) -> Waitable:
+        assert isinstance(gather, StatsInLastCall)
+        return gather.start(stats, self._vector, self._weight)
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         return vector

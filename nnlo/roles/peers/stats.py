@@ -6,10 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from operator import attrgetter
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Waitable
+from nnlo.roles.compute.step_calls import StepCalls
+from nnlo.tensors.ops import write_weighted_mean
+from nnlo.tensors.rows import view_tensor
 
 # Reasons to send rank 0 a full report after a round, in rising urgency.
 NO_FULL_REPORT = 0
@@ -92,9 +96,38 @@ class StatsAllGather:
         self._own_row.numpy()[:] = stats.to_row()
         return self._transport.all_gather(self._own_row, self.table)
 
+    async def finish(self) -> None:
+        """Complete the exchange, once what `start` has returned is ready."""
+
     def result(self) -> list[RoundStats]:
         """The statistics of all workers, once the exchange is complete."""
         return [RoundStats.from_row(row) for row in self.table.tolist()]
+
+
+class StatsInLastCall(StatsAllGather):
+    """Sends the statistics, and perhaps a short vector, with the call by which a worker ends the round's `calls`."""
+
+    def __init__(self, transport: CollectiveTransport, sums: int, memory: Tensor, calls: StepCalls) -> None:
+        super().__init__(transport, sums, memory)
+        self._calls = calls
+        self._records = self.table.numpy().view(np.uint8)
+        self._vector: Tensor | None = None
+
+    def start(self, stats: RoundStats, vector: Tensor | None = None, weight: float = 0) -> Waitable:
+        """`finish` replaces `vector` by the workers' mean, in which it has this `weight`, unless all weights are 0."""
+        self._vector = vector
+        message = [np.array(stats.to_row(), np.float64).view(np.uint8)]
+        if vector is not None:
+            message.append(vector.view(torch.uint8).numpy())
+        return self._calls.start_end(message, weight)
+
+    async def finish(self) -> None:
+        messages, weights = await self._calls.finish_end()
+        start = self._records.shape[1]
+        self._records[:] = [message[:start] for message in messages]
+        if (mean := self._vector) is not None and any(weights):
+            vectors = [view_tensor(message, mean.dtype, mean.shape, start) for message in messages]
+            write_weighted_mean(vectors, weights, mean, mean)
 
 
 class StatsWithBuffers(StatsAllGather):

@@ -213,9 +213,13 @@ class PeerWorker(ABC):
 
     async def _exchange(self, own_stats: RoundStats) -> None:
         """Exchange statistics and updates, and commit the round."""
-        sources = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
+        exchange = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
         self._engine.prefetcher.assemble_next()
-        while pending := [source for source in sources if not source.ready]:
+        started = self._reducer.started
+        while not exchange.ready:  # what has been started may advance only while it is waited for
+            await self._workers.wait([exchange, *(source for source in started if not source.ready)])
+        await self._stats_gather.finish()
+        while pending := [source for source in started if not source.ready]:
             await self._workers.wait(pending)
         stats = self._stats_gather.result()
         self._commit_round(stats, await self._reduce(stats))

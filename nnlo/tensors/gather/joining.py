@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.runtime.accelerator import has_streams
 from nnlo.tensors.gather.parts import Hole, ListMemory, Outline, Part, Place, Slot, find_list, join_fields
 from nnlo.tensors.gather.sample_lists import read_list
 from nnlo.tensors.structure import map_leaves, map_tensors
@@ -202,34 +201,3 @@ def join_alone(part: Part) -> Joined:
     """Join the pieces of one worker, where no other has a part of the batch."""
     joining = Joining([part.outlines], part.memory)
     return Joined(joining, joining.pack_own(part))
-
-
-class Parts(NamedTuple):
-    """The parts of a global batch, as one worker has received them.
-
-    Attributes:
-        tensors: The packed tensors of each part, in the order of the batch.
-        own: The position of this worker's own part.
-        weights: The weight of each part in means over the batch.
-        joining: What has packed them.
-    """
-
-    tensors: Sequence[Sequence[Tensor]]
-    own: int
-    weights: Sequence[float]
-    joining: Joining
-
-    def join(self, tensors: Sequence[Tensor]) -> list[Tensor]:
-        """The tensors of the global batch, in new memory; gradients flow back to `tensors`, this worker's part."""
-        joined = []
-        for position, tensor in enumerate(tensors):
-            pieces = [part[position] for part in self.tensors]
-            if tensor.is_cpu:
-                pieces[self.own] = tensor
-                joined.append(torch.cat(pieces))
-                continue
-            rows = torch.cat(pieces).to(tensor.device, non_blocking=has_streams(tensor.device))  # one copy for all
-            start = sum(map(len, pieces[: self.own]))
-            rows[start : start + len(tensor)] = tensor
-            joined.append(rows)
-        return joined

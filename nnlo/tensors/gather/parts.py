@@ -251,16 +251,6 @@ class Part:
         part.tensors = list(map(read_on_host, self.tensors))
         return part
 
-    def write_outlines(self) -> bytes:
-        """The outlines as a message, which is empty without any."""
-        return pickle.dumps(self.outlines) if self.outlines else b""
-
-
-def read_outlines(message: bytes) -> list[Outline]:
-    """The outlines in a message of `Part.write_outlines`."""
-    outlines: list[Outline] = pickle.loads(message) if message else []
-    return outlines
-
 
 def join_fields(pieces: Sequence[list[Tensor]]) -> list[Tensor]:
     """Concatenate the tensors of a worker's micro-batches. Raises OptionsError unless they differ only in rows."""

@@ -132,16 +132,17 @@ def test_a_mean_is_weighted_and_leaves_out_ranks_without_samples(
     assert all(torch.equal(value, expected) for value in values)
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
-def test_records_and_the_mean_of_short_vectors_take_one_message(groups: list[SharedGroup], dtype: torch.dtype) -> None:
-    """Rank 0 goes on and overwrites its vector before the others have looked. Without any samples, vectors stay."""
-    ramp = torch.arange(7, dtype=dtype)
-    for samples, factors in {(0.25, 0, 0.75): [2.5] * 3, (0, 2, 0): [2] * 3, (0, 0, 0): [1, 2, 3]}.items():
-        values = [ramp * (rank + 1 if samples[rank] or not any(samples) else torch.nan) for rank in RANKS]
-        records, tables = [[5, rank, 0.1] for rank in RANKS], torch.zeros(3, 3, 3, dtype=torch.float64)
-        sources = [groups[i].gather_and_average(records[i], tables[i], values[i], samples[i]) for i in RANKS]
+def test_parts_of_any_lengths_take_one_message(groups: list[SharedGroup]) -> None:
+    """Rank 0 goes on and shares its next part before the others have looked at the last."""
+
+    def share(rank, turn):
+        return groups[rank].share(100 * rank + 1, lambda memory: memory.fill(10 * turn + rank))
+
+    sources = [share(rank, 0) for rank in RANKS]
+    for turn in range(4):
         for rank in RANKS:
             hear(groups[rank])
-            assert sources[rank].ready and tables[rank].tolist() == records
-            assert torch.equal(values[rank], factors[rank] * ramp)
-            values[rank].fill_(torch.nan)
+            assert sources[rank].ready
+            parts = [part[: 100 * sender + 1].tolist() for sender, part in enumerate(sources[rank].parts)]
+            assert parts == [[10 * turn + sender] * (100 * sender + 1) for sender in RANKS]
+            sources[rank] = share(rank, turn + 1)

@@ -3,6 +3,7 @@
 import random
 from itertools import accumulate, pairwise
 
+import numpy as np
 import pytest
 import torch
 
@@ -10,14 +11,15 @@ from nnlo import PerSample
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.errors import OptionsError
 from nnlo.tensors.gather.joining import Joining
-from nnlo.tensors.gather.parts import ListMemory, Part, Piece, read_outlines
+from nnlo.tensors.gather.messages import read_message, write_part
+from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from tests.support.nested_batches import assert_same_batch, make_batch, score
 
 
 def join(values, sizes, memory=None):
     """The batch that each worker gets, and the warnings."""
     parts = [Part([Piece(value, [size], memory or ListMemory())]) for value, size in zip(values, sizes, strict=True)]
-    outlines = [read_outlines(part.write_outlines()) for part in parts]
+    outlines = [read_message(np.concatenate(write_part(part))).outlines for part in parts]
     joining = Joining(outlines, memory)
     for part in parts:
         joining.check(part)
@@ -93,7 +95,7 @@ def test_earlier_batches_settle_a_list(earlier, later, length):
 
 def test_a_structure_without_such_lists_sends_only_its_tensors():
     part = Part([Piece({"fields": rows(3, 3), "pair": tuple(rows(3, 3)), "name": "train"}, [3], ListMemory())])
-    assert (len(part.tensors), part.write_outlines()) == (4, b"")
+    assert (len(part.tensors), part.outlines) == (4, [])
 
 
 @pytest.mark.parametrize(("items", "text"), [([1, 2, 3], "not this list"), ([lambda: 0] * 2, "cannot be pickled")])

@@ -1,0 +1,170 @@
+"""A collective in which the ranks tell each other what they are doing, and with which a short message travels.
+
+All ranks of a group start the same collective, whatever each of them is about to do. So they can compare their calls
+without waiting in vain, and a short message costs no further collective.
+"""
+
+from __future__ import annotations
+
+import struct
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from nnlo.comm.base import CollectiveTransport, Condition, SharedCollectives, Waitable
+from nnlo.comm.sum_sizes import MOST_GATHERED_BYTES
+from nnlo.tensors.rows import Bytes, align
+
+#: Waits until all sources are ready.
+Wait = Callable[[list[Waitable]], Awaitable[object]]
+
+
+class Meeting(ABC):
+    """Gives each rank of `group` the `head_size` numbers of every rank, and then their messages.
+
+    The first number names the call. Call `start`, wait for its result, and call `read_heads`. Then either all ranks
+    call `receive`, or none does.
+    """
+
+    def __init__(self, group: CollectiveTransport, head_size: int) -> None:
+        self._group = group
+        self._size = group.size
+        self._rank = group.rank
+        # A head ends with the length of the message, and with whether each rank gets another one.
+        self._head = struct.Struct(f"{head_size + 2}d")
+        self._head_bytes = align(self._head.size)
+        self._table = np.zeros((self._size, head_size + 2))
+        self._table_bytes = self._table.view(np.uint8)
+        self.heads: NDArray[np.float64] = self._table[:, :head_size]
+
+    def start(self, head: Sequence[float], message: Sequence[Bytes] = ()) -> Waitable:
+        """Start to send this rank's `head` and `message`, whose pieces arrive one after another.
+
+        A piece of the shape (n,) goes to all ranks. Of a piece of the shape (ranks, n), each rank gets only its row.
+        """
+        length = sum(piece.shape[-1] for piece in message)
+        is_scattered = any(piece.ndim > 1 for piece in message)
+        packed = np.frombuffer(self._head.pack(*head, length, is_scattered), np.uint8)
+        return self._start(packed, message, length, is_scattered)
+
+    @abstractmethod
+    def _start(self, head: Bytes, message: Sequence[Bytes], length: int, is_scattered: bool) -> Waitable: ...
+
+    @abstractmethod
+    def read_heads(self) -> None:
+        """Write a row for each rank to `heads`."""
+
+    @abstractmethod
+    async def receive(self, wait: Wait) -> list[Bytes]:
+        """Return the message of each rank. They are valid only until this rank starts the group's next collective."""
+
+
+class _Capacity(NamedTuple):
+    """The bytes that a collective has for each message, and whether each rank can get another one."""
+
+    length: int = 0
+    scatters: bool = False
+
+
+class _FixedMeeting(Meeting):
+    """A meeting by a collective whose size all ranks know beforehand. A message that does not fit takes another.
+
+    The calls of a training repeat. So a meeting has room for the messages that have followed the last call before, up
+    to `most_bytes` for all ranks together.
+    """
+
+    def __init__(self, group: CollectiveTransport, head_size: int, most_bytes: int) -> None:
+        super().__init__(group, head_size)
+        self._most_bytes = most_bytes
+        self._rooms: dict[float, _Capacity] = {}
+        self._call = self._previous_call = 0.0
+
+    def _start(self, head: Bytes, message: Sequence[Bytes], length: int, is_scattered: bool) -> Waitable:
+        self._previous_call = self._call
+        self._room = room = self._rooms.get(self._previous_call, _Capacity())
+        self._message = message
+        outgoing = np.zeros((self._size if room.scatters else 1, self._head_bytes + room.length), np.uint8)
+        outgoing[:, : len(head)] = head
+        if length <= room.length and is_scattered <= room.scatters:
+            _write_message(message, outgoing[:, self._head_bytes :])
+        return self._exchange(outgoing)
+
+    def _exchange(self, outgoing: Bytes) -> Waitable:
+        """Start to send a row to each rank, or the only row to all."""
+        if self._size == 1:
+            self._incoming = outgoing
+            return Condition(lambda: True)
+        self._incoming = np.empty((self._size, outgoing.shape[1]), np.uint8)
+        table = torch.from_numpy(self._incoming)
+        if len(outgoing) > 1:
+            return self._group.all_to_all(torch.from_numpy(outgoing), table)
+        return self._group.all_gather(torch.from_numpy(outgoing[0]), table)
+
+    def read_heads(self) -> None:
+        self._table_bytes[:] = self._incoming[:, : self._head.size]
+        self._call = float(self._table[:, 0].max())
+
+    async def receive(self, wait: Wait) -> list[Bytes]:
+        lengths = self._table[:, -2].astype(int).tolist()
+        needed = _Capacity(align(max(lengths)), bool(self._table[:, -1].any()))
+        room = self._room
+        start = self._head_bytes
+        if needed.length > room.length or needed.scatters > room.scatters:
+            if needed.length * self._size <= self._most_bytes:
+                grown = _Capacity(max(room.length, needed.length), room.scatters or needed.scatters)
+                self._rooms[self._previous_call] = grown
+            outgoing = np.zeros((self._size if needed.scatters else 1, needed.length), np.uint8)
+            _write_message(self._message, outgoing)
+            await wait([self._exchange(outgoing)])
+            start = 0
+        messages = [row[start : start + length] for row, length in zip(self._incoming, lengths, strict=True)]
+        del self._message, self._incoming  # which may be long
+        return messages
+
+
+class _SharedMeeting(Meeting):
+    """A meeting in shared memory, where messages of any length take one collective."""
+
+    def __init__(self, group: CollectiveTransport, head_size: int, memory: SharedCollectives) -> None:
+        super().__init__(group, head_size)
+        self._memory = memory
+
+    def _start(self, head: Bytes, message: Sequence[Bytes], length: int, is_scattered: bool) -> Waitable:
+        shape = (self._size if is_scattered else 1, align(length))
+        end = self._head_bytes + shape[0] * shape[1]
+
+        def write(memory: Bytes) -> None:
+            memory[: len(head)] = head
+            _write_message(message, memory[self._head_bytes : end].reshape(shape))
+
+        self._shared = self._memory.share(end, write)
+        return self._shared
+
+    def read_heads(self) -> None:
+        for row, memory in zip(self._table_bytes, self._shared.parts, strict=True):
+            row[:] = memory[: self._head.size]
+
+    async def receive(self, wait: Wait) -> list[Bytes]:
+        messages = []
+        for memory, (length, is_scattered) in zip(self._shared.parts, self._table[:, -2:].tolist(), strict=True):
+            start = self._head_bytes + (self._rank * align(int(length)) if is_scattered else 0)
+            messages.append(memory[start : start + int(length)])
+        return messages
+
+
+def open_meeting(group: CollectiveTransport, head_size: int, most_bytes: int = MOST_GATHERED_BYTES) -> Meeting:
+    """Return a `Meeting`. Between hosts, messages of more than `most_bytes` in all take a second collective."""
+    if memory := group.shared:
+        return _SharedMeeting(group, head_size, memory)
+    return _FixedMeeting(group, head_size, most_bytes)
+
+
+def _write_message(message: Sequence[Bytes], rows: Bytes) -> None:
+    start = 0
+    for piece in message:
+        rows[:, start : start + piece.shape[-1]] = piece
+        start += piece.shape[-1]
