@@ -36,6 +36,11 @@ class PartialDependence(NamedTuple):
     figures: list[float]
 
 
+def _list_varying(view: View) -> list[Dimension]:
+    """The dimensions that are no constants."""
+    return [dimension for dimension in view.dimensions if dimension.size != 1]
+
+
 def partial_dependences(view: View) -> dict[str, PartialDependence]:
     """The partial dependence on each dimension by name, except where there are too few trials or all values are equal.
 
@@ -47,7 +52,8 @@ def partial_dependences(view: View) -> dict[str, PartialDependence]:
 
     models: dict[tuple[int, ...], Any] = {}  # by the numbers of their trials
     curves = {}
-    for name in view.space:
+    for dimension in _list_varying(view):
+        name = dimension.name
         trials = [trial for trial in view.tried if trial.number in view.scored and name in trial.parameters]
         targets = [view.scale.place(view.scored[trial.number]) for trial in trials]
         if len(trials) < MIN_TRIALS or len(set(targets)) == 1:
@@ -85,9 +91,13 @@ def title(view: View) -> str:
     return f"{view.merit.name} by each hyperparameter"
 
 
+def has_data(view: View) -> bool:
+    return bool(_list_varying(view))
+
+
 def _grid_shape(view: View) -> tuple[int, int]:
     """Rows and columns of panels."""
-    count = len(view.dimensions)
+    count = len(_list_varying(view))
     return math.ceil(count / COLUMNS), min(count, COLUMNS)
 
 
@@ -99,11 +109,12 @@ def inches(view: View) -> tuple[float, float]:
 def draw(figure: Figure, view: View) -> None:
     panels = figure.subplots(*_grid_shape(view), sharey=True, squeeze=False).flatten()
     curves = partial_dependences(view)
-    for index, dimension in enumerate(view.dimensions):
+    dimensions = _list_varying(view)
+    for index, dimension in enumerate(dimensions):
         _draw_panel(panels[index], view, dimension)
         if dimension.name in curves:
             _draw_dependence(panels[index], dimension, curves[dimension.name])
-    for panel in panels[len(view.dimensions) :]:
+    for panel in panels[len(dimensions) :]:
         panel.set_visible(False)
     for panel in panels[:: _grid_shape(view)[1]]:
         panel.set_ylabel(wrap_label(view.merit.name))

@@ -28,7 +28,7 @@ class SearchPlot(NamedTuple):
 PLOTS = {
     "best.png": SearchPlot(best.title, best.inches, best.draw),
     "parallel.png": SearchPlot(parallel.title, parallel.inches, parallel.draw),
-    "dependence.png": SearchPlot(dependence.title, dependence.inches, dependence.draw),
+    "dependence.png": SearchPlot(dependence.title, dependence.inches, dependence.draw, dependence.has_data),
     "blocks.png": SearchPlot(blocks.title, blocks.inches, blocks.draw, lambda view: bool(view.stretches)),
     "pareto.png": SearchPlot(front.title, front.inches, front.draw, front.has_data),
 }

@@ -415,6 +415,14 @@ def test_each_hyperparameter_has_a_panel_with_all_trials() -> None:
     assert figure.axes[0].get_ylabel() == "val_loss"
 
 
+def test_a_constant_has_no_panel(tmp_path: Path) -> None:
+    constant = {"epochs": {"type": "categorical", "choices": [20]}}
+    ended = [(DONE, 0.1 * number) for number in range(10)]
+    figure = figure_of("dependence.png", view_of(*ended, space=constant | SPACE))
+    assert [panel.get_title() for panel in figure.axes] == list(SPACE)
+    assert tmp_path / "dependence.png" not in draw(tmp_path, view_of(*ended, space=constant))
+
+
 def test_a_dozen_hyperparameters_are_in_rows_of_four() -> None:
     figure = figure_of("dependence.png", view_of((DONE, 0.5), space={f"x{at}": LR for at in range(9)}))
     assert [panel.get_visible() for panel in figure.axes] == [True] * 9 + [False] * 3
