@@ -67,11 +67,18 @@ class LossTrend:
         chance = math.log(classes or 1)
         if now < (1 - _NEAR_CHANCE) * chance:
             return None
+        # The recent steps may reach back into earlier epochs, such as those of a spike that has passed.
+        if len(recent) >= self.steps / len(epochs):
+            if epochs[-1] < _FALLEN * min(first, now):
+                return None
+            present = f"{epochs[-1]:.3g} in epoch {len(epochs)}"
+        else:
+            present = f"{now:.3g} in the last {len(recent)} steps"
         is_guessing = now < (1 + _NEAR_CHANCE) * chance
         is_near_start = is_guessing or now + noise > _FALLEN * first
         is_back = is_near_start or now > _BACK * first
         if is_back and self._lowest < _FALLEN_FAR * min(*self._early, float(np.quantile(recent, 0.25))):
-            return f"began at {first:.3g}, fell to {self._lowest:.3g}, and is back at {now:.3g}"
+            return f"began at {first:.3g}, fell to {self._lowest:.3g}, and is back at {present}"
 
         highest_start = min(first + 2 * noise, _EXPLODED * max(self._early))
         if len(epochs) > 1:
@@ -89,4 +96,4 @@ class LossTrend:
             has_failed = now > _FALLEN * highest_start
         if not (has_failed or is_frozen):
             return None
-        return f"began at {first:.3g} and is {now:.3g}" + (", as for guessing," if is_guessing else "")
+        return f"began at {first:.3g} and is {present}" + (", as for guessing" if is_guessing else "")

@@ -60,9 +60,7 @@ class LearningCheck(Callback):
         if course := self.trend.describe_failure(self._losses, job.loss.step.classes, is_pretrained):
             self._is_watching = False
             subject = f"{job.topology.workers} workers do" if job.topology.workers > 1 else "the model does"
-            LOG.warning(
-                "%s not seem to learn: the loss %s in epoch %d: %s", subject, course, len(self._losses), _advise(job)
-            )
+            LOG.warning("%s not seem to learn: the loss %s: %s", subject, course, _advise(job))
 
 
 def _advise(job: Job) -> str:

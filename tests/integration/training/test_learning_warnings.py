@@ -144,3 +144,28 @@ def judge(course, noise, seed):
 def test_noise_rarely_changes_the_verdict_on_any_loss(course, noise, fails):
     verdicts = map(partial(judge, course, noise), range(100))
     assert sum(bool(verdict) == fails for verdict in verdicts) >= 95
+
+
+@pytest.mark.parametrize(
+    ("levels", "verdict"),
+    [
+        ([2.6, 1.7, 10, 150, 170, 3.7], "began at 2.6 and is 3.7 in epoch 6"),
+        ([2.6, 1.7, 10, 150, 170, 190], "began at 2.6 and is 190 in epoch 6"),
+        ([2.6, 0.5, 0.5, 0.5, 2.5, 2.9], "began at 2.6, fell to 0.5, and is back at 2.9 in epoch 6"),
+        ([2.6, 1.7, 10, 150, 170, 0.3], None),
+    ],
+)
+def test_the_loss_in_a_verdict_is_that_of_the_epoch_that_it_names(levels, verdict):
+    trend = LossTrend()
+    for loss in np.repeat(levels, 7):
+        trend.add(loss)
+    assert trend.describe_failure(levels, classes=0, is_pretrained=False) == verdict
+
+
+def test_a_verdict_on_the_end_of_an_epoch_names_the_steps():
+    losses = np.repeat([2.0, 0.5, 2.5], 20)
+    trend = LossTrend()
+    for loss in losses:
+        trend.add(loss)
+    verdict = trend.describe_failure([losses.mean()], classes=0, is_pretrained=False)
+    assert verdict == "began at 2, fell to 0.5, and is back at 2.5 in the last 20 steps"
