@@ -26,8 +26,10 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
         return f"global batch {batch}, with parts of one sample, on which BatchNorm and squeeze() may fail"
     if job.splits_batches:
         return f"global batch {batch}, in {workers} parts"
-    if job.has_user_rate:
-        return f"global batch {job.step_batches * batch}, which {_OPTION} would keep at {batch} on any number of ranks"
+    global_batch = job.step_batches * batch
+    split_batch = job.algorithm.sync_every * batch
+    if job.has_user_rate and global_batch > split_batch:
+        return f"global batch {global_batch}, which {_OPTION} would keep at {split_batch} on any number of ranks"
     return ""
 
 

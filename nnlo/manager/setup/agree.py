@@ -55,11 +55,13 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
     validation = [StepFacts(**step) for _, step in gathered if step]
     job = await run_on_all(transport, partial(_adapt_to_all, job, training, validation))
     if transport.rank == 0 and not all(step.is_weight_known for step in training):
+        split = "" if job.splits_batches or job.topology.workers == 1 else "give --split-batches, and "
         LOG.warning(
             "nnlo cannot tell what the model's loss is the mean over, so batches may count wrongly in means of losses "
             "and gradients: give a step that returns 'loss' and 'samples', such as the number of tokens; if the loss "
-            "is a sum, or its terms have different divisors, give --split-batches, and let the step compute it from "
-            "output, labels = nnlo.gather((output, labels))"
+            "is a sum, or its terms have different divisors, %slet the step compute it from "
+            "output, labels = nnlo.gather((output, labels))",
+            split,
         )
     if transport.rank == 0 and validation:
         for name in validation[0].batch_dependent:

@@ -209,9 +209,10 @@ def _decide(
 def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:
     """Return advice on how to give the loss the global batch; `is_optional` if nnlo itself chose not to gather."""
     cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
+    is_alone = job.topology.workers == 1 and (job.topology.processes == 1 or _accumulates(job))
     if not _can_read_one_batch(job):
         cures = ["give --split-batches, and the number of samples as the batch size"]
-    elif not (job.splits_batches or job.data.is_full_batch or (_accumulates(job) and job.topology.workers == 1)):
+    elif not (job.splits_batches or job.data.is_full_batch or is_alone):
         cures.append("give --split-batches")
     if any(found.adds_no_mean for found in findings):
         cures.append("in a layer, add the term of rows = nnlo.gather(x), or else regularizer(rows) / len(rows)")
