@@ -506,6 +506,8 @@ class MPIManager:
     def stop(self, reason: str, at_once: bool = False) -> None:
         """Stop training at the next validation point; only to be called on rank 0.
 
+        With split batches, a stop from a hook that training waits for, such as `on_epoch_end`, takes effect there.
+
         Args:
             reason: Recorded in the history.
             at_once: Stops without another validation, as soon as the updates in progress allow; if all ranks are on

@@ -69,6 +69,10 @@ class SyncPointSchedule:
         """
         return self._is_epoch_due(samples - (self._epoch_samples if self._ends_by_steps else 1), False)
 
+    def has_cut_epoch(self, samples: int) -> bool:
+        """Whether a run that ends after a number of steps has closed its last epoch before all its samples."""
+        return self._ends_by_steps and samples < self._count_samples(self.epochs_closed)
+
     def is_runaway(self, samples: int) -> bool:
         """Whether far more samples have come than all epochs should have."""
         return not self._sampler and samples > _RUNAWAY_FACTOR * self.epochs * self._epoch_samples

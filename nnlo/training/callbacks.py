@@ -32,9 +32,10 @@ class Callback:
     """Base of all callbacks: subclass it and override what you need.
 
     All hooks run on rank 0. `self.manager` is set before `check` is called. `self.manager.stop_training = True` stops
-    training at the next validation point. In `on_epoch_end` and `on_test_end`, `self.manager.model` has the
-    weights that were just validated. It is in eval mode, except in `on_train_batch_end` and `on_steps_logged`. An
-    exception in a hook ends the job; its message names callback and hook.
+    training at the next validation point; with split batches, at the one whose hooks training is waiting for. In
+    `on_epoch_end` and `on_test_end`, `self.manager.model` has the weights that were just validated. It is in eval mode,
+    except in `on_train_batch_end` and `on_steps_logged`. An exception in a hook ends the job; its message names
+    callback and hook.
 
     A hook may set `self.manager.lr`, change the `param_groups` of `self.manager.optimizer`, freeze or unfreeze
     parameters of `self.manager.model`, and set numbers and strings in the model, the loss and the step: all ranks

@@ -4,7 +4,8 @@
     EarlyStopping.of("val_loss,~<,4")     the mean of the last 4 is not below that of the 4 before
     TargetMetric.of("val_acc,>,0.97")     the first value above 0.97
 
-Rules are callbacks: the master decides to stop at one synchronisation point, and all ranks stop at the next.
+Rules are callbacks. With split batches, training waits for each validation, and ends where a rule holds. Otherwise it
+goes on during the validation, and ends at the next sync point.
 """
 
 from __future__ import annotations

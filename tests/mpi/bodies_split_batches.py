@@ -12,6 +12,7 @@ from torch import nn
 import nnlo
 from tests.combinations.oracles import wait_for_all
 from tests.mpi.bodies import bodies_test
+from tests.support import worsening
 from tests.support.rank_files import on_rank_0, shared_folder
 from tests.support.split_cases import FIXED, FORMS, Case, WholeBatchCase, assert_same_training, assert_same_weights
 from tests.support.torch_losses import LOSSES, check_loss
@@ -46,6 +47,16 @@ def resume_on_more_ranks(comm, make_case, seed, **changes):
     assert_same_training(resumed, expected)
     if case.form in FIXED:
         assert_same_weights(resumed[0], case.train_plainly())
+
+
+@pytest.mark.parametrize("transport", ["auto", "mpi"])
+def body_an_extended_run_stops_with_the_epoch_and_the_rates_of_a_plain_loop(comm, transport):
+    with shared_folder(comm) as folder:
+        options = {"transport": transport, "checkpoint": folder, "restore": "auto", "early_stopping": "val_loss,<,4"}
+        worsening.fit(comm, 3, scheduler=worsening.plateau, **options)
+        wait_for_all(comm)
+        extended = worsening.fit(comm, 9, scheduler=worsening.plateau, **options)
+    worsening.assert_like_plain_loop(extended, 5, worsening.plateau)
 
 
 @pytest.mark.parametrize(("block_size", "transport"), [(2, "auto"), (4, "mpi")])

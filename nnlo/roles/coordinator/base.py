@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from nnlo.adapter import adapter_of
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError
+from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.checkpointer import Checkpointer
@@ -165,6 +166,7 @@ class Coordinator(ABC):
 
     async def run(self) -> None:
         """Train. Afterwards, `validation.model` holds the final weights, and `failure` any error that ended the run."""
+        self.controller.log_monitors()
         self.controller.publish()
         self.checkpointer.report_start(self.describe_progress())
         await self._serve()
@@ -214,6 +216,16 @@ class Coordinator(ABC):
             "ema": self.validation.model.average,
         }
 
+    def _warn_of_cut_epoch(self) -> None:
+        """Warn if the saved run's last round has ended an epoch early, and stepped a scheduler with that."""
+        steps_by_epoch = any(config.interval == "epoch" for config in self.controller.schedulers)
+        if steps_by_epoch and self._sync_points.has_cut_epoch(self.samples_done):
+            LOG.warning(
+                "--restore: the saved run ended within epoch %d and stepped the scheduler there, earlier than an "
+                "uninterrupted run: to avoid that, give --rounds that end with an epoch",
+                self._sync_points.epochs_closed,
+            )
+
     def _restore(self) -> None:
         """Load rank 0's part of the checkpoint that the run resumes from, if there is one."""
         if self._restored is None:
@@ -225,6 +237,7 @@ class Coordinator(ABC):
             self.batches_done = state["batches"]
             self.recorder.total_steps = self._restored.checkpoint.manifest.get("rounds", 0)
             self._sync_points.load_state_dict(state["marks"])
+            self._warn_of_cut_epoch()
             if "control" in state:
                 self.controller.load_state_dict(state["control"])
                 self.controller.check_restored(state["control"])

@@ -42,6 +42,7 @@ from nnlo.training.callbacks import CallbackList
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
 from nnlo.training.own_loop import Groups
+from nnlo.training.stopping import StoppingRule
 
 
 class _AbsentState(defaultdict[Tensor, Any]):
@@ -118,7 +119,13 @@ class TrainingController:
             or callbacks.may_change_steps
         )
         has_plateau = any(config.is_plateau for config in self.schedulers)
-        self.awaits_validation = has_plateau or callbacks.may_change_epochs or callbacks.may_change_steps
+        has_stopping_rule = any(isinstance(callback, StoppingRule) for callback in callbacks.callbacks)
+        self.awaits_validation = (
+            has_plateau
+            or callbacks.may_change_epochs
+            or callbacks.may_change_steps
+            or (has_stopping_rule and job.config.ranks.split_batches)  # to end with the epoch of a plain loop
+        )
         self.applied_lr: float | None = None
         self.find_stepper: Callable[[], FlatOptimizer | None] = lambda: None
         self._loop_groups: Groups = ()
@@ -219,11 +226,13 @@ class TrainingController:
                 "scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give a metric such as acc"
             )
         name = scores[0] if maximizes else "loss"
-        if self._context.val_data:
-            name = f"val_{name}"
-        if not isinstance(self._job.config.schedule, Plateau):
-            LOG.info("ReduceLROnPlateau follows %s", name)
-        return name
+        return f"val_{name}" if self._context.val_data else name
+
+    def log_monitors(self) -> None:
+        """Say which losses or metrics the user's plateau schedulers follow."""
+        monitors = sorted({config.monitor for config in self.schedulers if config.monitor})
+        if monitors and not isinstance(self._job.config.schedule, Plateau):
+            LOG.info("ReduceLROnPlateau follows %s", " and ".join(monitors))
 
     def _step_scheduler(self, config: SchedulerConfig, *value: float) -> None:
         try:

@@ -80,7 +80,8 @@ class ValidationScheduler:
 
     Only one validation runs at a time, and no end of an epoch is skipped: each sync point waits for the validation of
     the previous one. If that makes a callback stop training, it takes effect here, however far training has gone.
-    If a scheduler or a callback may change the training, a sync point also waits for its own validation.
+    If a scheduler or a callback may change the training, a sync point also waits for its own validation. With split
+    batches, it waits for a stopping rule too, and a stop takes effect at the validation that has caused it.
 
     Attributes:
         sync_points: When sync points are due.
@@ -180,10 +181,17 @@ class ValidationScheduler:
         while finished and self.sync_points.has_skipped_epoch(progress.samples_done):
             await self._advance(progress, False)
         await self._advance(progress, finished)
-        stop = self._stop_request.stop_training  # so that a stop comes at the same point with and without the wait
-        if (self._controller.awaits_validation or self.validates_centre) and self._pending and not finished:
-            can_preempt = is_preempted if self._pending.entry else None
-            await self._wait_unless_preempted(self._pending.task, can_preempt)
+        stop = self._stop_request.stop_training
+        awaits_result = self._controller.awaits_validation
+        # The last sync point waits too: its checkpoint needs what the result changes, for a run that is extended.
+        if self._pending and (awaits_result or (self.validates_centre and not finished)):
+            can_preempt = self._pending.entry is not None and not (finished or stop)
+            await self._wait_unless_preempted(self._pending.task, is_preempted if can_preempt else None)
+        # Other runs stop at the next sync point, whether or not they happen to have waited for this validation.
+        stops_on_result = awaits_result and self._job.config.ranks.split_batches
+        if stops_on_result and self._stop_request.stop_training and not (finished or stop):
+            self._write_snapshot(progress.samples_done / self.epoch_samples, progress)
+            return True
         return stop
 
     async def _keep_snapshot(self, schedule: SnapshotSchedule, progress: TrainingProgress) -> bool:
@@ -197,14 +205,19 @@ class ValidationScheduler:
             epoch = progress.samples_done / self.epoch_samples
         else:
             epoch = schedule.due_snapshot(progress.samples_done)
-        for keeper in self._callbacks.callbacks:
-            if epoch is not None and isinstance(keeper, SnapshotKeeper):
-                with self._controller.replacing_weights():
-                    self.model.copy_from(progress.arena)
-                keeper.keep(epoch)
+        if epoch is not None:
+            self._write_snapshot(epoch, progress)
         if not validates:
             schedule.advance(*position)
         return validates
+
+    def _write_snapshot(self, epoch: float, progress: TrainingProgress) -> None:
+        """Write the present weights as the snapshot of `epoch`, if the run keeps snapshots."""
+        for keeper in self._callbacks.callbacks:
+            if isinstance(keeper, SnapshotKeeper):
+                with self._controller.replacing_weights():
+                    self.model.copy_from(progress.arena)
+                keeper.keep(epoch)
 
     async def _wait_unless_preempted(self, task: Task[Any], is_preempted: Callable[[], bool] | None) -> None:
         began = self._transport.trace.now()

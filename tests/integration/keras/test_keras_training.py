@@ -206,6 +206,26 @@ def test_a_callback_saves_the_state_of_a_worker_in_its_process():
     torch.testing.assert_close([part.value for part in saved], [part.value for part in model.optimizer.variables])
 
 
+@pytest.mark.parametrize("workers", [1, 3])
+def test_an_extended_run_has_the_rates_and_the_best_weights_of_keras(workers):
+    def callbacks():
+        return [
+            keras.callbacks.ReduceLROnPlateau(patience=1, factor=0.5, min_delta=100),
+            keras.callbacks.EarlyStopping(patience=4, min_delta=100, restore_best_weights=True),
+        ]
+
+    expected = make(normalizes=False)
+    expected.compile(keras.optimizers.SGD(0.1), "categorical_crossentropy")
+    done = expected.fit(X, ONE_HOT, 16, 9, 0, callbacks(), validation_data=(X, ONE_HOT))
+    for epochs in (3, 9):
+        model = make(normalizes=False)
+        options = QUIET | SGD | {"epochs": epochs, "split_batches": True, "checkpoint": "saved", "restore": "auto"}
+        comm = VirtualWorld(1 + workers)
+        history = nnlo.fit(model, (X, ONE_HOT), (X, ONE_HOT), callbacks=callbacks(), comm=comm, **options)
+    assert [entry["lr"] for entry in history["epochs"]] == pytest.approx(done.history["learning_rate"])
+    assert_same(model, expected, 1e-5)
+
+
 def test_callbacks_of_keras_do_what_they_do_there():
     def callbacks(name):
         return [

@@ -71,7 +71,6 @@ OPTIONS = {
     "manual": {"step": manual_step, "optimizer": lambda model: torch.optim.SGD(model.parameters(), 0.1), "lr": None},
     "SyncBatchNorm": {"layer": nn.SyncBatchNorm},
     "class weights": {"class_weights": "balanced", "train_split": 0.8},
-    "early stopping": {"val_data": (X, 2 - Y), "early_stopping": "val_loss,<,1", "epochs": 9},
     "nan": {"data": DataLoader([(X[0] * torch.nan, Y[0]), *SAMPLES][::-1], 9), "max_bad_updates": 2},
 }
 
@@ -171,12 +170,25 @@ def test_a_step_between_hosts_has_one_collective_besides_that_of_the_gradient(mo
         (6, {}, "parts of one sample"),
         (2, {"layer": nn.BatchNorm1d}, "sync_batchnorm=True"),
         (2, {"split_batches": False}, "global batch 20, which --split-batches (split_batches=True) would keep at 10"),
+        (
+            2,
+            {"split_batches": False, "sync_every": 2},
+            "global batch 40, which --split-batches (split_batches=True) would keep at 20",
+        ),
     ],
 )
 def test_the_log_tells_what_the_workers_change(workers, options, text, caplog):
     with caplog.at_level(logging.INFO, "nnlo"):
         fit(workers, **options)
     assert caplog.text.count(text) == 1
+
+
+@pytest.mark.parametrize("sync_every", [1, 2])
+def test_split_batches_are_not_advised_for_a_global_batch_that_they_would_not_change(sync_every, caplog):
+    with caplog.at_level(logging.INFO, "nnlo"):
+        fit(2, split_batches=False, synchronous=False, sync_every=sync_every)
+    assert "a master and 2 workers" in caplog.text
+    assert "would keep" not in caplog.text
 
 
 @pytest.mark.parametrize(("latency", "is_said"), [(0.05, True), (1e-6, False)])
