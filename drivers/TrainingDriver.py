@@ -20,6 +20,7 @@ from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options, flag_of
 from nnlo.reporting.loggers.run_log import log_command
 from nnlo.resolve.early_device import take_device_early
+from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.stored_model import StoredModel
 from nnlo.resolve.training import ResolvedConfig, Values, build_manager, load_config, may_compile_optimizer
 from nnlo.runtime.accelerator import count_devices
@@ -77,7 +78,9 @@ def make_manager(command_line: Command, user_options: Values, selects_compiled: 
     def load() -> ResolvedConfig:
         start_log(user_options)
         with _watch_set_up(user_options):  # runs the model file, and its get_datasets
-            return load_config(command_line, user_options, comm)
+            resolved = load_config(command_line, user_options, comm)
+        log_overrides(command_line, resolved)
+        return resolved
 
     with RunWarnings() as warnings:
         resolved = run_on_all_sync(load, undo=lambda _: None)

@@ -20,6 +20,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data import names_files
 from nnlo.data.base import count_at_once
 from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.h5 import H5Data
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.manager.checks import choose_masterless_world
@@ -254,7 +255,10 @@ def _make_predictor(
     batch = count_at_once(settings.batch, micro_batch)
     sources: Sequence[FileInputs | DatasetInputs]
     if names_files(data):
-        sources = open_inputs(data, settings.features_name, reading)
+        reader = H5Data(
+            batch, settings.features_name, feature_columns=reading.feature_columns, sample_axis=reading.sample_axis
+        )
+        sources = open_inputs(data, reader)
     else:
         keys = SampleKeys.of(options, needs_labels=False, warns=launched_rank() == 0)
         sources = [DatasetInputs(resolve_list(model, data), keys, batch)]

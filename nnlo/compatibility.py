@@ -316,6 +316,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
     ),
     "Data": (
         Rule(_SPLIT, "{subject} validates on a part of the training data: drop it or --val-data", beside="--val-data"),
+        Rule("--val-features-name | --val-labels-name | --val-sample-weights-name", beside="--train-split",
+             message="--train-split validates on a part of the training data: drop it or {subject}"),
         Rule(f"{_SPLIT} | --preload-data | --data-split | --classes | --on-bad-file skip", beside=GENERATOR,
              message="{subject} does not apply: generate_data() of {data_class} makes its own batches: drop it, or "
              "override load_data() instead"),

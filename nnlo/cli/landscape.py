@@ -21,7 +21,8 @@ from nnlo.landscape.plots import PICTURES, draw
 from nnlo.logs import configure_logging
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.options import Options, build_options, option
-from nnlo.resolve.training import build_manager, training_options
+from nnlo.resolve.overrides import log_overrides
+from nnlo.resolve.training import build_manager, load_config, training_options
 from nnlo.runtime.launcher import launched_rank
 from nnlo.storage.io.files import check_writable, write_history
 from nnlo.training.config.core import DataArguments, ModelArguments, TrainingArguments, option_names
@@ -89,7 +90,10 @@ def _prepare(argv: Sequence[str] | None) -> tuple[Analysis, Path]:
     weights = [Path(name).expanduser() for name in files.weights] or [run[-1][1] for run in runs.values()]
     of_training = {"seed"}.union(*map(option_names, _TRAINING_SECTIONS))
     training = {name: value for name, value in values.items() if name in of_training}
-    manager = build_manager(training_options(), training, None, output=None)
+    option_set = training_options()
+    resolved = load_config(option_set, training, None)
+    log_overrides(option_set, resolved)
+    manager = build_manager(option_set, training, None, resolved, output=None)
     manager.close()
     analysis = Analysis(
         manager=manager,

@@ -11,7 +11,7 @@ from nnlo.cli.command import Command
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import count_at_once
-from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
+from nnlo.data.h5 import H5Data
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.manager.checks import choose_masterless_world
@@ -24,6 +24,7 @@ from nnlo.prediction.noise import seed_rank
 from nnlo.prediction.predictor import Predictor, prediction_paths
 from nnlo.prediction.setup import open_inputs
 from nnlo.resolve.model_params import read_model_params
+from nnlo.resolve.readers import configure_reader, find_prediction_reader, name_files
 from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.training import Values, choose_dataset, resolve_layers
 from nnlo.training.config.core import DataArguments, ModelArguments, OutputArguments, TrainingArguments
@@ -70,13 +71,26 @@ def _prepare(
     output = build_options(OutputArguments, user_options)
     layers = resolve_layers(command_line, source, {}, user_options)
     data = build_options(DataArguments, *layers)
-    features = choose_dataset("features", data.features_name, source.features, user_options, rank == 0)
     reading = build_options(DataLoadingArguments, user_options)
-    inputs = open_inputs(weights.predict, features, reading)
+    seed = build_options(TrainingArguments, *layers).seed
+    batch_size = data.batch
+    reader = find_prediction_reader(source, weights.predict, seed, rank == 0)
+    if reader is None:
+        features = choose_dataset("features", data.features_name, source.features, user_options, rank == 0)
+        reader = H5Data(1, features, feature_columns=reading.feature_columns, sample_axis=reading.sample_axis)
+    else:
+        reader = configure_reader(reader, user_options, rank == 0)
+        batch_size = reader.batch_size
+        if rank == 0:
+            LOG.info("--predict reads with the %s of get_datasets()", type(reader).__name__)
+    inputs = open_inputs(name_files(reader, weights.predict), reader)
     paths = prediction_paths([file.file for file in inputs], output.output, output.overwrite)
-    seed_construction(build_options(TrainingArguments, *layers).seed)
-    name = ArraySpec.of(features, FEATURES_FLAG, ()).name
-    found = read_model_params(source, [inputs[0].file], name, data.labels_name, reading)
+    seed_construction(seed)
+    name = f"{type(reader).__name__}.load_data()"
+    found = {}
+    if isinstance(reader, H5Data):
+        name = reader.features_name
+        found = read_model_params(source, [inputs[0].file], name, data.labels_name, reading)
     params = found | build_options(ModelArguments, *layers).model_params
     builder = make_builder(None, source, user_options, params)
     if builder.origin is None and rank == 0:
@@ -92,7 +106,7 @@ def _prepare(
     devices = build_options(DeviceArguments, user_options)
     model = builder.build_model()
     micro_batch = build_options(RanksArguments, *layers).micro_batch
-    batch = count_at_once(data.batch, micro_batch)
+    batch = count_at_once(batch_size, micro_batch)
     predictor = Predictor(
         model, inputs, batch, devices, verbose=True, step=source.predict_step, micro_batch=micro_batch
     )

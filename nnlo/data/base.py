@@ -153,7 +153,7 @@ class Data:
         self._file_names = list(names)
 
     def set_file_names(self, names: Sequence[str]) -> None:
-        """Name the files for `count_data` and `generate_data`; a training reads the files given to its manager."""
+        """Name the files to read. A list that is given to `MPIManager`, or by a flag, replaces them in a training."""
         self.file_names = [name for name in names if name]
 
     set_full_file_names = set_file_names
@@ -207,6 +207,10 @@ class Data:
                 x, y = check_pair(source, batch)
             self._check_weights(source, y)
             yield x, y
+
+    def adopt_schema(self, schema: Schema | None) -> None:
+        """Have the validation files, which this object reads, compared with the `schema` of the training files."""
+        self.schema = schema
 
     def list_feature_members(self) -> list[str]:
         """The names of the arrays in `x`, if `x` is a list and the files, once inspected, have names for them."""

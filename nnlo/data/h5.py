@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import os
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import wraps
 from pathlib import Path
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import h5py
 import numpy as np
@@ -42,11 +44,13 @@ from nnlo.data.hdf5.selection import (
     DatasetName,
     describe_contents,
     describe_layout,
+    rename_datasets,
     select_arrays,
 )
-from nnlo.data.schema import FileLayout
+from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import retry_io
+from nnlo.options import split_words
 
 #: The most files kept open at a time.
 OPEN_FILES = 4
@@ -133,6 +137,7 @@ class H5Data(Data):
         self._weights = [] if sample_weights_name is None else [ArraySpec.of(sample_weights_name, WEIGHTS_FLAG)]
         if self._weights:
             self.has_sample_weights = True
+        self._renamed: dict[str, str] = {}  # the validation set's names, by those of the training set
         self._handles: OrderedDict[str, h5py.File] = OrderedDict()
         self._selections: dict[str, list[ArraySelection]] = {}
         self._shared = OpenFileRegistry()
@@ -145,6 +150,49 @@ class H5Data(Data):
     @property
     def labels_name(self) -> str:
         return self._labels.name
+
+    @property
+    def features_spec(self) -> ArraySpec:
+        """Where the features are in a file, and the user's function for them."""
+        return self._features
+
+    def list_hdf5_options(self) -> dict[str, Any]:
+        """Where the samples are in a file, by the names of the options."""
+        return {
+            "features_name": self._features.name,
+            "labels_name": self._labels.name,
+            "sample_weights_name": self.sample_weights_name,
+            "feature_columns": self._features.columns,
+            "label_columns": self._labels.columns,
+            "sample_axis": self.sample_axis,
+        }
+
+    def with_hdf5_options(self, options: Mapping[str, Any]) -> H5Data:
+        """A copy with other values for some of `list_hdf5_options`. It keeps the functions of features and labels."""
+        values = self.list_hdf5_options() | {name: value for name, value in options.items() if value is not None}
+        clone = copy.copy(self)
+        clone._features = replace(self._features, name=values["features_name"], columns=values["feature_columns"])
+        clone._labels = replace(self._labels, name=values["labels_name"], columns=values["label_columns"])
+        clone.sample_axis = values["sample_axis"]
+        if values["sample_weights_name"] != self.sample_weights_name:
+            clone.sample_weights_name = values["sample_weights_name"]
+            clone._weights = [ArraySpec.of(values["sample_weights_name"], WEIGHTS_FLAG)]
+            clone.has_sample_weights = True
+        return clone
+
+    def with_validation_names(self, names: Mapping[str, str]) -> H5Data:
+        """A copy that reads the validation set, given its `features_name`, `labels_name` or `sample_weights_name`."""
+        clone = self.with_hdf5_options(names)
+        clone._features = replace(clone._features, is_for_validation=True)
+        clone._labels = replace(clone._labels, is_for_validation=True)
+        clone._weights = [replace(spec, is_for_validation=True) for spec in clone._weights]
+        pairs = ((self.features_name, clone.features_name), (self.labels_name, clone.labels_name))
+        # The datasets in a list of names, such as "a_val,b_val", correspond by their positions.
+        clone._renamed = {old: new for old, new in pairs if old != new and len(split_words(new)) == 1}
+        return clone
+
+    def adopt_schema(self, schema: Schema | None) -> None:
+        self.schema = rename_datasets(schema, self._renamed) if schema and self._renamed else schema
 
     def list_feature_members(self) -> list[str]:
         """The members of the group of features, in the order of `x`; empty unless `x` is the list of just these."""
@@ -190,7 +238,7 @@ class H5Data(Data):
                 layout = describe_layout(handle, selections)
                 if len(selections) == 1:
                     contents = describe_contents(file, handle, self._labels)
-                    layout.missing_labels.extend([self.labels_name, contents, LABELS_FLAG])
+                    layout.missing_labels.extend([self.labels_name, contents, self._labels.name_flag])
                 return layout
             except (KeyError, RuntimeError, ValueError) as error:
                 raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
@@ -276,7 +324,7 @@ class H5Data(Data):
         if len({array.dataset.shape[axis] for array in arrays}) == 1:
             fix = f"their {other_axis} axes agree, so try --sample-axis {other_axis}"
         else:
-            fix = f"name others ({', '.join(selection.spec.flag for selection in selections)})"
+            fix = f"name others ({', '.join(selection.spec.name_flag for selection in selections)})"
         what = "features, labels and weights" if self._weights else "features and labels"
         shapes = ", ".join(selection.describe_shapes() for selection in selections)
         raise DataError(f"{file}: {what} have different lengths: {shapes}: {fix}")

@@ -180,6 +180,13 @@ def names_files(source: Any) -> bool:
     return all(isinstance(path, (str, os.PathLike)) for path in paths)
 
 
+def list_own_files(source: Any) -> list[str] | None:
+    """The files that a `Data` was given by `set_file_names`; None if it has none, or is no `Data`."""
+    if not isinstance(source, Data):
+        return None
+    return getattr(copy.copy(source), "file_names", None) or None  # a `Data` notes that its `file_names` are read
+
+
 def _has_only_arrays(part: Any) -> bool:
     if isinstance(part, (tuple, list, Mapping)):
         return bool(part) and all(map(_has_only_arrays, part.values() if isinstance(part, Mapping) else part))

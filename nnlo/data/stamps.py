@@ -17,7 +17,8 @@ class FileStamps:
 
     def add(self, file: str, sources: Sequence[str] = ()) -> None:
         """Remember the state of a file, and of the other files that hold its samples."""
-        self._stamps[file] = {path: _read_stamp(path) for path in (file, *sources)}
+        stamps = self._stamps.setdefault(file, {})  # its training and validation sets may have different sources
+        stamps.update({path: _read_stamp(path) for path in (file, *sources)})
 
     @contextmanager
     def guard(self, file: str, sources: Sequence[str] | None = None) -> Iterator[None]:

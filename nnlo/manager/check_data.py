@@ -65,7 +65,7 @@ async def _check_lists(transport: Transport, job: Job, original: Job, checker: _
     schema: Schema | None = None
     for flag, reader, files, names in lists:
         data = copy.copy(reader)
-        data.schema = schema if type(data) is type(job.data) else None
+        data.adopt_schema(schema if type(data) is type(job.data) else None)
         reports = await _check_list(transport, job.topology, data, files, names, flag, checker)
         schema = data.schema
         samples = sum(report.samples for report in reports)

@@ -11,7 +11,7 @@ from nnlo.compatibility import TRIAL_COMM, check_rules, refuse
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList
-from nnlo.data.sources import as_data, names_files
+from nnlo.data.sources import as_data, list_own_files, names_files
 from nnlo.errors import OptionsError
 from nnlo.model import ModelBuilder
 from nnlo.runtime.accelerator import accelerator_type
@@ -30,7 +30,7 @@ def wrap_data(name: str, source: Any, files: FileList, batch_size: int | None = 
         raise OptionsError(f"{name} holds the samples, and there is a list of files too: give None for that list")
     if names_files(source):
         return data, source
-    return data, files
+    return data, list_own_files(source) if files is None else files
 
 
 def check_types(data: object, val_data: object, algo: object, model_builder: object) -> None:

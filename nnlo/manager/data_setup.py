@@ -397,7 +397,10 @@ def _buffer_capacity(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:
 def require_samples(index: SampleIndex, workers: int, flag: str) -> SampleIndex:
     """The index, if it has a sample for each worker. Raises DataError otherwise."""
     if not index.files:
-        raise DataError(f"{flag}: no files: name a list of files, or override generate_data()")
+        raise DataError(
+            f"{flag}: no files: name a list of files, or override generate_data(); a nnlo.Data also takes its files by "
+            "set_file_names()"
+        )
     if not index.samples:
         raise DataError(f"{flag}: the files hold no sample: list others")
     if index.samples < workers:
@@ -492,7 +495,7 @@ async def _plan_validation_files(
     data = copy_for_worker(job.val_data, 0, 1, job.val_files)
     data.schema = None
     if train_sample and type(job.val_data) is type(job.data):
-        data.schema = train_sample.schema
+        data.adopt_schema(train_sample.schema)
     index = held_out or await count_files(transport, data, job.val_files, "--val-data")
     if job.config.data_loading.classes is not None and held_out is None and index.samples:
         index = await run_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))

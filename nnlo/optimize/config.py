@@ -14,6 +14,7 @@ from nnlo.adapter import adapter_of, is_keras
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
+from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
@@ -48,6 +49,7 @@ from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
 from nnlo.resolve.compiled import select_compiled_optimizer
 from nnlo.resolve.option_set import OptionSet
+from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.training import ResolvedConfig, build_manager, may_compile_optimizer
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.scoped import collect_afterwards
@@ -57,7 +59,7 @@ from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.topology import Topology
 from nnlo.training.checkpoint_contents import SEEDED_BATCHES
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import OutputArguments, model_option_names
+from nnlo.training.config.core import ModelArguments, OutputArguments, model_option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
@@ -118,6 +120,8 @@ class SearchConfig:
             LOG.warning("log_every has no effect in a search, which records its trials by epoch: drop it")
         self.resolved = self._resolve_shared(source)
         self.source = self.resolved.source
+        if source is None:
+            log_overrides(option_set, self.resolved)
         find_supervisor(self.folder)
         if supervised_status() and not self.search.opt_restore:
             raise OptionsError("nnlo supervise starts the same command again after a failure: give it --opt-restore")
@@ -142,6 +146,11 @@ class SearchConfig:
         self.objective = choose_objectives(self._options, default, self._parse_objective)
         self._checks = TrialChecks(self.objective)
         check_fold_data(self.search, self.resolved, self._options)
+        if self.rank == 0 and self.search.n_fold > 1 and self.resolved.has_separate_validation:
+            LOG.warning(
+                "--n-fold divides the training data, and does not use the validation data: drop those, or add "
+                "them to the training data"
+            )
 
     @cached_property
     def _shared(self) -> SharedObjects:
@@ -327,9 +336,10 @@ class SearchConfig:
         if self.resolved.train_set is not None or self.resolved.val_set is not None:  # loaded once for all trials
             resolved = self.trial_options.resolve(options)
         else:
-            resolved = ResolvedConfig.of(self._option_set, options)
-        if self.search.n_fold > 1:
-            resolved = replace(resolved, val_set=None)
+            source = load_model(build_options(ModelArguments, options).model)
+            if "train_data" in options:  # which replaces get_datasets(), as the shared call of it has shown
+                source.get_datasets = None
+            resolved = ResolvedConfig.of(self._option_set, options, source)
         arguments = self._names.function_arguments(parameters)
         source = arguments.bind_source(resolved.source)
         resolved = replace(resolved, source=source, algo_objects=arguments.bind_options())

@@ -25,7 +25,7 @@ from torch.utils.data import (
 
 from nnlo.adapter import is_keras
 from nnlo.data.arrays.dataset import ArrayDataset
-from nnlo.data.base import Data
+from nnlo.data.base import Arrays, Data, count_rows, slice_rows
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.keys import SampleKeys
@@ -139,6 +139,32 @@ class FileInputs:
             copy = partial(_copy_rows, rows=slice(first, first + batch), dtype=dtype)
             x = map_arrays(arrays, copy)
             yield Inputs(x) if isinstance(x, list) else x, min(batch, stop - start - first)
+
+
+class LoadedInputs(FileInputs):
+    """The features that a user's `load_data` returns for a file. They stay in memory from a `read` until `close`."""
+
+    def __init__(self, file: str, data: Data) -> None:
+        self.file = file
+        self.members = ()
+        self._data = data
+        self._features: Arrays | None = None
+        self._rows = count_rows(self._load())
+
+    def _load(self) -> Arrays:
+        try:
+            return self._data.read_rows(self.file, 0, None)[0]
+        except OSError as error:
+            raise DataError(f"{self.file}: {error.strerror or error}") from error
+
+    def _read_rows(self, start: int, stop: int) -> Any:
+        if self._features is None:
+            self._features = self._load()
+        return slice_rows(self._features, start, stop)
+
+    def close(self) -> None:
+        self._features = None
+        self._data.close_files()
 
 
 class DatasetInputs:

@@ -13,26 +13,28 @@ from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.arrays.dataset import holds_arrays
 from nnlo.data.arrays.rows import count_array_rows, is_array_like
+from nnlo.data.base import Data
 from nnlo.data.datasets.batches import PyDatasetData
-from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec
+from nnlo.data.h5 import H5Data
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import compare_samples
 from nnlo.model import user_code
 from nnlo.model.inputs import count_required_inputs
-from nnlo.prediction.inputs import FileInputs
+from nnlo.prediction.inputs import FileInputs, LoadedInputs
 from nnlo.prediction.predictor import drop_predictions
-from nnlo.training.config.reading import DataLoadingArguments
 
 
-def open_inputs(files: FileList, features: Any, reading: DataLoadingArguments) -> list[FileInputs]:
-    """The inputs in the dataset `features` of each file. Raises DataError."""
-    spec = ArraySpec.of(features, FEATURES_FLAG, reading.feature_columns)
-    names = drop_predictions(resolve_files(files, "--predict"), spec.name)
+def open_inputs(files: FileList, reader: Data) -> list[FileInputs]:
+    """The inputs that a `Data` reads from each file. Raises DataError."""
+    features = reader.features_name if isinstance(reader, H5Data) else ""
+    names = drop_predictions(resolve_files(files, "--predict"), features)
     if not names:
         raise DataError("--predict: there is no file to predict for: name some")
-    return [FileInputs(name, spec, reading.sample_axis == "last") for name in names]
+    if isinstance(reader, H5Data) and not reader.whole_files:
+        return [FileInputs(name, reader.features_spec, reader.sample_axis == "last") for name in names]
+    return [LoadedInputs(name, reader) for name in names]
 
 
 async def align_batches(transport: Transport, data: Any) -> Any:

@@ -16,14 +16,14 @@ from nnlo.algos.downpour import ASYNCHRONOUS_OPTIONS, DownpourOptions
 from nnlo.compatibility import FILES, TRAINING_FILES
 from nnlo.compress import CODECS
 from nnlo.compress.base import Scope
-from nnlo.data import Data, H5Data, names_files
+from nnlo.data import Data, H5Data
 from nnlo.data.base import BatchSize
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.data.sources import add_sample_weights, check_batching, has_own_batches, open_data, yields_batches
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG, announce, announce_if_slow
+from nnlo.logs import LOG, announce, announce_if_slow, warn_once
 from nnlo.manager import MPIManager
 from nnlo.manager.manager import keep_warnings
 from nnlo.model import load_model
@@ -36,6 +36,7 @@ from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import OptionSet
+from nnlo.resolve.readers import NAME_OPTIONS, VAL_NAME_OPTIONS, DataPart, configure_reader, find_datasets
 from nnlo.resolve.stored_model import make_builder
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.algo import Algo, brings_rate
@@ -63,7 +64,6 @@ from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.replay import ReplayArguments
-from nnlo.training.seeds import SeedPurpose, seed_construction
 
 Values = Mapping[str, Any]
 
@@ -141,6 +141,8 @@ def resolve_layers(
     own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_optimizer else {}
     of_mode = mode_defaults(mode, {**own_optimizer, **user_options})
     of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
+    if user_options.get("train_split", 1) != 1:  # which replaces the model's validation set
+        of_model = {name: value for name, value in of_model.items() if name not in VAL_NAME_OPTIONS}
     of_model = {**of_model, **_replacement_rate(option_set, source, user_options)}
     defaults = drop_conflicting_defaults(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
     applicable = drop_inapplicable({**defaults, **user_options}, user_options, ())
@@ -216,18 +218,6 @@ def _find_data_lists(data: DataArguments, source: ModelSpec, splits: bool, evalu
     return lists.train_list, val_list, preparers[name].suits
 
 
-def _find_datasets(data: DataArguments, source: ModelSpec, seed: int) -> tuple[Any, Any] | None:
-    """The training and validation data of get_datasets(); None without it, or if the options name training data.
-
-    All ranks call it with the same random numbers, so that they agree on a random split.
-    """
-    if data.data is not None or data.train_data is not None or source.get_datasets is None:
-        return None
-    seed_construction(seed, SeedPurpose.SPLIT)
-    train, val = source.datasets
-    return train, data.val_data or val
-
-
 def _no_data_error(source: ModelSpec, chosen: str | None) -> OptionsError:
     """The error if the data set of --data, `chosen`, is not at hand or, without that flag, none of the model's is."""
     names = source.data_sets if chosen is None else [chosen]
@@ -245,10 +235,11 @@ class ResolvedConfig:
 
     Attributes:
         dataset_defaults: The default options of the data set.
-        train_set: The training data, if they are not a list of files.
-        val_set: The validation data, if they are not a list of files.
+        train_set: The training data if they are no files, or the user's `Data` that reads `train_list`.
+        val_set: The same for validation. Without it, `val_list` is read like `train_list`.
         algo_objects: Arguments of `Algo` that take the place of options.
         sample_weights: The weights of the training samples, if they are in no file.
+        val_names: The datasets that have other names in the validation data, by the options of the training data.
     """
 
     source: ModelSpec
@@ -260,6 +251,7 @@ class ResolvedConfig:
     val_set: Any = None
     algo_objects: Values = field(default_factory=dict)
     sample_weights: SampleWeights | None = None
+    val_names: Values = field(default_factory=dict)
 
     @classmethod
     def of(cls, option_set: OptionSet, user_options: Values, source: ModelSpec | None = None) -> ResolvedConfig:
@@ -268,14 +260,36 @@ class ResolvedConfig:
         evaluates = build_options(WeightsArguments, user_options).evaluate is not None
         splits = build_options(DataLoadingArguments, user_options).train_split is not None
         data = build_options(DataArguments, user_options)
-        if datasets := _find_datasets(data, source, build_options(TrainingArguments, user_options).seed):
-            train_list, val_list = (part if names_files(part) else None for part in datasets)
-            train_set, val_set = (None if names_files(part) else part for part in datasets)
-            layers = resolve_layers(option_set, source, {}, user_options)
-            return cls(source, train_list, val_list, {}, layers, train_set, val_set)
-        train_list, val_list, dataset_defaults = _find_data_lists(data, source, splits, evaluates)
+        dataset_defaults: Values = {}
+        if datasets := find_datasets(data, source, build_options(TrainingArguments, user_options).seed, splits):
+            train, val = datasets
+        else:
+            train_list, val_list, dataset_defaults = _find_data_lists(data, source, splits, evaluates)
+            train = DataPart(train_list)
+            val = DataPart(val_list)
         layers = resolve_layers(option_set, source, dataset_defaults, user_options)
-        return cls(source, train_list, val_list, dataset_defaults, layers)
+        val_names = _find_val_names(layers)
+        if val_names and not splits and not val.files:
+            val = _find_named_validation(train, val)
+        if train.files and val.source is not None and val.files == []:
+            if launched_rank() == 0:
+                warn_once(f"the {type(val.source).__name__} for validation has no files: name them by --val-data")
+            val = DataPart()
+        return cls(
+            source, train.files, val.files, dataset_defaults, layers, train.source, val.source, val_names=val_names
+        )
+
+    @property
+    def has_training_files(self) -> bool:
+        """Whether the training data are files, of which an evaluation may have none."""
+        return self.train_set is None or self.train_list is not None
+
+    @property
+    def has_separate_validation(self) -> bool:
+        """Whether there are validation data that are not read like the training data, and so cannot join them."""
+        if self.val_list is None:
+            return self.val_set is not None
+        return self.val_set is not None or bool(self.val_names) or not self.has_training_files
 
     def with_options(self, option_set: OptionSet, user_options: Values) -> ResolvedConfig:
         """The same model and data with other options. Raises OptionsError."""
@@ -288,20 +302,32 @@ class ResolvedConfig:
     def algo(self) -> Algo:
         return make_algo(build_options(ModelArguments, *self.layers), self.training, self.layers, self.algo_objects)
 
-    def sample_keys(self, warns: bool) -> SampleKeys:
-        """The names for the parts of data that are no files; `warns`: whether this rank logs that they are unused."""
+    @property
+    def _has_step(self) -> bool:
+        return self.source.training_step is not None or self.source.validation_step is not None
+
+    def sample_keys(self, warns: bool, names: Values | None = None) -> SampleKeys:
+        """The names for the parts of data that are no files.
+
+        Args:
+            warns: Whether this rank logs that the names are unused.
+            names: Names that take the place of the options.
+        """
         has_files = self.train_list is not None or self.val_list is not None
-        has_step = self.source.training_step is not None or self.source.validation_step is not None
-        return SampleKeys.of(
-            ChainMap(*map(dict, self.layers)), may_name_files=has_files, has_step=has_step, warns=warns
-        )
+        options = ChainMap(dict(names or {}), *map(dict, self.layers))
+        return SampleKeys.of(options, may_name_files=has_files, has_step=self._has_step, warns=warns)
 
     def readers(self, files: H5Data, warns: bool) -> tuple[Data, Data | None]:
-        """The manager's `data` and `val_data`; `files` reads lists of files. Raises OptionsError and DataError."""
+        """The manager's `data` and `val_data`. Raises OptionsError and DataError.
+
+        Args:
+            files: Reads the lists of files, unless a `Data` of the user's does.
+            warns: Whether this rank logs the options that have no effect.
+        """
         is_batch_chosen = any("batch" in layer for layer in self.layers)
         keys = self.sample_keys(warns)
 
-        def reader(dataset: Any, default_batch: BatchSize | None, name: str) -> Data:
+        def reader(dataset: Any, keys: SampleKeys, default_batch: BatchSize | None, name: str) -> Data:
             if is_batch_chosen and name == "train_data" and default_batch != "all" and yields_batches(dataset):
                 raise OptionsError(
                     f"--batch has no effect, since the items of {name} count as batches: drop it or, if they are "
@@ -310,24 +336,76 @@ class ResolvedConfig:
             has_own_batch = isinstance(dataset, (Data, DataLoader)) and not is_batch_chosen
             return open_data(dataset, keys, None if has_own_batch else default_batch, name)
 
-        data: Data
-        if self.train_set is None:
-            data = files
-        else:
-            data = reader(self.train_set, files.requested_batch, "train_data")
+        data: Data = files
+        if self.train_set is not None:
+            train_set = self.train_set
+            if self.train_list is not None:
+                train_set = configure_reader(train_set, self.layers[0], warns)
+            data = reader(train_set, keys, files.requested_batch, "train_data")
         keys.warns |= data.makes_batches and not keys.has_step  # only workers read such batches
-        val_data: Data | None = None if data is files or self.val_list is None else files
+        val_data: Data | None = None if self.val_list is None or self.has_training_files else files
         if self.val_set is not None:
-            val_batch = None if has_own_batches(self.val_set) else data.batch_size
-            val_data = reader(self.val_set, val_batch, "val_data")
+            val_set = self.val_set
+            if self.val_list is not None:
+                options = {name: value for name, value in self.layers[0].items() if name not in NAME_OPTIONS}
+                val_set = configure_reader(val_set, options, warns=False)
+            val_keys = self.sample_keys(warns, self.val_names) if self.val_names else keys
+            val_batch = None if has_own_batches(val_set) else data.batch_size
+            val_data = reader(val_set, val_keys, val_batch, "val_data")
             if val_batch and data.is_full_batch:  # its batches are micro-batches too
                 val_data = copy.copy(val_data)
                 val_data.is_full_batch = True
+        if self.val_names:
+            val_reader = data if val_data is None else val_data
+            if isinstance(val_reader, H5Data) and self.val_list is not None:
+                val_data = val_reader.with_validation_names(self.val_names)
+            if warns:
+                self._warn_of_val_names(val_data)
         if self.sample_weights:
             data = add_sample_weights(data, self.sample_weights)
             if val_data is not None and not val_data.has_sample_weights:
                 val_data = add_sample_weights(val_data, SampleWeights(is_optional=True))
         return data, val_data
+
+    def _warn_of_val_names(self, val_data: Data | None) -> None:
+        """Warn of names that have no effect, and of a dataset that the training and the validation then share."""
+        unread = list(self.val_names)
+        if isinstance(val_data, H5Data):
+            unread = []
+        elif self.val_set is not None and self.val_list is None:
+            unread = [name for name in unread if name == "sample_weights_name"]
+        for name in unread:
+            LOG.warning("%s has no effect, since no HDF5 file is read to validate: drop it", flag_of(f"val_{name}"))
+        has_own_source = self.val_set is not None and self.val_set is not self.train_set
+        if unread or has_own_source or self.val_list != self.train_list:
+            return
+        options = ChainMap(*map(dict, self.layers))
+        used = ["features_name"]
+        if "label_columns" not in options:  # columns come from the table of the features
+            used += ["labels_name"] if "labels_name" in options or not self._has_step else []
+            used += ["sample_weights_name"] if "sample_weights_name" in options else []
+        for name in used:
+            if name not in self.val_names:
+                what = name.removesuffix("_name").replace("_", " ")
+                flag = flag_of(f"val_{name}")
+                LOG.warning("validation reads the %s of the training samples: name its own by %s", what, flag)
+
+
+def _find_val_names(layers: Sequence[Values]) -> Values:
+    """The names that are given for the datasets of the validation data, by the options of the training data."""
+    options = ChainMap(*map(dict, layers))
+    return {name: options[val_name] for val_name, name in VAL_NAME_OPTIONS.items() if options.get(val_name) is not None}
+
+
+def _find_named_validation(train: DataPart, val: DataPart) -> DataPart:
+    """Validation data that have names but no files: they lie beside the training data, if those have names too."""
+    if train.files is not None:
+        reader = train.source if val.source is None else val.source
+        if reader is None or isinstance(reader, H5Data):
+            return DataPart(train.files, val.source)
+    elif val.source is None and (isinstance(train.source, Mapping) or hasattr(train.source, "variables")):
+        return train
+    return val
 
 
 def load_config(option_set: OptionSet, user_options: Values, comm: Any) -> ResolvedConfig:
@@ -387,9 +465,17 @@ def build_manager(
     arguments |= {"features_name": files.features_name, "labels_name": files.labels_name}
     if not (resolved.source.is_ready_made or any("model" in layer for layer in layers)):
         arguments["model"] = None  # the model was given as an object
-    train_list = changes.pop("train_list", resolved.train_list)
-    val_list = changes.pop("val_list", resolved.val_list)
-    found = read_model_params(resolved.source, train_list or val_list, files.features_name, files.labels_name, reading)
+    if "val_list" in changes:  # a fold, whose validation data are read like its training data
+        train_list = changes.pop("train_list", resolved.train_list)
+        val_list = changes.pop("val_list")
+        resolved = replace(resolved, train_list=train_list, val_list=val_list, val_set=None, val_names={})
+    data, val_data = resolved.readers(files, is_rank_zero)
+    first_list = resolved.train_list or resolved.val_list
+    first_reader = data if resolved.train_list or val_data is None else val_data
+    found = {}
+    if isinstance(first_reader, H5Data):
+        names = first_reader.features_name, first_reader.labels_name
+        found = read_model_params(resolved.source, first_list, *names, reading)
     params = found | build_options(ModelArguments, *layers).model_params
     arguments["model_params"] = found | arguments["model_params"]
     builder = make_builder(comm, resolved.source, user_options, params)
@@ -411,7 +497,6 @@ def build_manager(
     for name, warning in MODES[resolved.training.mode].warnings.items():
         if is_rank_zero and user_options.get(name):
             LOG.warning("%s %s", flag_of(name), warning)
-    data, val_data = resolved.readers(files, is_rank_zero)
     is_batch_chosen = any("batch" in layer for layer in layers)
     for name, source, reader in (("train_data", resolved.train_set, data), ("val_data", resolved.val_set, val_data)):
         if reader is None or (is_batch_searched and isinstance(source, DataLoader)):
@@ -422,15 +507,18 @@ def build_manager(
                 announce(f"{items} count as batches; the first has {reader.batch_size} samples", config.verbose)
             continue
         warning = check_batching(source, reader, name, is_batch_chosen)
+        is_batch_unused = user_options.get("batch", "all") not in ("all", reader.batch_size)
+        if name == "train_data" and isinstance(source, Data) and is_batch_unused:
+            warning = f"--batch has no effect, since the {type(source).__name__} has a batch_size of its own: drop it"
         if warning and is_rank_zero:
             LOG.warning("%s", warning)
-    reads_training_files = resolved.train_set is None
-    facts = {TRAINING_FILES: reads_training_files, FILES: reads_training_files or resolved.val_list is not None}
+    has_files = resolved.has_training_files or resolved.val_list is not None
+    facts = {TRAINING_FILES: resolved.has_training_files, FILES: has_files}
     config = replace(config, facts=config.facts | facts)
     algo = resolved.algo()
     if not keeps_mode and _leaves_steps_open(algo, layers):
         algo.recipe_defaults = {} if resolved.source.is_ready_made else layers[-1]
-    return MPIManager.from_config(config, comm, data, algo, builder, train_list, val_list, val_data)
+    return MPIManager.from_config(config, comm, data, algo, builder, resolved.train_list, resolved.val_list, val_data)
 
 
 def make_algo(

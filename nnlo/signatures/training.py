@@ -31,6 +31,8 @@ class FitKeywords(TypedDict, total=False):
     export: Words
     features_name: Text | Words
     labels_name: Text | Words
+    val_features_name: Text | Words
+    val_labels_name: Text | Words
     class_weights: ClassWeights
     ignore_label: Integer
     batch: Integer
@@ -41,6 +43,7 @@ class FitKeywords(TypedDict, total=False):
     label_columns: Words
     sample_axis: Name
     sample_weights_name: Text
+    val_sample_weights_name: Text
     train_split: TrainSplit
     data_split: Text
     unique_datasets: Switch

@@ -6,7 +6,7 @@ import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import h5py
 import numpy as np
@@ -30,7 +30,7 @@ from nnlo.data.hdf5.netcdf import read_packing, read_text
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, open_table
 from nnlo.data.hdf5.unwritten import describe_unwritten
 from nnlo.data.hdf5.virtual import VirtualDataset
-from nnlo.data.schema import FileLayout
+from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import find_io_error, report_io_error
 from nnlo.options import split_words
@@ -55,12 +55,19 @@ class ArraySpec:
         adaptor: The user's function for what is read.
         flag: The flag that sets `name`.
         columns: The columns to pick, if it is a table.
+        is_for_validation: Whether the validation set has flags of its own for the names.
     """
 
     name: str
     adaptor: Adaptor | None
     flag: str
     columns: tuple[str, ...] = ()
+    is_for_validation: bool = False
+
+    @property
+    def name_flag(self) -> str:
+        """The flag by which the user can correct `name`."""
+        return self.flag.replace("--", "--val-") if self.is_for_validation else self.flag
 
     @property
     def is_default(self) -> bool:
@@ -213,7 +220,7 @@ class _ArrayFinder:
         if len(split_words(spec.name)) > 1 and spec.name not in self.handle and not spec.columns:
             return self._select_several(spec, not_missing)
         if not spec.name or spec.name not in self.handle:
-            raise MissingDatasetError(self.file, spec.name, self.describe_contents(spec), spec.flag)
+            raise MissingDatasetError(self.file, spec.name, self.describe_contents(spec), spec.name_flag)
         selection = self._pick_columns(spec) if spec.columns else self._take_whole(spec)
         if spec.adaptor is None:
             for name, array in zip(selection.members or spec.columns or [""], selection.arrays, strict=True):
@@ -243,7 +250,7 @@ class _ArrayFinder:
             if owner is None:
                 columns = dict.fromkeys(name for table in tables for name in self._table(table.name))
                 contents = describe_names(self.handle) + (f", and the columns {', '.join(columns)}" if columns else "")
-                raise MissingDatasetError(self.file, weights.name, contents, weights.flag)
+                raise MissingDatasetError(self.file, weights.name, contents, weights.name_flag)
             weights = ArraySpec(owner, None, weights.flag, (weights.name,))
         selection = self.select(weights)
         if selection.members or math.prod(selection.arrays[0].shape[1:]) != 1 or selection.arrays[0].dtype.kind == "c":
@@ -285,7 +292,7 @@ class _ArrayFinder:
         flag = _COLUMNS_FLAGS[spec.flag]
         if len(arrays) < len(spec.columns):
             if not table:
-                fix = f"drop {flag}, or name a table ({spec.flag})"
+                fix = f"drop {flag}, or name a table ({spec.name_flag})"
                 raise DataError(f"{self.file}: '{spec.name}' has no named columns: {fix}")
             absent = next(name for name in spec.columns if name not in table)
             raise MissingDatasetError(self.file, absent, ", ".join(table), flag, table=spec.name)
@@ -311,7 +318,7 @@ class _ArrayFinder:
             contents = f": it holds {', '.join(members)}" if members else ""
             raise DataError(
                 f"{self.file}: '{spec.name}' is not a dataset of samples, nor a group of such datasets{contents}: "
-                f"name another ({spec.flag}){f', or pick columns ({_COLUMNS_FLAGS[spec.flag]})' * bool(members)}"
+                f"name another ({spec.name_flag}){f', or pick columns ({_COLUMNS_FLAGS[spec.flag]})' * bool(members)}"
             )
         return ArraySelection(spec, [StoredArray.of(dataset, self.samples_last) for dataset in datasets], members)
 
@@ -323,7 +330,7 @@ class _ArrayFinder:
         what = f"'{member}' in '{spec.name}'" if member else f"'{spec.name}'"
         raise DataError(
             f"{self.file}: {what} does not hold numbers: name another "
-            f"({_COLUMNS_FLAGS[spec.flag] if member else spec.flag}), or convert it with a function in the model "
+            f"({_COLUMNS_FLAGS[spec.flag] if member else spec.name_flag}), or convert it with a function in the model "
             "file's get_features() or get_labels()"
         )
 
@@ -363,6 +370,27 @@ def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> 
         paths.append(features.file.filename)
     layout.sources.extend(dict.fromkeys(map(os.path.realpath, paths)))
     return layout
+
+
+def rename_datasets(schema: Schema, names: Mapping[str, str]) -> Schema:
+    """The schema of the training set, for comparing a validation set whose datasets have the new `names`."""
+
+    def rename(key: str) -> str:
+        """A key of `describe_layout`: the name of a dataset, or a text that ends with that name in quotes."""
+        for old, new in names.items():
+            if key == old:
+                return new
+            if key == f"'{old}'" or key.endswith(f" in '{old}'"):
+                return key.removesuffix(f"'{old}'") + f"'{new}'"
+        return key
+
+    tables: dict[str, Any] = {}
+    for attribute, table in vars(schema.layout).items():
+        if isinstance(table, dict):
+            tables[attribute] = {rename(key): value for key, value in table.items()}
+    enums = tuple((rename(key), numbers, f"the training set of {file}") for key, numbers, file in schema.enums)
+    layout = replace(schema.layout, **tables)
+    return replace(schema, file=f"the training set of {schema.file}", layout=layout, enums=enums)
 
 
 def _hint(selection: ArraySelection) -> str:

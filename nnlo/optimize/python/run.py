@@ -14,7 +14,6 @@ from nnlo.comm import excepthook
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_everywhere, run_on_all
 from nnlo.comm.base import Transport, World
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG
 from nnlo.optimize.launch import assign_device, launch_search, report_to_supervisor, search_world
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.python.config import PythonSearchConfig
@@ -50,8 +49,6 @@ def run_python_search(
     config.follow_rank_zero(comm)
     if config.blocks is not None:
         config.device_options = assign_device(comm, config.blocks, config.devices, config.servers)
-    if config.rank == 0 and config.search.n_fold > 1 and config.resolved.val_set is not None:
-        LOG.warning("n_fold divides train_data, and does not use val_data: drop val_data, or add it to train_data")
     launch = partial(_launch, world, comm, config, plan, options)
     result = run_to_result(world, plan, launch, partial(_build_best_model, config), config.spell_as_given)
     if config.rank == 0:

@@ -21,7 +21,7 @@ def check_fold_data(search: SearchArguments, resolved: ResolvedConfig, options: 
     if search.n_fold > 1 and train_split is not None:
         raise OptionsError("--n-fold splits the data by itself: drop --train-split")
     check_split(train_split, resolved.val_list, resolved.val_set)
-    if search.fold_by == "files" and resolved.train_set is not None:
+    if search.fold_by == "files" and resolved.train_list is None:
         raise OptionsError("--fold-by files: get_datasets() returns no files: give --fold-by samples")
     if search.fold_by == "files":
         _split_files(search, resolved)
@@ -32,12 +32,16 @@ def choose_fold_data(search: SearchArguments, resolved: ResolvedConfig, fold: Fo
     if search.fold_by == "files":
         files = _split_files(search, resolved)[fold.number]
         return {"train_list": list(files.train_files), "val_list": list(files.val_files), "train_split": None}
-    if resolved.train_set is not None:
+    if resolved.train_list is None:
         return {"val_list": None}
-    return {"train_list": pool_files(resolved.train_list, resolved.val_list), "val_list": None}
+    return {"train_list": _pool_files(resolved), "val_list": None}
+
+
+def _pool_files(resolved: ResolvedConfig) -> list[str]:
+    """The files that the folds divide."""
+    return pool_files(resolved.train_list, None if resolved.has_separate_validation else resolved.val_list)
 
 
 def _split_files(search: SearchArguments, resolved: ResolvedConfig) -> list[FileFold]:
     """The folds, made of whole files. Raises OptionsError if there are fewer files than folds."""
-    files = pool_files(resolved.train_list, resolved.val_list)
-    return file_folds(files, search.n_fold, resolved.training.seed)
+    return file_folds(_pool_files(resolved), search.n_fold, resolved.training.seed)

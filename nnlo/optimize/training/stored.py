@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping, Sized
 from typing import Any
 
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.lists import summarize_files
+from nnlo.data.lists import resolve_files, summarize_files
 from nnlo.data.sources import open_data
 from nnlo.manager.provenance import fingerprint_data
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments
@@ -43,15 +44,21 @@ def summarize_data_files(resolved: ResolvedConfig) -> dict[str, str]:
 
 
 def describe_provenance(resolved: ResolvedConfig, space: Space, options: Mapping[str, Any]) -> dict[str, Any]:
-    """What trials take from the model file: defaults, and data that are no files."""
+    """What trials take from the model file: defaults, and the data of get_datasets()."""
     chosen = {*space.names, *options.get("model_params", {})}
     params = spell_params(
         {name: value for name, value in resolved.source.default_params.items() if name not in chosen}, {}
     )
     fingerprints = {}
-    for name, dataset in {"training": resolved.train_set, "validation": resolved.val_set}.items():
+    for name, dataset, files, names in (
+        ("training", resolved.train_set, resolved.train_list, None),
+        ("validation", resolved.val_set, resolved.val_list, resolved.val_names),
+    ):
         if dataset is not None:
-            data = open_data(dataset, resolved.sample_keys(warns=False))
+            data = open_data(dataset, resolved.sample_keys(warns=False, names=names))
+            if files is not None:
+                data = copy.copy(data)
+                data.file_names = resolve_files(files, f"the {name} data")
             samples = None
             if isinstance(data, DatasetData) and data.sampler:  # whose batches depend on the trial
                 data = DatasetData(data.dataset, 1)

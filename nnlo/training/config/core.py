@@ -69,6 +69,14 @@ class DataArguments(Options):
     labels_name: str = option(
         "labels", help="the labels' dataset or group in each file, or key in samples", metavar="NAME", or_list=True
     )
+    val_features_name: str | None = option(
+        None,
+        help="the name of the features in the validation data, if it differs; without --val-data, they are read from "
+        "the training files",
+        metavar="NAME",
+        or_list=True,
+    )
+    val_labels_name: str | None = option(None, help="the same for the labels", metavar="NAME", or_list=True)
     class_weights: tuple[str, ...] = option(
         (),
         help="weights of the classes in the loss and the metrics: a number for each class, CLASS=WEIGHT for the "
@@ -102,7 +110,13 @@ class DataArguments(Options):
                 raise OptionsError(f"--data {self.data} has files of its own: drop it, or {flag_of(name)}")
 
     def recorded(self) -> dict[str, Any]:
-        return {name: value for name, value in super().recorded().items() if name != "shuffle" or value is False}
+        recorded = super().recorded()
+        if self.shuffle is not False:
+            del recorded["shuffle"]
+        for name in ("val_features_name", "val_labels_name"):
+            if recorded[name] is None:
+                del recorded[name]
+        return recorded
 
 
 @dataclass(frozen=True, kw_only=True)

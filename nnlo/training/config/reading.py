@@ -38,6 +38,9 @@ class DataLoadingArguments(Options):
         "each sample",
         metavar="NAME",
     )
+    val_sample_weights_name: str | None = option(
+        None, help="the name of the weights in the validation data, if it differs", metavar="NAME"
+    )
     train_split: float | None = option(
         None,
         help="share of the training samples to train on, for runs without --val-data; the rest is used for validation, "
@@ -84,4 +87,8 @@ class DataLoadingArguments(Options):
 
     def recorded(self) -> dict[str, Any]:
         """The options for the history, without `check_data`: a run with that trains nothing."""
-        return {name: value for name, value in super().recorded().items() if name != "check_data"}
+        recorded = super().recorded()
+        del recorded["check_data"]
+        if self.val_sample_weights_name is None:
+            del recorded["val_sample_weights_name"]
+        return recorded

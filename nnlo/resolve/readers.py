@@ -1,0 +1,189 @@
+"""Finds the files for a user's `Data` that reads files, and applies the options of reading to it."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from nnlo.data import Data, H5Data, names_files
+from nnlo.data.cache import CacheSettings
+from nnlo.data.datasets.batches import PyDatasetData
+from nnlo.data.datasets.wrappers import DatasetData, IterableData
+from nnlo.data.lists import FileList, resolve_files
+from nnlo.data.sources import list_own_files
+from nnlo.errors import DataError, NnloError
+from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
+from nnlo.logs import LOG, warn_once
+from nnlo.manager.setup.held_generators import HeldStates, find_generators
+from nnlo.model.spec import ModelSpec
+from nnlo.options import flag_of, split_paths
+from nnlo.runtime.launcher import launched_rank
+from nnlo.runtime.rng import isolated_rng
+from nnlo.training.config.core import DataArguments
+from nnlo.training.seeds import SeedPurpose, seed_construction
+
+#: The options that name a dataset.
+NAME_OPTIONS = ("features_name", "labels_name", "sample_weights_name")
+#: The options that name a dataset of the validation data, each with its option for the training data.
+VAL_NAME_OPTIONS = {f"val_{name}": name for name in NAME_OPTIONS}
+#: The options that say where the samples are in an HDF5 file.
+HDF5_OPTIONS = (*NAME_OPTIONS, "feature_columns", "label_columns", "sample_axis")
+
+
+class DataPart(NamedTuple):
+    """The training or the validation data.
+
+    Attributes:
+        files: None unless the samples are in files. For a `Data` that has got none, an empty list.
+        source: The user's samples, or the user's `Data` that reads the files.
+    """
+
+    files: FileList = None
+    source: Any = None
+
+    @classmethod
+    def of(cls, given: Any) -> DataPart:
+        """The part for anything that `fit` takes as data."""
+        return cls(files=given) if names_files(given) else cls(source=given)
+
+
+def find_datasets(data: DataArguments, source: ModelSpec, seed: int, splits: bool) -> tuple[DataPart, DataPart] | None:
+    """The training and the validation data of get_datasets(), with the files for a `Data` that reads files.
+
+    Args:
+        data: The data options.
+        source: The model.
+        seed: The seed of the run.
+        splits: Whether a part of the training data is for validation.
+
+    Returns:
+        None without get_datasets(), or if the options name training data that replace its data.
+    """
+    if data.data is not None or source.get_datasets is None:
+        return None
+    seed_construction(seed, SeedPurpose.SPLIT)  # so that all ranks agree on a random split
+    train, val = source.datasets if data.train_data is None else try_datasets(source, "--train-data")
+    train_files = data.train_data or _find_own_files(train, source, source.get_train)
+    if not reads_files(train, train_files or data.val_data):
+        if data.train_data is not None:
+            return None
+        val_files = data.val_data or _find_own_files(val, source, source.get_val)
+        if reads_files(val, val_files):
+            return DataPart.of(train), _with_files(val, val_files)
+        return DataPart.of(train), DataPart.of(data.val_data or val)
+
+    training = _with_files(train, train_files)
+    if splits and data.val_data is None:
+        return training, DataPart()
+    val_files = data.val_data or (val if names_files(val) else list_own_files(val) or source.val_list)
+    if reads_files(val, val_files):
+        return training, _with_files(val, val_files)
+    if val is None or data.val_data or names_files(val):
+        return training, DataPart(files=name_files(train, val_files))
+    return training, DataPart(source=val)
+
+
+def _find_own_files(given: Any, source: ModelSpec, get_files: Any) -> FileList:
+    """The files that a `Data` was given, or else those that the model's function names; None for other data."""
+    if not isinstance(given, Data):
+        return None
+    files: FileList = list_own_files(given) or source.call(get_files)
+    return files
+
+
+def _with_files(reader: Data, files: FileList) -> DataPart:
+    return DataPart(name_files(reader, files) or [], reader)
+
+
+def try_datasets(source: ModelSpec, flag: str) -> tuple[Any, Any]:
+    """What get_datasets() returns, to find a `Data` for the files of `flag`; (None, None) if it fails.
+
+    A failure is only a warning, since the data that it would load are not needed, and may be on another machine.
+    """
+    if source.get_datasets is None or source.is_ready_made:
+        return None, None
+    try:
+        return source.datasets
+    except NnloError as error:
+        raise_if_io_error("get_datasets()", error)
+        if launched_rank() == 0:
+            warn_once(f"get_datasets() fails, so {flag} is read without a nnlo.Data that it may return: {error}")
+        return None, None
+
+
+def reads_files(given: Any, files: FileList) -> bool:
+    """Whether the user's data are a `Data` that reads files. A generator shows that by its first batch of `files`."""
+    if not isinstance(given, Data) or isinstance(given, DatasetData | IterableData | PyDatasetData):
+        return False
+    if not hasattr(given, "batch_size"):  # the manager reports the missing call of Data.__init__
+        return False
+    if not given.makes_batches:
+        return True
+    if files is None:
+        return False
+    reader = copy.copy(given)
+    reader.reads_files = False
+    held = HeldStates(find_generators({"data": reader}).values())
+    with held, isolated_rng(0), suppress_unless_io_error("reading the data"):  # the training reports any error
+        reader.file_names = resolve_files(name_files(given, files), "--train-data")
+        next(reader.checked_batches(), None)
+    return reader.reads_files
+
+
+def name_files(reader: Data, files: FileList) -> FileList:
+    """The files for a `Data`. What is no list, folder or glob is a name for its own `load_data`, or several."""
+    if not isinstance(files, str | Path) or not reader.whole_files:
+        return files
+    with suppress(DataError):
+        return resolve_files(files, "--train-data")
+    return split_paths(str(files))
+
+
+def find_prediction_reader(source: ModelSpec, files: FileList, seed: int, warns: bool) -> Data | None:
+    """The `Data` of get_datasets() that reads the files of --predict; None if it returns none.
+
+    The validation's comes first, since the training's may augment the samples.
+    """
+    seed_construction(seed, SeedPurpose.SPLIT)
+    train, val = try_datasets(source, "--predict")
+    reader: Data | None = next((given for given in (val, train) if reads_files(given, files)), None)
+    if reader is None or not reader.makes_batches:
+        return reader
+    if warns:
+        LOG.warning(
+            "--predict does not run generate_data() of %s, which need not keep the order of the rows: if it changes "
+            "the features, do the same in load_data() or in a predict_step(model, features)",
+            type(reader).__name__,
+        )
+    return None if type(reader).load_data is Data.load_data else reader
+
+
+def configure_reader(reader: Data, options: Mapping[str, Any], warns: bool) -> Data:
+    """A copy of a `Data` that reads files, with the options that the user has given in place of its settings.
+
+    Args:
+        reader: The user's object.
+        options: The checked options.
+        warns: Whether this rank logs the options that have no effect.
+    """
+    if isinstance(reader, H5Data):
+        reader = reader.with_hdf5_options(options)
+    else:
+        reader = copy.copy(reader)
+        selects_keys = NAME_OPTIONS[:2] if reader.makes_batches else ()
+        for name in HDF5_OPTIONS:
+            if warns and name in options and name not in selects_keys:
+                LOG.warning("%s has no effect, since %s reads the files: drop it", flag_of(name), type(reader).__name__)
+    if options.get("batch", "all") != "all":
+        reader.batch_size = options["batch"]
+        reader.is_full_batch = False
+    if "preload_data" in options:
+        reader.preloading = options["preload_data"]
+    if options.keys() & {"cache_data", "copy_command"}:
+        folder = reader.cached and reader.cached.folder
+        command = reader.cached and reader.cached.command and reader.cached.command.template
+        reader.cached = CacheSettings.of(options.get("cache_data", folder), options.get("copy_command", command))
+    return reader
