@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 from nnlo.cli.command import Command
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.base import count_at_once
+from nnlo.data.base import Data, count_at_once
 from nnlo.data.h5 import H5Data
 from nnlo.errors import DataError
 from nnlo.logs import LOG
@@ -24,15 +25,19 @@ from nnlo.prediction.noise import seed_rank
 from nnlo.prediction.predictor import Predictor, prediction_paths
 from nnlo.prediction.setup import open_inputs
 from nnlo.resolve.model_params import read_model_params
+from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.readers import configure_reader, find_prediction_reader, name_files
 from nnlo.resolve.stored_model import make_builder
-from nnlo.resolve.training import Values, choose_dataset, resolve_layers
+from nnlo.resolve.training import ResolvedConfig, Values, choose_dataset, resolve_layers
 from nnlo.training.config.core import DataArguments, ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.seeds import seed_construction
+
+#: The options by which a prediction reads its files.
+_READING_OPTIONS = ("batch", "features_name", "labels_name", "feature_columns", "label_columns", "sample_axis")
 
 
 def write_predictions(command_line: Command, user_options: Values, comm: Any) -> list[Path] | None:
@@ -72,20 +77,10 @@ def _prepare(
     layers = resolve_layers(command_line, source, {}, user_options)
     data = build_options(DataArguments, *layers)
     reading = build_options(DataLoadingArguments, user_options)
-    seed = build_options(TrainingArguments, *layers).seed
-    batch_size = data.batch
-    reader = find_prediction_reader(source, weights.predict, seed, rank == 0)
-    if reader is None:
-        features = choose_dataset("features", data.features_name, source.features, user_options, rank == 0)
-        reader = H5Data(1, features, feature_columns=reading.feature_columns, sample_axis=reading.sample_axis)
-    else:
-        reader = configure_reader(reader, user_options, rank == 0)
-        batch_size = reader.batch_size
-        if rank == 0:
-            LOG.info("--predict reads with the %s of get_datasets()", type(reader).__name__)
+    reader = _choose_reader(command_line, user_options, source, layers, rank)
     inputs = open_inputs(name_files(reader, weights.predict), reader)
     paths = prediction_paths([file.file for file in inputs], output.output, output.overwrite)
-    seed_construction(seed)
+    seed_construction(build_options(TrainingArguments, *layers).seed)
     name = f"{type(reader).__name__}.load_data()"
     found = {}
     if isinstance(reader, H5Data):
@@ -106,7 +101,7 @@ def _prepare(
     devices = build_options(DeviceArguments, user_options)
     model = builder.build_model()
     micro_batch = build_options(RanksArguments, *layers).micro_batch
-    batch = count_at_once(batch_size, micro_batch)
+    batch = count_at_once(reader.requested_batch, micro_batch)
     predictor = Predictor(
         model, inputs, batch, devices, verbose=True, step=source.predict_step, micro_batch=micro_batch
     )
@@ -118,6 +113,25 @@ def _prepare(
         "features": name,
     }
     return predictor, paths, [{**about, "input": _spell_path(file.file)} for file in inputs]
+
+
+def _choose_reader(
+    command_line: Command, user_options: Values, source: ModelSpec, layers: Sequence[Values], rank: int
+) -> Data:
+    """The `Data` of the model file that reads the files to predict for, or else a reader of HDF5 files."""
+    files = build_options(WeightsArguments, user_options).predict
+    reader = find_prediction_reader(source, files, build_options(TrainingArguments, *layers).seed, rank == 0)
+    options = {name: user_options[name] for name in _READING_OPTIONS if name in user_options}
+    reading_layers = resolve_layers(command_line, source, {}, options)
+    log_overrides(command_line, ResolvedConfig(source, files, None, {}, reading_layers, train_set=reader))
+    if reader is not None:
+        if rank == 0:
+            LOG.info("--predict reads with the %s of get_datasets()", type(reader).__name__)
+        return configure_reader(reader, options, rank == 0)
+    data = build_options(DataArguments, *layers)
+    reading = build_options(DataLoadingArguments, options)
+    features = choose_dataset("features", data.features_name, source.features, options, rank == 0)
+    return H5Data(data.batch, features, feature_columns=reading.feature_columns, sample_axis=reading.sample_axis)
 
 
 def _spell_path(path: str | Path) -> str:

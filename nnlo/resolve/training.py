@@ -18,7 +18,7 @@ from nnlo.compress import CODECS
 from nnlo.compress.base import Scope
 from nnlo.data import Data, H5Data
 from nnlo.data.base import BatchSize
-from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.datasets.keys import SampleKeys, find_entry
 from nnlo.data.prepare import prepare, preparers, ready
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.data.sources import add_sample_weights, check_batching, has_own_batches, open_data, yields_batches
@@ -30,7 +30,7 @@ from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, optimizer_name
-from nnlo.options import Options, build_options, flag_of
+from nnlo.options import Options, build_options, flag_of, split_words
 from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
 from nnlo.resolve.foreign_flags import ForeignArguments
@@ -349,6 +349,7 @@ class ResolvedConfig:
             if self.val_list is not None:
                 options = {name: value for name, value in self.layers[0].items() if name not in NAME_OPTIONS}
                 val_set = configure_reader(val_set, options, warns=False)
+            _check_val_keys(val_set, self.val_names)
             val_keys = self.sample_keys(warns, self.val_names) if self.val_names else keys
             val_batch = None if has_own_batches(val_set) else data.batch_size
             val_data = reader(val_set, val_keys, val_batch, "val_data")
@@ -395,6 +396,17 @@ def _find_val_names(layers: Sequence[Values]) -> Values:
     """The names that are given for the datasets of the validation data, by the options of the training data."""
     options = ChainMap(*map(dict, layers))
     return {name: options[val_name] for val_name, name in VAL_NAME_OPTIONS.items() if options.get(val_name) is not None}
+
+
+def _check_val_keys(val_set: Any, val_names: Values) -> None:
+    """Raises OptionsError if arrays with names lack one of `val_names`; others could be those of the training."""
+    if not isinstance(val_set, Mapping):
+        return
+    for name, value in val_names.items():
+        for key in split_words(value):
+            if find_entry(val_set, key) is None:
+                keys = ", ".join(map(str, val_set))
+                raise OptionsError(f"the data have no '{key}', but {keys}: correct {flag_of(f'val_{name}')}")
 
 
 def _find_named_validation(train: DataPart, val: DataPart) -> DataPart:

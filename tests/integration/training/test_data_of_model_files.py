@@ -174,7 +174,7 @@ def test_a_search_varies_its_batch_size_and_notices_another_load_data():
     )
     OptimizationDriver.search(flags)
     trials = read_trial_journal(Path("s")).trials
-    values = {trial.parameters["batch"]: trial.metrics["val_loss"] for trial in trials}
+    values = {trial.parameters["batch"]: trial.figure for trial in trials}
     assert values == pytest.approx({batch: train_plainly(batch)[1] for batch in (4, 8)}, rel=1e-5)
     Path("net.py").write_text(Path("net.py").read_text().replace("/ 255", "/ 128"))
     with pytest.raises(OptionsError, match="returns other training data"):

@@ -131,3 +131,8 @@ def test_a_set_that_does_not_fit_is_refused(options, error, message):
         handle["val_kind"] = np.zeros(8, h5py.enum_dtype({"b": 0, "a": 1}))
     with pytest.raises(error, match=message):
         nnlo.fit(build(), "all.h5", **NAMES | options, **RECIPE)
+
+
+def test_a_name_that_arrays_lack_is_refused():
+    with pytest.raises(OptionsError, match=r"no 'X_test', but X_train, .*: correct `val_features_name`"):
+        nnlo.fit(build(), ARRAYS, **NAMES | {"val_features_name": "X_test"}, **RECIPE)
