@@ -76,9 +76,18 @@ def test_the_manager_takes_a_reader_for_each_set():
 
 
 def test_each_set_has_its_own_weights():
-    names = NAMES | {"sample_weights_name": "train/w", "val_sample_weights_name": "val/w"}
     model = build()
-    history = nnlo.fit(model, "all.h5", **names, **RECIPE)
+    history = nnlo.fit(
+        model,
+        "all.h5",
+        features_name="train/x",
+        labels_name="train/y",
+        sample_weights_name="train/w",
+        val_features_name="val/x",
+        val_labels_name="val/y",
+        val_sample_weights_name="val/w",
+        **RECIPE,
+    )
     errors = (model(torch.tensor(X[8:])).detach().numpy() - Y[8:])[:, 0] ** 2
     assert history["epochs"][-1]["val_loss"] == pytest.approx(np.average(errors, weights=WEIGHTS[8:]), rel=1e-5)
 
