@@ -1,4 +1,4 @@
-"""The sizes of sums between hosts: how long a bucket is, and which sums go round nnlo's ring.
+"""The sizes of sums between hosts: how long a bucket is, and which sums go round nnlo's ring or straight to all ranks.
 
 The model: among H hosts, the ring takes 2 (H - 1) steps where MPI's own sum takes 2 log2(H), and each step costs
 Python as much time as a fast link needs for STEP_BYTES. In return, the ring sends a vector of n bytes twice, and
@@ -16,6 +16,8 @@ MIN_SEGMENT_BYTES = 16 << 10
 MAX_SEGMENT_BYTES = 1 << 20
 #: More hosts than this are on a fabric, which the model does not fit.
 MAX_MEMBERS = 64
+#: Among more ranks, a message to each of them costs more time than the rounds that it saves.
+MAX_DIRECT_RANKS = 8
 #: With fewer buckets, or larger ones, too much of a gradient would leave only after the backward pass.
 MIN_BUCKETS = 4
 MAX_BUCKET_BYTES = 32 << 20
@@ -24,6 +26,15 @@ MAX_BUCKET_BYTES = 32 << 20
 def suits_ring(nbytes: int, members: int) -> bool:
     """Whether a collective on `nbytes` in all goes by segments among so many hosts or ranks."""
     return 1 < members <= MAX_MEMBERS and nbytes >= _count_least_bytes(members)
+
+
+def suits_direct(nbytes: int, ranks: int) -> bool:
+    """Whether each of so many ranks sends its vector of `nbytes` straight to all others.
+
+    That takes one round, where MPI's own collectives take up to 2 log2(ranks). During a backward pass, as for
+    BatchNorm, each round waits behind the buckets that fill the links.
+    """
+    return 2 < ranks <= MAX_DIRECT_RANKS and ranks * nbytes <= STEP_BYTES
 
 
 def choose_bucket_bytes(hosts: int, gradient_bytes: float = math.inf) -> int:

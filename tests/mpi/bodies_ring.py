@@ -1,4 +1,4 @@
-"""Long collectives between hosts, on 7 ranks."""
+"""Collectives between hosts, on 7 ranks."""
 
 from __future__ import annotations
 
@@ -97,6 +97,29 @@ def body_a_host_sends_as_one_rank_and_all_get_the_same_bits(comm):
         await finish(transport, transport.broadcast(second, 0))
         assert torch.equal(first, second)
         torch.testing.assert_close(first, terms.sum(0))
+
+    run(comm, UNEQUAL, main)
+
+
+@pytest.mark.parametrize("size", [3, 4, 7])
+def body_short_vectors_take_one_round_and_all_get_the_same_bits(comm, size):
+    terms = torch.randn(size, 2001, generator=torch.Generator().manual_seed(0))
+    terms[:, 5] = -0.0  # the mark of a missing gradient
+
+    async def main(transport):
+        group = await transport.split(0 if transport.rank < size else None)
+        if group is None:
+            return
+        own = terms[group.rank]
+        total = own.clone()
+        half = own.bfloat16()
+        totals = torch.zeros_like(terms)
+        await finish(group, group.all_reduce(total), group.all_reduce(half))
+        await finish(group, group.all_gather(total, totals))
+        assert [method for method, *_ in group._collectives.log.signatures_after(0)] == ["Ialltoall"] * 3
+        assert totals.eq(total).all() and total[5].signbit()
+        torch.testing.assert_close(total, terms.sum(0))
+        torch.testing.assert_close(half, terms.bfloat16().double().sum(0).bfloat16())
 
     run(comm, UNEQUAL, main)
 

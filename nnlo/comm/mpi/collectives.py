@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from functools import reduce
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,7 @@ from nnlo.comm.mpi.large_messages import call_mpi, split_for_reduction
 from nnlo.comm.mpi.lifecycle import MPI, loaded_library
 from nnlo.comm.mpi.progress import MpiCollective, ProgressEngine
 from nnlo.comm.mpi.ring import RingCollectives
-from nnlo.comm.sum_sizes import suits_ring
+from nnlo.comm.sum_sizes import suits_direct, suits_ring
 from nnlo.runtime.launcher import OPEN_MPI
 
 #: A collective in plain JSON: the name of the communicator's method, and a description of each argument.
@@ -107,16 +108,34 @@ class MpiGroup:
         self.log = CollectiveLog(comm, frozenset(peers), engine)
         self.ring = RingCollectives(comm, peers, engine, name)
         self._engine = engine
+        self._size = len(peers)
         self._spare_buffers: list[Tensor] = []
 
     def _takes_ring(self, memory: Tensor, members: int) -> bool:
         return suits_ring(memory.nbytes, members) and not self._engine.uses_native_collectives
 
+    def _goes_direct(self, memory: Tensor) -> bool:
+        return suits_direct(memory.nbytes, self._size) and not self._engine.uses_native_collectives
+
     def all_reduce(self, memory: Tensor) -> Waitable:
         if self._takes_ring(memory, len(self.ring.hosts)):
             return self.ring.all_reduce(memory)
         dtype = torch.float32 if memory.dtype in _HALF_TYPES else memory.dtype
+        if self._goes_direct(memory):
+            return self._sum_directly(memory, dtype)
         return _AllOf([self._sum(piece, dtype) for piece in split_for_reduction(memory, dtype)])
+
+    def _sum_directly(self, memory: Tensor, dtype: torch.dtype) -> Waitable:
+        """Every rank adds all vectors in `dtype`, one by one, so that all get the same bits and -0.0 keeps its sign."""
+        table = memory.new_empty(self._size, *memory.shape)
+        collective = self._gather_directly(memory, table)
+        collective.on_complete = lambda: memory.copy_(reduce(torch.add, table.to(dtype).unbind()))
+        return collective
+
+    def _gather_directly(self, local: Tensor, table: Tensor) -> MpiCollective:
+        """An allgather in one round. MPI's own passes the rows on from rank to rank, but its all-to-all does not."""
+        copies = _as_array(local)[None].repeat(self._size, axis=0)
+        return self.log.add("Ialltoall", copies, _as_array(table))
 
     def _sum(self, memory: Tensor, dtype: torch.dtype) -> Waitable:
         """MPI's own sum, in `dtype`. Where that needs a copy of `memory`, it reuses the buffer of an earlier sum."""
@@ -145,6 +164,8 @@ class MpiGroup:
         return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
+        if self._goes_direct(local):
+            return self._gather_directly(local, table)
         return self.log.add("Iallgather", _as_array(local), _as_array(table))
 
     def all_gather_in_place(self, table: Tensor) -> Waitable:

@@ -98,7 +98,7 @@ class ProgressEngine:
             MPI, on `comm` and communicators derived from it.
         host_of: For a peer that shares memory with others, the first of these peers.
         uses_mpi: Whether there may be ranks that are reached through MPI.
-        uses_native_collectives: Whether MPI's own collectives serve long vectors too.
+        uses_native_collectives: Whether MPI's own sums and allgathers serve vectors of every length.
         is_open_mpi_over_tcp: Whether Open MPI carries messages between hosts by TCP; alike on all ranks.
         thread: Polls while the rank computes.
         pipelines: Take the next steps of the collectives under way; they are called after each test.

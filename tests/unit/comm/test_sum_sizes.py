@@ -1,8 +1,8 @@
-"""Which sums go round the ring, and how long a bucket is."""
+"""Which sums go round the ring or straight to all ranks, and how long a bucket is."""
 
 import pytest
 
-from nnlo.comm.sum_sizes import choose_bucket_bytes, suits_ring
+from nnlo.comm.sum_sizes import choose_bucket_bytes, suits_direct, suits_ring
 
 KIB = 1 << 10
 MIB = 1 << 20
@@ -13,6 +13,11 @@ MIB = 1 << 20
 )
 def test_the_ring_takes_longer_sums_on_more_hosts(hosts, least):
     assert suits_ring(least, hosts) and not suits_ring(least - 1, hosts)
+
+
+def test_only_short_vectors_of_few_ranks_go_direct():
+    assert [ranks for ranks in range(1, 100) if suits_direct(8, ranks)] == [3, 4, 5, 6, 7, 8]
+    assert suits_direct(32 * KIB, 4) and not suits_direct(32 * KIB + 1, 4)
 
 
 @pytest.mark.parametrize("gradient", [MIB, 24 * MIB, 4000 * MIB])
