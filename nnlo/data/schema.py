@@ -10,6 +10,7 @@ from functools import cached_property
 
 import numpy as np
 
+from nnlo.data.arrays.names import DataNames, find_difference
 from nnlo.data.stamps import FileStamps
 from nnlo.errors import DataError
 
@@ -33,6 +34,7 @@ class FileLayout:
         hint: Which option may help if the samples do not fit the model.
         sources: The real paths of the files that hold its features, if these are virtual or an external link.
         missing_labels: If the file has no labels: their name, what the file has instead, and the flag to name others.
+        names: The names of the columns and dimensions of the features and the labels.
     """
 
     datasets: str = ""
@@ -44,6 +46,7 @@ class FileLayout:
     sources: list[str] = field(default_factory=list)
     missing_labels: list[str] = field(default_factory=list)
     categories: dict[str, dict[str, int]] = field(default_factory=dict)
+    names: DataNames = field(default_factory=dict)
 
 
 def describe_repeated_source(files: Sequence[str], layouts: Sequence[FileLayout]) -> str:
@@ -67,6 +70,8 @@ class Schema:
         others: The other forms that occur.
         enums: All numberings of enums and categories that occur, each with its dataset or column and its first file.
         stamps: The state of each file when it was inspected.
+        names: The names of columns and dimensions in the first file that has any.
+        named_file: The file that `names` are from.
     """
 
     file: str
@@ -75,6 +80,8 @@ class Schema:
     others: frozenset[str] = frozenset()
     enums: tuple[tuple[str, Mapping[str, int], str], ...] = ()
     stamps: FileStamps = field(default_factory=FileStamps, compare=False, repr=False)
+    names: DataNames = field(default_factory=dict)
+    named_file: str = ""
 
     @cached_property
     def types(self) -> list[np.dtype[np.generic]]:
@@ -108,6 +115,9 @@ class Schema:
                     f"{file}: '{name}' holds {', '.join(members)}, while in {self.file} it holds {', '.join(known)} "
                     "(--feature-columns and --label-columns pick by name)"
                 )
+        difference = find_difference(layout.names, self.names, file, self.named_file)
+        if difference and difference.is_conflict:
+            raise DataError(difference.finding)
         if _without_real_types(form) != _without_real_types(self.form):
             where = f" in {layout.datasets}" if layout.datasets else ""
             raise DataError(f"{file}: samples of form {form}{where}, while {self.file} has {self.form}")
@@ -120,7 +130,8 @@ class Schema:
                     raise DataError(f"{file}: the {kind} of {column} has {conflict} in {source}")
             if all(numbers != other for other, _ in earlier):
                 enums += ((column, numbers, file),)
-        return replace(self, others=self.others | {form}, enums=enums)
+        merged = replace(self, others=self.others | {form}, enums=enums)
+        return merged if self.names else replace(merged, names=layout.names, named_file=file)
 
 
 def _without_real_types(form: str) -> str:

@@ -21,6 +21,7 @@ from torch.utils.data import (
 
 from nnlo.adapter import is_keras
 from nnlo.data.arrays.dataset import ArrayDataset, holds_arrays
+from nnlo.data.arrays.names import DataNames
 from nnlo.data.base import DEFAULT_MICRO_BATCH, BatchSize, Data
 from nnlo.data.datasets.batches import PyDatasetData, wrap_batches
 from nnlo.data.datasets.keys import SampleKeys
@@ -28,6 +29,7 @@ from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.h5 import H5Data
+from nnlo.data.plan import ProbeBatch
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
 from nnlo.io_errors import report_io_error
@@ -79,6 +81,19 @@ def open_data(source: Any, keys: SampleKeys, batch_size: BatchSize | None = None
         data = copy.copy(data)
         data.sample_keys = keys
     return data
+
+
+def find_names(data: Data, sample: ProbeBatch | None = None) -> DataNames:
+    """The names of the columns and dimensions of arrays, or of the files from which `sample` was read."""
+    if isinstance(data, DatasetData):
+        return data.dataset.names if isinstance(data.dataset, ArrayDataset) else {}
+    return sample.schema.names if sample and sample.schema else {}
+
+
+def reorder_columns(data: Data, known: DataNames) -> None:
+    """Have the tables among the arrays of `data` stack their columns in the order that they have in `known`."""
+    if isinstance(data, DatasetData) and isinstance(data.dataset, ArrayDataset):
+        data.dataset.reorder_columns(known)
 
 
 def _refuse_several_loaders(source: Any, name: str) -> None:

@@ -19,6 +19,7 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather,
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.local import LocalTransport
 from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.data.arrays.names import check_names
 from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
 from nnlo.data.cut import Shares, cut_probe
 from nnlo.data.datasets.batches import PyDatasetData
@@ -119,6 +120,9 @@ async def count_files(
     layouts = [summary.layout for summary in summaries]
     if warns and transport.rank == 0 and (repeated := describe_repeated_source(files, layouts)):
         LOG.warning("%s: list only one of them (%s)", repeated, flag)
+    if data.schema:  # which has refused any conflict
+        named = [(file, each.layout.names) for file, each in zip(files, summaries, strict=True) if each.samples]
+        check_names(named, data.schema.names, data.schema.named_file, warns and transport.rank == 0)
     return SampleIndex.of(files, [summary.samples for summary in summaries])
 
 

@@ -15,7 +15,9 @@ from torch import nn
 from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import raise_on_all, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
+from nnlo.data.arrays.names import check_names
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
+from nnlo.data.sources import find_names, reorder_columns
 from nnlo.errors import OptionsError
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data
 from nnlo.manager.setup.collation import plan_validation_collation
@@ -24,6 +26,7 @@ from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.setup.probe import adapt_job, probe_validation
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights
 from nnlo.model.replica import evaluate_on_device, place_model, place_objective
+from nnlo.model.weight_files import get_trained_names
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.validator import Validator
 from nnlo.tensors.named import parameter_dtype
@@ -81,6 +84,9 @@ async def run_evaluation(
 
 def _validate(job: Job, val_data: ValidationDataPlan, module: nn.Module) -> dict[str, float] | None:
     """Loss and metrics of the module over all validation data."""
+    trained = get_trained_names(module) or find_names(job.data)
+    reorder_columns(job.val_data, trained)
+    check_names([("val_data", find_names(job.val_data, val_data.sample))], trained, "the training data", warns=True)
     dtype = parameter_dtype(module)
     batch = val_data.make_loader(dtype).read(0, 0)
     if batch is not None:

@@ -16,12 +16,15 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.virtual.local import LocalTransport
 from nnlo.compatibility import GPU, GROUPS, SHARED_MEMORY, TORCH_OPTIMIZER
+from nnlo.data.arrays.names import check_names
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
+from nnlo.data.sources import find_names
 from nnlo.errors import OptionsError
 from nnlo.logs import announce_if_slow
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import plan_training_data, plan_validation_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
+from nnlo.manager.provenance import adopt_names
 from nnlo.manager.setup.agree import Agreement, agree
 from nnlo.manager.setup.collation import plan_training_collation, plan_validation_collation
 from nnlo.manager.setup.constants import warn_of_different_constants
@@ -94,8 +97,12 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         validates = job.validate_every != 0
         job = job if validates else replace(job, validate_every=None)
         train_data, val_data = await _plan_data(transport, job, validates)
+        names = find_names(job.data, train_data.sample)
+        val_names = [("val_data", find_names(job.val_data, val_data.sample))] if val_data else []
+        await run_on_all(transport, partial(check_names, val_names, names, "the training data", transport.rank == 0))
     with report_if_slow("building the model, and moving it to its device"):
         module = await borrow_model(transport, job, loan)
+        adopt_names(module, names, warns=transport.rank == 0)
         if job.loop is None:
             await run_on_all(transport, partial(refuse_unused_methods, job, module))
             worker_hosts = {node.rank: hosts[node.rank] for node in job.topology.nodes if node.worker}

@@ -10,15 +10,18 @@ from typing import Any
 from torch import Tensor, nn
 
 from nnlo.comm.base import Transport
+from nnlo.data.arrays.names import DataNames, find_difference
 from nnlo.data.base import Data
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
 from nnlo.data.plan import TrainingDataPlan
+from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
 from nnlo.manager.data_setup import unsharded_copy
 from nnlo.manager.weighting import weighting_of
 from nnlo.model import ModelBuilder, ModelPytorch
+from nnlo.model.weight_files import get_trained_names, set_trained_names
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
@@ -36,13 +39,15 @@ def with_provenance(job: Job, context: RankContext, data: DataFingerprint) -> Ra
     """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that."""
     layout = context.layout
     initial = job.builder.weights if isinstance(job.builder, ModelPytorch) else None
-    provenance = {
+    provenance: dict[str, Any] = {
         "model": job.builder.name,
         "model_params": describe_params(job.builder),
         "layers": list_layers(context.module),
         "loss": _describe_loss(job),
         "data": data,
     }
+    if names := get_trained_names(context.module):
+        provenance["names"] = names
     set_provenance(context.module, provenance)
     for_checkpoints = {
         "initial_weights": initial and str(initial.absolute()),
@@ -51,6 +56,14 @@ def with_provenance(job: Job, context: RankContext, data: DataFingerprint) -> Ra
         "mutations": [slot.name for slot in layout.mutations],
     }
     return replace(context, provenance=provenance | for_checkpoints)
+
+
+def adopt_names(module: nn.Module, names: DataNames, warns: bool) -> None:
+    """Note the names of the data that a model is about to be trained on; `warns` if it has learnt another order."""
+    difference = find_difference(names, get_trained_names(module), "train_data", "the model's earlier training")
+    if warns and difference and difference.is_conflict:
+        LOG.warning("%s", difference.message)
+    set_trained_names(module, names)
 
 
 def describe_params(builder: ModelBuilder) -> dict[str, str]:

@@ -7,9 +7,11 @@ import pickle
 import textwrap
 from collections import OrderedDict
 from collections.abc import Mapping, MutableMapping
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from safetensors import safe_open
@@ -27,7 +29,7 @@ from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
 from nnlo.tensors.module_state import list_tensors, load_state_dict, read_state_dict
 from nnlo.tensors.named import OMITTED_KEY, compute_checksum, join_from_safetensors, memory_key, saved_name
 from nnlo.tensors.pt_files import read_pt
-from nnlo.torch_compat import get_metadata, set_metadata
+from nnlo.torch_compat import COMPILED_MODULE, get_metadata, set_metadata
 
 #: The key of the provenance in the metadata of a file.
 PROVENANCE_KEY = "nnlo.provenance"
@@ -38,6 +40,24 @@ _SUFFIXES = (".safetensors", ".pt", ".pth", ".bin")
 _FLAGS = "--weights, --evaluate"
 _MISMATCH_ADVICE = f"give weights of this model ({_FLAGS}), or the --model-params that they were made with"
 _SAVE_ADVICE = "write it with torch.save(model.state_dict(), ...)"
+#: For each model of the user's, the entry "names" of the provenance of its weights.
+_TRAINED_NAMES: WeakKeyDictionary[object, dict[str, Any]] = WeakKeyDictionary()
+
+
+def get_trained_names(module: nn.Module) -> dict[str, Any]:
+    """The names of the columns and dimensions that a model was trained on; empty if nnlo does not know any."""
+    return _TRAINED_NAMES.get(_find_owner(module), {})
+
+
+def set_trained_names(module: nn.Module, names: dict[str, Any]) -> None:
+    """Note the names of the data that a model's weights are from, for as long as the model lives."""
+    _TRAINED_NAMES[_find_owner(module)] = names
+
+
+def _find_owner(module: nn.Module) -> object:
+    """The user's model, without the wrapper of a Keras model or of `torch.compile`."""
+    model = adapter_of(module).model
+    return getattr(model, COMPILED_MODULE, model)
 
 
 def load_weights(model: nn.Module, path: Path) -> None:
@@ -82,6 +102,10 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
     except Exception as error:  # from the module's own load_state_dict hooks
         reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
+    names = {}
+    with suppress(KeyError, TypeError, ValueError):  # weights load without a provenance, and with a damaged one
+        names = dict(json.loads(metadata[PROVENANCE_KEY]["json"])["names"])
+    set_trained_names(model, names)
 
 
 def read_provenance(path: Path) -> dict[str, Any]:
@@ -156,13 +180,15 @@ def _read_state_dict(path: Path) -> MutableMapping[str, Any]:
 
 
 def _read_safetensors(path: Path) -> MutableMapping[str, Any]:
-    """The tensors of a file, with its omitted ones and extra state where torch keeps the metadata of a state_dict."""
+    """The tensors of a file, with the entries of its header where torch keeps the metadata of a state_dict."""
     state = OrderedDict(load_file(path))
     with safe_open(path, "pt") as file:
         header = file.metadata() or {}
     tensors = {name: state.pop(name) for name in list(state) if name.startswith(f"{EXTRA_KEY}.")}
     extra = {"json": header.get(EXTRA_KEY, "{}"), "tensors": tensors, "converted": ()}
-    set_metadata(state, {OMITTED_KEY: json.loads(header.get(OMITTED_KEY, "{}")), EXTRA_KEY: extra})
+    omitted = json.loads(header.get(OMITTED_KEY, "{}"))
+    provenance = {"json": header.get(PROVENANCE_KEY, "{}")}
+    set_metadata(state, {OMITTED_KEY: omitted, EXTRA_KEY: extra, PROVENANCE_KEY: provenance})
     return state
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -25,6 +25,7 @@ from torch.utils.data import (
 
 from nnlo.adapter import is_keras
 from nnlo.data.arrays.dataset import ArrayDataset
+from nnlo.data.arrays.names import FIRST_INPUT, DataNames, find_order
 from nnlo.data.base import Data
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import Collate
@@ -34,7 +35,7 @@ from nnlo.data.hdf5.arrays import read_arrays
 from nnlo.data.hdf5.files import describe_error, open_file
 from nnlo.data.hdf5.selection import ArraySelection, ArraySpec, describe_layout, select_arrays
 from nnlo.data.loader import Batch, cast_numpy_floats, copy_to_tensor
-from nnlo.data.sources import open_data
+from nnlo.data.sources import find_names, open_data, reorder_columns
 from nnlo.data.stamps import FileStamps
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import retry_io
@@ -71,6 +72,8 @@ class FileInputs:
 
     Attributes:
         members: The names of the arrays, if the features are the members of a group.
+        names: The names of their columns and dimensions.
+        picked_columns: The columns that the user has named, in the user's order.
 
     Raises:
         DataError: If the file has no such features.
@@ -80,9 +83,11 @@ class FileInputs:
 
     def __init__(self, file: str, spec: ArraySpec, samples_last: bool) -> None:
         self.file = file
+        self.picked_columns: Sequence[str] = spec.columns
         self._spec = spec
         self._samples_last = samples_last
         self._opened: tuple[h5py.File, ArraySelection] | None = None
+        self._fields: Sequence[str] = ()
         retry_io(file, self._inspect)
 
     def _inspect(self) -> None:
@@ -91,13 +96,24 @@ class FileInputs:
             lengths = {array.shape[0] for array in selection.arrays}
             if len(lengths) > 1:
                 raise DataError(f"{self.file}: the features have different lengths: {selection.describe_shapes()}")
+            layout = describe_layout(handle, [selection])
             self._stamps = FileStamps()
-            self._stamps.add(self.file, describe_layout(handle, [selection]).sources)
+            self._stamps.add(self.file, layout.sources)
+        self.names = layout.names
         self._rows = lengths.pop()
         self.members = () if self._spec.adaptor else selection.members
 
     def __len__(self) -> int:
         return self._rows
+
+    def reorder_columns(self, known: DataNames) -> None:
+        """Read a table's columns in the order that they have in `known`. Call this before the first `read`."""
+        wanted = known.get(FIRST_INPUT, {})
+        self._fields = wanted.get("fields", ())
+        if columns := self._spec.columns:
+            columns = tuple(columns[position] for position in find_order(columns, wanted.get("columns", ())))
+            self._spec = replace(self._spec, columns=columns)
+            self.names[FIRST_INPUT]["columns"] = list(columns)
 
     def _select(self, handle: h5py.File) -> ArraySelection:
         return select_arrays(self.file, handle, [self._spec], self._samples_last, None)[0]
@@ -127,7 +143,7 @@ class FileInputs:
             with self._stamps.guard(self.file, list(map(os.path.realpath, [first.dataset.file.filename, *paths]))):
                 values = read_arrays(selection.arrays, [(start, stop)])
             on_error.pop_all()
-        return selection.assemble(values)
+        return selection.assemble(values, self._fields)
 
     def read(self, start: int, stop: int, batch: int, dtype: torch.dtype) -> Iterator[tuple[Any, int]]:
         """The inputs of the model for the rows [start, stop): each batch with its number of rows. Raises DataError."""
@@ -156,6 +172,7 @@ class DatasetInputs:
     """
 
     def __init__(self, source: Any, keys: SampleKeys, batch: int) -> None:
+        self.picked_columns: Sequence[str] = keys.feature_columns
         self.members = keys.features if len(keys.features) > 1 else ()
         if is_keras(source, "PyDataset"):
             source = DataLoader(source, batch_size=None)
@@ -170,6 +187,15 @@ class DatasetInputs:
             raise DataError(str(error)) from None
         if not isinstance(self._data, DatasetData) and not (self._data.makes_batches or self._data.file_names):
             raise DataError(f"the {type(source).__name__} has no files to predict for: call its set_file_names()")
+
+    @property
+    def names(self) -> DataNames:
+        """The names of the columns and dimensions of the arrays."""
+        return find_names(self._data)
+
+    def reorder_columns(self, known: DataNames) -> None:
+        """Read the columns of tables in the order that they have in `known`."""
+        reorder_columns(self._data, known)
 
     @property
     def has_rows(self) -> bool:

@@ -19,8 +19,9 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
-from nnlo.comm.agreement import run_on_all
+from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
+from nnlo.data.arrays.names import FIRST_INPUT, DataNames, check_names
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import take_micro_batches
 from nnlo.data.hdf5.files import open_file
@@ -35,6 +36,7 @@ from nnlo.model.batch_step import StepFunction
 from nnlo.model.inputs import forward, match_input_names, name_array_parameter, split_labels
 from nnlo.model.replica import place_model
 from nnlo.model.step import eval_without_grad
+from nnlo.model.weight_files import get_trained_names
 from nnlo.prediction.inputs import Chunk, DatasetInputs, FileInputs, split_into_chunks
 from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.runtime.accelerator import use_device
@@ -109,6 +111,8 @@ class Predictor:
 
     async def _predict(self, transport: Transport) -> AsyncIterator[list[tuple[Chunk, Outputs]]]:
         """Yield the chunks of each round, in which every rank computes one, with their outputs."""
+        trained = (await all_gather_object(transport, get_trained_names(self.model) if transport.rank == 0 else {}))[0]
+        await run_on_all(transport, partial(self._match_names, trained, warns=transport.rank == 0))
         device = (await assign_devices(transport, self.devices, range(transport.size))).devices[transport.rank]
         if transport.size > 1:
             set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
@@ -135,6 +139,22 @@ class Predictor:
         if left_out and transport.rank == 0:
             names = ", ".join(sorted(left_out))
             LOG.warning("left out of the predictions, for lack of a row for each sample along axis 0: %s", names)
+
+    def _match_names(self, trained: DataNames, warns: bool) -> None:
+        """Give tables the order of the training's columns or, if that is unknown, of the first file's.
+
+        Raises:
+            DataError: If the inputs have the same names in an order that cannot be corrected.
+        """
+        first = self.sources[0]
+        known = trained or first.names
+        for source in self.sources:
+            source.reorder_columns(known)
+        named = [(getattr(source, "file", "data"), source.names) for source in self.sources]
+        check_names(named, known, "the training data" if trained else named[0][0], warns)
+        columns = first.names.get(FIRST_INPUT, {}).get("columns")
+        if warns and columns and first.picked_columns and list(first.picked_columns) != columns:
+            LOG.warning("--feature-columns are read in the order of the training: give %s", ",".join(columns))
 
     def _place_model(self, device: torch.device, loan: ExitStack) -> None:
         """Move the model to `device` until `loan` is closed, unless it is there."""

@@ -18,7 +18,7 @@ from nnlo.manager.provenance import describe_params
 from nnlo.manager.result import load_result
 from nnlo.model import ModelPytorch
 from nnlo.model.spec import ModelSpec
-from nnlo.model.weight_files import read_provenance
+from nnlo.model.weight_files import read_provenance, set_trained_names
 from nnlo.options import build_options
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
@@ -96,6 +96,7 @@ class StoredModel(ModelPytorch):
         with catch_malformed_checkpoint(saved.folder):
             restored = RestoredCheckpoint(saved, saved.read_tree(MASTER_FILE), saved.read_tree(RECORD_FILE))
             load_result(restored, model, _find_layout(model, saved))
+        set_trained_names(model, saved.manifest["job"].get("provenance", {}).get("names", {}))
         return model
 
 

@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from torch import nn
 
+from nnlo.data.arrays.names import find_difference
 from nnlo.errors import OptionsError
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
@@ -152,6 +153,8 @@ def check_provenance(subject: str, saved: Provenance, current: Provenance) -> No
         if not is_allowed:
             raise OptionsError(f"{difference}: give the same model, or begin a new run from its weights (--weights)")
         LOG.warning("%s", difference)
+    if renamed := find_difference(current.get("names", {}), saved.get("names", {}), subject, "the saved run"):
+        LOG.warning("%s", renamed.message)
 
 
 def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str, str, bool]]:

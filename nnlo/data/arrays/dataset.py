@@ -10,7 +10,16 @@ from typing import Any, TypeGuard
 import numpy as np
 from torch.utils.data import Dataset
 
-from nnlo.data.arrays.rows import as_array, common_length, count_array_rows, is_array_like, is_column
+from nnlo.data.arrays.names import DataNames
+from nnlo.data.arrays.rows import (
+    LazyArray,
+    StackedColumns,
+    as_array,
+    common_length,
+    count_array_rows,
+    is_array_like,
+    is_column,
+)
 from nnlo.data.arrays.tables import is_table, iterate_items, name_columns, stack_features, stack_labels
 from nnlo.data.base import is_pair
 from nnlo.data.datasets.keys import SampleKeys
@@ -45,6 +54,40 @@ class ArrayDataset:
 
     def __len__(self) -> int:
         return self._length
+
+    @property
+    def names(self) -> DataNames:
+        """The names of the columns and dimensions of the arrays."""
+        arrays = _key_leaves(self.arrays)
+        for table in list(arrays.values()):
+            if isinstance(table, StackedColumns):
+                columns = zip(table.names["columns"], table.columns, strict=True)
+                arrays = dict(columns) | arrays
+        return {key: array.names for key, array in arrays.items() if isinstance(array, LazyArray) and array.names}
+
+    def reorder_columns(self, known: DataNames) -> None:
+        """Give each table the order of columns that it has in `known`, if it has the same columns there."""
+        for key, array in _key_leaves(self.arrays).items():
+            if isinstance(array, StackedColumns):
+                array.reorder(known.get(key, {}).get("columns", []))
+
+
+def _key_leaves(arrays: Any) -> dict[str, Any]:
+    """The single arrays, each under its key if a dict holds it, and otherwise under its position among all."""
+    leaves: dict[str, Any] = {}
+
+    def add(part: Any, key: str) -> None:
+        if isinstance(part, Mapping):
+            for name, item in part.items():
+                add(item, f"{key}/{name}")
+        elif isinstance(part, (tuple, list)):
+            for position, item in enumerate(part):
+                add(item, f"{key}/{position}" if key else "")
+        else:
+            leaves[key if key and key not in leaves else str(len(leaves))] = part
+
+    add(arrays, "")
+    return leaves
 
 
 def list_leaves(arrays: Any) -> list[Any]:

@@ -16,6 +16,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from nnlo.data.arrays.names import ArrayNames, find_order
+from nnlo.data.hdf5.dimensions import read_dimensions
 from nnlo.data.hdf5.unwritten import describe_unwritten
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.errors import DataError, OptionsError
@@ -29,10 +31,11 @@ _READ_LOCK = threading.RLock()
 
 
 class LazyArray(ABC):
-    """Stands for an array that is never in memory as a whole."""
+    """Stands for an array that is never in memory as a whole; `names` are those of its columns or dimensions."""
 
-    def __init__(self, length: int) -> None:
+    def __init__(self, length: int, names: ArrayNames | None = None) -> None:
         self._length = length
+        self.names: ArrayNames = names or {}
 
     def __len__(self) -> int:
         return self._length
@@ -57,7 +60,8 @@ class _IndexedArray(LazyArray):
     """An array that takes a list of rows. They are read in ascending order and each once, as h5py demands."""
 
     def __init__(self, array: Any) -> None:
-        super().__init__(array.shape[0])
+        with _READ_LOCK:
+            super().__init__(array.shape[0], read_dimensions(array))
         self._array = array
 
     def take(self, rows: Rows) -> Any:
@@ -72,7 +76,7 @@ class _VirtualArray(LazyArray):
     """A virtual dataset of h5py, all of whose sources are checked before its first rows are read."""
 
     def __init__(self, dataset: h5py.Dataset) -> None:
-        super().__init__(len(dataset))
+        super().__init__(len(dataset), read_dimensions(dataset))
         self._dataset = VirtualDataset(dataset)
         self._unchecked: h5py.Dataset | None = dataset
 
@@ -112,11 +116,17 @@ class StackedColumns(LazyArray):
     """
 
     def __init__(self, columns: Sequence[tuple[Any, Any]], name: str, fix: str) -> None:
-        self._columns = [_require_numbers(column, f"{name}: the column '{key}'", fix) for key, column in columns]
-        super().__init__(common_length(self._columns, name))
+        self.columns = [_require_numbers(column, f"{name}: the column '{key}'", fix) for key, column in columns]
+        super().__init__(common_length(self.columns, name), {"columns": [str(key) for key, _ in columns]})
+
+    def reorder(self, wanted: Sequence[str]) -> None:
+        """Stack the columns in the order of `wanted`, if that has the same names."""
+        order = find_order(self.names["columns"], wanted)
+        self.columns = [self.columns[position] for position in order]
+        self.names = {"columns": [self.names["columns"][position] for position in order]}
 
     def take(self, rows: Rows) -> Any:
-        parts = [np.asanyarray(take_rows(column, rows)) for column in self._columns]
+        parts = [np.asanyarray(take_rows(column, rows)) for column in self.columns]
         join: Any = np.ma.concatenate if any(map(np.ma.isMaskedArray, parts)) else np.concatenate
         table = join([part.reshape(len(rows), -1) for part in parts], axis=1)
         return table.astype(np.result_type(table.dtype, np.float32), copy=False)

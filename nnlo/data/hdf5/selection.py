@@ -12,9 +12,11 @@ import h5py
 import numpy as np
 from numpy.lib.recfunctions import repack_fields
 
+from nnlo.data.arrays.names import ArrayNames, DataNames
 from nnlo.data.base import Array, Arrays, Span
 from nnlo.data.hdf5.arrays import StoredArray
 from nnlo.data.hdf5.categories import read_categories
+from nnlo.data.hdf5.dimensions import read_dimensions
 from nnlo.data.hdf5.files import (
     check_filters,
     check_shape,
@@ -338,6 +340,7 @@ def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> 
     """What the selected arrays of a file mean, to compare with other files, and which were not written in full."""
     names = dict.fromkeys(f"'{selection.spec.name}'" for selection in selections)
     layout = FileLayout(" and ".join(names), hint="; ".join(dict.fromkeys(filter(None, map(_hint, selections)))))
+    layout.names.update(_read_names(selections[:2]))
     for selection in selections:
         name = selection.spec.name
         if not selection.spec.columns:
@@ -363,6 +366,32 @@ def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> 
         paths.append(features.file.filename)
     layout.sources.extend(dict.fromkeys(map(os.path.realpath, paths)))
     return layout
+
+
+def _read_names(selections: Sequence[ArraySelection]) -> DataNames:
+    """The names in the features and the labels, under the keys that the same arrays have in an `ArrayDataset`."""
+    by_position: list[ArrayNames] = []
+    by_column: DataNames = {}
+    for selection in selections:
+        stored = [_name_array(array, selection.spec) for array in selection.arrays]
+        if selection.spec.columns:
+            by_position.append({"columns": list(selection.spec.columns)})
+            by_column |= zip(selection.spec.columns, stored, strict=True)
+        else:
+            by_position += stored
+    names = by_column | {str(position): each for position, each in enumerate(by_position)}
+    return {key: each for key, each in names.items() if each}
+
+
+def _name_array(array: StoredArray, spec: ArraySpec) -> ArrayNames:
+    names = read_dimensions(array.dataset, array.axis)
+    if array.key is None and (columns := block_columns(array.dataset)):
+        names["columns"] = columns
+    if array.dtype.names:
+        names["fields"] = list(array.dtype.names)
+    if names and spec.adaptor:
+        names["is_transformed"] = True
+    return names
 
 
 def _hint(selection: ArraySelection) -> str:

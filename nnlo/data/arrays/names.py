@@ -1,0 +1,192 @@
+"""The names that data give to their columns and dimensions, and how those of two sets of data differ.
+
+Names consist of JSON values, since ranks exchange them and the provenance of weights stores them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias, TypedDict
+
+import numpy as np
+
+from nnlo.errors import DataError
+from nnlo.logs import warn_once_in_search
+
+#: The most names or values that a message lists.
+_LISTED = 12
+
+
+class Coordinate(TypedDict):
+    """A summary of the values along a dimension, such as the latitudes, of which there may be millions."""
+
+    #: Some of the values, for a message.
+    text: str
+    #: A digest of the values in their order.
+    digest: str
+    #: A digest of the sorted values.
+    sorted_digest: str
+    #: "ascending", "descending" or "unsorted" for numbers, and "names" for texts.
+    kind: str
+
+
+class ArrayNames(TypedDict, total=False):
+    """The names that one array has."""
+
+    #: The columns of a table, in the order in which they are stacked.
+    columns: list[str]
+    #: The fields of a compound dataset that a function of the user's gets.
+    fields: list[str]
+    #: The dimensions, with that of the samples first.
+    dimensions: list[str]
+    #: The coordinate of each dimension that has one, except for that of the samples.
+    coordinates: dict[str, Coordinate]
+    #: Whether code of the user's changes the array after it is read, and so may correct its order.
+    is_transformed: bool
+
+
+#: The names of each array of a sample, under its key in a dict, the name of its column, or else its position.
+DataNames: TypeAlias = dict[str, ArrayNames]
+#: The key of the first input of the model, unless the inputs are a dict.
+FIRST_INPUT = "0"
+
+
+class Difference(NamedTuple):
+    """A difference between the names of two sets of data.
+
+    Attributes:
+        finding: Gives both versions.
+        advice: Says what to do.
+        is_conflict: Whether the same names are in another order, so that reading by position is certainly wrong.
+            Other names may well stand for the same things.
+    """
+
+    finding: str
+    advice: str
+    is_conflict: bool
+
+    @property
+    def message(self) -> str:
+        return f"{self.finding}: {self.advice}"
+
+
+def name_dimensions(dimensions: Sequence[str], coordinates: Mapping[str, Any]) -> ArrayNames:
+    """The names of an array with these dimensions, the samples' first; `coordinates` has the values of some."""
+    if len(dimensions) < 2 or not any(dimensions):
+        return {}
+    summaries = {name: _summarize(coordinates[name][:]) for name in dimensions[1:] if name in coordinates}
+    return {"dimensions": list(dimensions), "coordinates": summaries}
+
+
+def _summarize(stored: Any) -> Coordinate:
+    values = np.asarray(stored)
+    if values.dtype.kind in "biuf":
+        values = values.astype(np.float32).ravel()  # the same grid may be stored in single or double precision
+    if values.dtype.kind in "fmM":
+        kind = "unsorted"
+        if (values[1:] > values[:-1]).all():
+            kind = "ascending"
+        elif (values[1:] < values[:-1]).all():
+            kind = "descending"
+    else:
+        kind = "names"
+        values = np.array([_decode(value) for value in values], dtype=str)
+    return Coordinate(text=_list(values), digest=_digest(values), sorted_digest=_digest(np.sort(values)), kind=kind)
+
+
+def _decode(value: Any) -> str:
+    if isinstance(value, np.ndarray):  # netCDF's classic model stores a text as a row of characters
+        return "".join(map(_decode, value))
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+
+
+def _digest(values: Any) -> str:
+    return hashlib.sha256(values.tobytes()).hexdigest()[:16]
+
+
+def _list(items: Any) -> str:
+    if len(items) > _LISTED:
+        items = [*items[: _LISTED // 2], "...", *items[-_LISTED // 2 :]]
+    return f"({', '.join(map(str, items))})"
+
+
+def find_order(columns: Sequence[str], wanted: Sequence[str]) -> list[int]:
+    """The positions at which to take `columns` to get `wanted`; their own order if the two have other names."""
+    if sorted(columns) != sorted(wanted):
+        return list(range(len(columns)))
+    positions: defaultdict[str, deque[int]] = defaultdict(deque)  # a name may occur twice
+    for position, name in enumerate(columns):
+        positions[name].append(position)
+    return [positions[name].popleft() for name in wanted]
+
+
+def find_difference(names: DataNames, known: DataNames, subject: str, source: str) -> Difference | None:
+    """Compare the arrays for which two sets of data both have names.
+
+    Args:
+        names: The names of the data to check.
+        known: The names of the data that they should match.
+        subject: What the message calls the data to check, such as a file.
+        source: What the message calls the other data.
+
+    Returns:
+        The first conflict, or else the first other difference; None if there is no difference.
+    """
+    differences = []
+    for key, own in names.items():
+        other = known.get(key, {})
+        is_transformed = own.get("is_transformed") or other.get("is_transformed")
+        for what, own_text, other_text, fix, is_reordered in _compare(own, other):
+            is_conflict = is_reordered and not is_transformed
+            advice = fix if is_conflict else f"they are matched by position: if that is wrong, {fix}"
+            finding = f"{subject}: the {what} are {own_text}, but {other_text} in {source}"
+            differences.append(Difference(finding, advice, is_conflict))
+    return max(differences, key=lambda difference: difference.is_conflict, default=None)
+
+
+def check_names(sets: Iterable[tuple[str, DataNames]], known: DataNames, source: str, warns: bool) -> None:
+    """Compare sets of data with the data that they should match.
+
+    Args:
+        sets: What messages call each set, such as its file, and its names.
+        known: The names to compare with.
+        source: What messages call the data that `known` is from.
+        warns: Whether to warn of the first difference that is no conflict.
+
+    Raises:
+        DataError: For the first conflict.
+    """
+    found = (find_difference(names, known, subject, source) for subject, names in sets)
+    differences = [difference for difference in found if difference]
+    for difference in differences:
+        if difference.is_conflict:
+            raise DataError(difference.message)
+    if differences and warns:
+        warn_once_in_search(differences[0].message)
+
+
+def _compare(own: ArrayNames, other: ArrayNames) -> Iterator[tuple[str, str, str, str, bool]]:
+    """Yield what differs, both versions, the fix, and whether only the order differs."""
+    columns = own.get("columns", [])
+    other_columns = other.get("columns", [])
+    if columns and other_columns and columns != other_columns and len(columns + other_columns) > 2:
+        fix = "pick the same columns in the same order (--feature-columns, --label-columns)"
+        yield "columns", _list(columns), _list(other_columns), fix, sorted(columns) == sorted(other_columns)
+    dimensions = own.get("dimensions", [])
+    other_dimensions = other.get("dimensions", [])
+    # The dimension of the samples often has another name in each set.
+    if dimensions and other_dimensions and dimensions[1:] != other_dimensions[1:]:
+        is_reordered = any(sorted(dimensions[first:]) == sorted(other_dimensions[first:]) for first in (0, 1))
+        fix = "give both the same dimensions in the same order (xarray has transpose for that)"
+        yield "dimensions", _list(dimensions), _list(other_dimensions), fix, is_reordered
+    for name, coordinate in own.get("coordinates", {}).items():
+        known = other.get("coordinates", {}).get(name, coordinate)
+        if coordinate["digest"] == known["digest"]:
+            continue
+        is_reordered = coordinate["sorted_digest"] == known["sorted_digest"]
+        # Other numbers in the same direction are ordinary: they stand for another region.
+        if is_reordered or coordinate["kind"] != known["kind"] or known["kind"] == "names":
+            fix = "give both the same order (xarray has sortby for that)"
+            yield f"values of {name}", coordinate["text"], known["text"], fix, is_reordered

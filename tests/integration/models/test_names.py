@@ -1,0 +1,212 @@
+"""Columns and dimensions are matched by name between training, validation and prediction."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import h5py
+import numpy as np
+import pytest
+import torch
+from numpy.lib.recfunctions import repack_fields, unstructured_to_structured
+from torch import nn
+
+import nnlo
+from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.drivers import TrainingDriver
+from nnlo.errors import DataError
+from nnlo.logs import WARNED_ONCE
+from tests.support.hdf5 import write
+from tests.support.jobs import Built
+
+NAMES = ["pt", "eta", "phi"]
+OTHER_ORDER = ["phi", "pt", "eta"]
+X = np.random.default_rng(0).normal(size=(24, 3)).astype("f4")
+Y = (X[:, 0] > X[:, 2]).astype("i8")
+GRIDS = np.random.default_rng(1).normal(size=(24, 3, 3)).astype("f4")
+OPTIONS = {"batch": 12, "epochs": 1, "lr": 0.1, "split_batches": True, "verbose": False}
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(TrainingDriver, "run_on_all_sync", lambda work, undo: work())
+    monkeypatch.setattr(TrainingDriver, "world_comm", lambda: None)
+    WARNED_ONCE.clear()
+
+
+def make_records(order=NAMES, names=NAMES):
+    return repack_fields(unstructured_to_structured(X, names=names)[order])
+
+
+def make_table(kind, order):
+    records = make_records(order)
+    if kind == "compound":
+        file = h5py.File("".join(order), "w", driver="core", backing_store=False)
+        return file.create_dataset("table", data=records)
+    if kind == "pandas":
+        return pytest.importorskip("pandas").DataFrame(records)
+    if kind == "arrow":
+        return pytest.importorskip("pyarrow").table({name: records[name] for name in order})
+    return records
+
+
+def compute_loss(model):
+    return pytest.approx(nn.functional.cross_entropy(model(torch.tensor(X)), torch.tensor(Y)).item(), rel=1e-5)
+
+
+def list_warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+
+
+@pytest.mark.parametrize("kind", ["records", "compound", "pandas", "arrow"])
+def test_columns_in_another_order_are_read_by_name(kind, caplog):
+    model = nn.Linear(3, 2)
+    other = make_table(kind, OTHER_ORDER)
+    history = nnlo.fit(model, (make_table(kind, NAMES), Y), (other, Y), **OPTIONS)
+    assert history["epochs"][-1]["val_loss"] == compute_loss(model)
+    torch.testing.assert_close(nnlo.predict(model, other), model(torch.tensor(X)))
+    assert list_warnings(caplog) == []
+
+
+def test_tables_in_a_dict_and_tables_of_labels_are_read_by_name():
+    model = nn.Linear(3, 3)
+    train = {"input": make_records(), "labels": make_records()}
+    val = {"labels": make_records(NAMES[::-1]), "input": make_records(OTHER_ORDER)}
+    history = nnlo.fit(model, train, val, loss="mse", comm=VirtualWorld(3), **OPTIONS)
+    outputs = model(torch.tensor(X))
+    assert history["epochs"][-1]["val_loss"] == pytest.approx((outputs - torch.tensor(X)).square().mean().item())
+    torch.testing.assert_close(nnlo.predict(model, {"input": val["input"]}, comm=VirtualWorld(2)), outputs)
+
+
+@pytest.mark.parametrize("names", [["a", "b", "c"], ["eta", "phi", "mass"]])
+def test_other_columns_are_read_by_position_with_a_warning(names, caplog):
+    model = nn.Linear(3, 2)
+    other = make_records(names, names)
+    history = nnlo.fit(model, (make_records(), Y), (other, Y), **OPTIONS)
+    assert history["epochs"][-1]["val_loss"] == compute_loss(model)
+    torch.testing.assert_close(nnlo.predict(model, other), model(torch.tensor(X)))
+    both = f"the columns are ({', '.join(names)}), but (pt, eta, phi) in the training data"
+    assert [text.split(": ")[:2] for text in list_warnings(caplog)] == [["val_data", both], ["data", both]]
+
+
+def test_a_further_training_warns_of_another_order_and_adopts_it(caplog):
+    model = nn.Linear(3, 2)
+    nnlo.fit(model, (make_records(), Y), **OPTIONS)
+    nnlo.fit(model, (make_records(OTHER_ORDER), Y), **OPTIONS)
+    assert "(phi, pt, eta), but (pt, eta, phi) in the model's earlier training" in caplog.text
+    torch.testing.assert_close(nnlo.predict(model, make_records()), model(torch.tensor(X[:, [2, 0, 1]])))
+
+
+def test_the_best_model_of_a_search_knows_its_columns():
+    other = make_records(OTHER_ORDER)
+    options = {name: value for name, value in OPTIONS.items() if name != "lr"}
+    result = nnlo.search(lambda: nn.Linear(3, 2), {"lr": [0.1]}, (make_records(), Y), (other, Y), trials=1, **options)
+    assert result.best_value == compute_loss(result.best_model)
+    torch.testing.assert_close(nnlo.predict(result.best_model, other), result.best_model(torch.tensor(X)))
+
+
+def test_a_function_gets_the_fields_in_the_order_of_the_training():
+    write("a.h5", features=make_records(), labels=Y)
+    Path("net.py").write_text(
+        "from numpy.lib.recfunctions import structured_to_unstructured\nfrom torch import nn\n"
+        "get_model = lambda: nn.Linear(3, 2)\nget_features = lambda: ('features', structured_to_unstructured)\n"
+    )
+    write("b.h5", features=make_records(OTHER_ORDER))
+    run_driver("--train-data a.h5 --epochs 1")
+    run_driver("--predict b.h5 --weights net_t_weights.pt")
+    check_predictions()
+
+
+def run_driver(flags, code=0):
+    with pytest.raises(SystemExit) as end:
+        TrainingDriver.main(["--model", "net.py", "--trial-name", "t", *flags.split()])
+    assert end.value.code == code
+
+
+def check_predictions():
+    model = nn.Linear(3, 2)
+    model.load_state_dict(torch.load("net_t_weights.pt"))
+    with h5py.File("b_predictions.h5") as file:
+        torch.testing.assert_close(torch.tensor(file["predictions"][()]), model(torch.tensor(X)))
+
+
+@pytest.mark.parametrize(
+    "weights", ["--weights net_t_weights.pt", "--weights net_t_weights.safetensors", "--restore saved"]
+)
+def test_stored_weights_know_their_columns(weights, capfd):
+    Path("net.py").write_text("from torch import nn\nget_model = lambda: nn.Linear(3, 2)\n")
+    write("b.h5", features=make_records(OTHER_ORDER), labels=Y)
+    run_driver("--train-data b.h5 --feature-columns pt,eta,phi --epochs 1 --checkpoint saved")
+    run_driver(f"--predict b.h5 --feature-columns phi,pt,eta {weights}")
+    check_predictions()
+    assert "are read in the order of the training: give pt,eta,phi" in capfd.readouterr().err
+    run_driver("--evaluate net_t_weights.pt --val-data b.h5 --feature-columns phi,pt,eta", code=2)
+    assert "(phi, pt, eta), but (pt, eta, phi) in the training data" in capfd.readouterr().err
+
+
+def write_grids(path, dimensions=("time", "lat", "lon"), lat=(10, 20, 30)):
+    """A variable with dimensions, of which only lat has a coordinate, as netCDF4 stores them."""
+    with h5py.File(write(path, features=GRIDS, labels=Y), "a") as file:
+        for axis, name in enumerate(dimensions):
+            if name == "lat":
+                file[name] = lat
+                file[name].make_scale(name)
+            else:
+                file.create_dataset(name, (GRIDS.shape[axis],), "f4")
+                file[name].make_scale("This is a netCDF dimension but not a netCDF variable.")
+            file["features"].dims[axis].attach_scale(file[name])
+    return path
+
+
+def make_grid_model():
+    return nn.Sequential(nn.Flatten(), nn.Linear(9, 2))
+
+
+@pytest.mark.parametrize(
+    ("changes", "orders"),
+    [
+        ({"dimensions": ("time", "lon", "lat")}, r"\(time, lon, lat\), but \(time, lat, lon\)"),
+        ({"lat": (30.0, 20.0, 10.0)}, r"lat are \(30.0, 20.0, 10.0\), but \(10.0, 20.0, 30.0\)"),
+    ],
+)
+@pytest.mark.parametrize("use", ["validation", "training", "open file", "prediction"])
+def test_dimensions_and_coordinates_in_another_order_are_refused(use, changes, orders):
+    model = make_grid_model()
+    first = write_grids("a.nc")
+    other = write_grids("b.nc", **changes)
+    if use == "prediction":
+        nnlo.fit(model, first, **OPTIONS)
+    with h5py.File(other) as file, pytest.raises(DataError, match=orders):
+        if use == "prediction":
+            nnlo.predict(model, other)
+        elif use == "training":
+            nnlo.fit(model, [first, other], **OPTIONS)
+        else:
+            nnlo.fit(model, first, other if use == "validation" else (file["features"], Y), **OPTIONS)
+
+
+@pytest.mark.parametrize(
+    ("changes", "warnings"),
+    [
+        ({"dimensions": ("sample", "lat", "lon"), "lat": (40, 50, 60)}, 0),
+        ({"dimensions": ("time", "y", "x")}, 1),
+        ({"lat": (60, 50, 40)}, 1),
+    ],
+)
+def test_other_dimensions_and_regions_are_read_by_position(changes, warnings, caplog):
+    history = nnlo.fit(make_grid_model(), write_grids("a.nc"), write_grids("b.nc", **changes), **OPTIONS)
+    assert len(history["epochs"]) == 1
+    assert ["matched by position" in text for text in list_warnings(caplog)] == [True] * warnings
+
+
+def test_a_subclass_may_correct_the_order_itself(caplog):
+    class Flipping(nnlo.H5Data):
+        def load_data(self, file):
+            x, y = super().load_data(file)
+            return x[:, ::-1].copy() if file.endswith("b.nc") else x, y
+
+    files = [write_grids("a.nc"), write_grids("b.nc", lat=(30, 20, 10))]
+    manager = nnlo.MPIManager(None, Flipping(12), nnlo.Algo("sgd"), Built(make_grid_model), 1, files, None, output=None)
+    assert manager.train()["epochs"][0]["samples"] == 48
+    assert caplog.text.count("matched by position") == 1
