@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Collection, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from numbers import Real
 from typing import Any
 
@@ -16,6 +16,7 @@ from nnlo.keras.backend import import_keras, swap_values
 from nnlo.keras.callback_state import CallbackState
 from nnlo.keras.module import KerasModule
 from nnlo.keras.optimizer import list_parts, read_settings, write_settings
+from nnlo.runtime.trial_scope import note_trial_file
 from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback, Logs
@@ -141,6 +142,9 @@ class KerasCallbacks(Callback):
         keras_logs = self._select(logs)
         given = set(keras_logs)
         self._call("on_epoch_end", epoch, keras_logs)
+        for callback in self._callbacks:
+            if path := _find_replaced_path(callback, epoch, keras_logs):
+                note_trial_file(callback, path)
         for name, value in keras_logs.items():
             if name not in given and (isinstance(value, Real) or getattr(value, "shape", None) == ()):
                 logs.setdefault(name, float(value))
@@ -247,6 +251,20 @@ class KerasBatchCallbacks(KerasCallbacks):
         if self._first_batch is None:
             self._first_batch = batch
         self._call("on_train_batch_end", batch - self._first_batch, self._select(logs))
+
+
+def _find_replaced_path(callback: Any, epoch: int, logs: Logs) -> str:
+    """The file or folder that one of Keras' callbacks may replace after this epoch; empty if there is none."""
+    if is_keras(callback, "ModelCheckpoint"):
+        with suppress(LookupError, TypeError, ValueError):  # a subclass may fill in other fields
+            return str(callback.filepath).format(epoch=epoch + 1, **logs)
+    if is_keras(callback, "CSVLogger") and not callback.append:
+        return str(callback.filename)
+    if is_keras(callback, "BackupAndRestore"):
+        return str(callback.backup_dir)
+    if is_keras(callback, "OrbaxCheckpoint"):
+        return str(callback.directory)
+    return ""
 
 
 def _list_names(name: str) -> list[str]:

@@ -41,6 +41,7 @@ from nnlo.optimize.training.stored import (
     COMPILED_OPTIMIZER,
     JOB_OPTIONS,
     KEEPS_OPTIONS,
+    SEED_OF_BUILD,
     describe_provenance,
     summarize_data_files,
 )
@@ -306,6 +307,10 @@ class SearchConfig:
         is_new = self._resumed_settings is None or SEEDED_BATCHES in self._resumed_settings
         return is_new and is_keras(self.resolved.train_set, "PyDataset")
 
+    def _takes_seed_of_build(self) -> bool:
+        """Whether a trial trains with the seed that the user's function has given torch while it built the model."""
+        return False
+
     def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
         self._shared.begin_trial()
@@ -429,6 +434,7 @@ class SearchConfig:
                 **({KEEPS_OPTIONS: True} if self._keeps_options else {}),
                 **({COMPILED_OPTIMIZER: True} if self._selects_compiled else {}),
                 **({SEEDED_BATCHES: True} if self._seeds_batches() else {}),
+                **({SEED_OF_BUILD: True} if self._takes_seed_of_build() else {}),
                 "of the model": to_plain_value(self.source.defaults),
                 **(summarize_data_files(self.resolved) if has_journal else {}),
                 "provenance": describe_provenance(self.resolved, space, self._options) if has_journal else {},

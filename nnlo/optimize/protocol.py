@@ -117,6 +117,7 @@ class TrialOutcome:
         metrics: The numbers that go with `figure`; they are added to the reported numbers of the epoch that counts.
             With a `figure`, they include the values of the other objectives.
         other_figures: Like `figures`, for each objective after the first.
+        files: The paths that the trial's callbacks write, each with the name of its callback.
     """
 
     status: Status
@@ -127,6 +128,7 @@ class TrialOutcome:
     reason: str | None = None
     metrics: Metrics = field(default_factory=dict)
     other_figures: tuple[tuple[float, ...], ...] = ()
+    files: Mapping[str, str] = field(default_factory=dict)
 
     def with_epochs(self, values_by_epoch: Iterable[Values]) -> TrialOutcome:
         """This outcome with the values of all objectives after each epoch."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
+from nnlo.logs import LOG
 from nnlo.optimize.journal import TrialJournal
 from nnlo.optimize.objective import SECONDS, FigureOfMerit, Values
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
@@ -98,6 +99,8 @@ class Search:
         self._ended_set: set[int] = set()
         self._interrupted: list[int] = []  # interrupted trials, which are to be resumed
         self._finalists: set[int] = set()  # trials that the pruner has no say in any more
+        self._file_owners: dict[str, int] = {}  # by path: the first trial whose callbacks have written it
+        self._overwriting: set[str] = set()  # the callbacks that the user has been warned of
         self._proposal: Trial | None = None
         self._observations: dict[
             int, Observation
@@ -281,6 +284,7 @@ class Search:
     def end(self, number: int, outcome: TrialOutcome) -> Trial:
         """Record that a block has finished its work on a trial, which has ended or is paused. Returns the trial."""
         block, began = self._assigned.pop(number)
+        self._warn_of_shared_files(number, outcome.files)
         for epoch, values in enumerate(zip(outcome.figures, *outcome.other_figures, strict=True), 1):
             self._record_epoch(number, epoch, self.pruner.epochs, values, {})
         trial = self._with_outcome(self.trials[number], outcome)
@@ -294,6 +298,21 @@ class Search:
         else:
             self._on_trial_ended(self.trials[number])
         return self.trials[number]
+
+    def _warn_of_shared_files(self, number: int, files: Mapping[str, str]) -> None:
+        """Warn once of each callback that writes the same file in two trials. Its path stays: scripts may read it."""
+        for path, callback in files.items():
+            owner = self._file_owners.setdefault(path, number)
+            if owner != number and callback not in self._overwriting:
+                self._overwriting.add(callback)
+                LOG.warning(
+                    "callback %s: trials %d and %d both use %s, so each overwrites the other's: drop the callback, "
+                    "and give it to a training with the best parameters, or give each trial a path of its own",
+                    callback,
+                    owner,
+                    number,
+                    path,
+                )
 
     def _with_outcome(self, trial: Trial, outcome: TrialOutcome) -> Trial:
         """The trial with its outcome.

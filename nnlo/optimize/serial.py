@@ -64,7 +64,7 @@ class SerialDispatcher(DispatcherLink):
         self.begin_trial(assignment.until)
         self.observer.on_progress()
         with self._mark_if_overdue(assignment.seconds):
-            outcome, weights = await self.trainer.train(self.transport, assignment, self)
+            outcome, weights = await self.trainer.run_trial(self.transport, assignment, self)
         assert outcome is not None
         if outcome.is_interrupted:
             self.signal_name = outcome.reason

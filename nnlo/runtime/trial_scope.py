@@ -1,10 +1,16 @@
-"""Tells nnlo's public calls that a search has called the function that makes them."""
+"""Connects the code within a trial to its search: where the trial runs, and which files its callbacks write."""
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
+
+#: What each open `collect_trial_files` has collected.
+_collected: list[dict[str, str]] = []
 
 
 @dataclass(frozen=True)
@@ -29,3 +35,19 @@ class TrialScope:
 
     def __exit__(self, *_: object) -> None:
         TrialScope.current = None
+
+
+@contextmanager
+def collect_trial_files() -> Iterator[dict[str, str]]:
+    """Yield a dict that gets the paths which the body gives to `note_trial_file`, each with its callback's class."""
+    _collected.append({})
+    try:
+        yield _collected[-1]
+    finally:
+        _collected.pop()
+
+
+def note_trial_file(callback: object, path: str | os.PathLike[str]) -> None:
+    """Tell the search that a callback replaces a file or a folder. Outside a trial, this does nothing."""
+    if _collected:
+        _collected[-1][os.path.abspath(path)] = type(callback).__name__

@@ -30,6 +30,23 @@ def body_every_rank_gets_the_weights_of_the_best_epoch(comm):
     assert comm.allgather(result.trials) == [result.trials] * comm.size
 
 
+def body_fit_repeats_a_trial_on_the_ranks_of_its_block(comm):
+    def build_seeded():
+        torch.manual_seed(comm.rank)
+        return torch.nn.Sequential(torch.nn.LazyLinear(8), torch.nn.Dropout(0.3), torch.nn.Linear(8, 4))
+
+    x = torch.randn(48, 4, generator=torch.Generator().manual_seed(0))
+    data = x, x.argmax(1)
+    options = {"train_split": 0.75, "batch": 12, "epochs": 1, "split_batches": True, "verbose": False}
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(7)
+        result = nnlo.search(build_seeded, {"lr": [0.1]}, data, trials=1, comm=comm, **options)
+        block = comm.Split(min(comm.rank, 1))
+        history = nnlo.fit(build_seeded(), data, comm=block, **result.best_params, **options)
+        block.Free()
+    assert comm.bcast(history["epochs"][-1]["val_loss"], root=1) == result.best_value
+
+
 def body_every_rank_gets_the_models_of_the_front(comm):
     options = {"objectives": ["val_loss", "parameters"], "epochs": 1, "lr": 0.03, "batch": 10, **GRID}
     result = nnlo.search(build, {"width": [32, 1]}, TRAIN, VAL, comm=comm, **options)

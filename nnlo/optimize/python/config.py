@@ -6,7 +6,7 @@ import inspect
 import io
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model.losses import LOSSES
 from nnlo.model.spec import ModelSpec
-from nnlo.model.weight_files import load_stored_state
+from nnlo.model.weight_files import get_trained_names, load_stored_state, set_trained_names
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import SearchFiles
@@ -36,6 +36,7 @@ from nnlo.optimize.training.costs import CostFunction, refuse_taken_names
 from nnlo.optimize.training.first_model import list_probe_points
 from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.training.shared_objects import ModelParts, SharedObjects, separate_model
+from nnlo.optimize.training.stored import SEED_OF_BUILD
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_plain_value
 from nnlo.resolve.compiled import optimizes_on_workers
@@ -57,9 +58,7 @@ from nnlo.runtime.watchdog import Hung
 from nnlo.storage.provenance import list_layers, spell_value
 from nnlo.tensors.pt_files import read_pt
 from nnlo.training.config.core import TrainingArguments, model_option_names
-from nnlo.training.seeds import (
-    seed_construction,
-)
+from nnlo.training.seeds import JobSeeds, read_script_seed, seed_construction
 from nnlo.training.stopping import EarlyStopping
 
 #: Options of `fit` for files that are named after one training.
@@ -119,6 +118,7 @@ class PythonSearchConfig(SearchConfig):
         option_set = search_options()
         self._given_space = check_space(space)
         self._data = data
+        self._is_seed_given = keywords.get("seed") is not None
         named = inspect.signature(build).parameters
         is_option = {name: bool(option_set.field(name)) or name in OBJECT_KEYWORDS for name in keywords}
         fixed = {name: value for name, value in keywords.items() if name in named and not is_option[name]}
@@ -258,6 +258,12 @@ class PythonSearchConfig(SearchConfig):
         self._options["seed"] = seed
         self.resolved = self._resolve_shared(self.source)
 
+    def _takes_seed_of_build(self) -> bool:
+        """As `fit` does, unless there is a `seed`. All folds of a trial need one seed, whichever rank builds them."""
+        if self._resumed_settings is not None:
+            return SEED_OF_BUILD in self._resumed_settings
+        return not self._is_seed_given and self.search.n_fold == 1
+
     # Trials.
 
     def _build_model(self, parameters: Parameters, options: Mapping[str, Any]) -> nn.Module:
@@ -280,6 +286,10 @@ class PythonSearchConfig(SearchConfig):
     def _create_manager(self, comm: Any, parameters: Parameters, overrides: Mapping[str, Any]) -> MPIManager:
         trial_options = self._own_options(parameters)
         model = self._build_model(parameters, trial_options)
+        follows_build = self._takes_seed_of_build() and "seed" not in parameters
+        seed_of_build = read_script_seed()
+        if follows_build and seed_of_build is not None:  # the trial is then a call of `fit` without a seed
+            trial_options.pop("seed", None)
         del trial_options["model_params"]
         names = ("callbacks", "loss", "metrics", "step", "validation_step", "early_stopping", "target_metric")
         objects = [item for name in names for item in _as_list(trial_options.get(name))]
@@ -289,7 +299,11 @@ class PythonSearchConfig(SearchConfig):
         samples = [*(loader.dataset for loader in loaders), *(item for part in self._data for item in _as_list(part))]
         self._shared.save([adapter_of(model).model, *objects], samples)
         data = (self._data[0], None) if self.search.n_fold > 1 else self._data
-        return build_fit_manager(self._option_set, trial_options, model, data, comm, **overrides)
+        manager = build_fit_manager(self._option_set, trial_options, model, data, comm, **overrides)
+        if follows_build:  # `build` may seed each rank differently, and rank 0's seed counts for a script
+            seed = manager.job.seed if seed_of_build is None else seed_of_build
+            manager.job = replace(manager.job, seeds=JobSeeds(seed, seed, is_from_script=True))
+        return manager
 
     def build_best_model(self, parameters: Parameters, weights: bytes) -> Any:
         """The user's model for `parameters`, in eval mode, with the `weights` of a .pt file and no shared layers."""
@@ -316,7 +330,7 @@ class PythonSearchConfig(SearchConfig):
             if algo.is_optimizer_chosen or loss is not None:
                 keras_adapter().compile_as_trained(adapter_of(module).model, optimizer, loss)
         try:
-            return separate_model(module.eval(), shared)
+            model = separate_model(module.eval(), shared)
         except Exception as error:
             LOG.warning(
                 "the layers that all trials share cannot be copied (%s), so they keep the weights of best_model: "
@@ -325,6 +339,8 @@ class PythonSearchConfig(SearchConfig):
             )
             self._shared.keep_changes()
             return adapter_of(module).unwrap()
+        set_trained_names(check_model(model), get_trained_names(module))  # the model may be a copy
+        return model
 
     # The whole search.
 

@@ -6,7 +6,7 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from nnlo.comm.agreement import all_gather_object
@@ -17,6 +17,7 @@ from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment,
 from nnlo.optimize.trial import Metrics
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.runtime.scoped import collect_afterwards
+from nnlo.runtime.trial_scope import collect_trial_files
 
 DISPATCHER = 0
 #: Serialises the trained weights of a trial when it is called.
@@ -119,6 +120,14 @@ class TrialTrainer(ABC):
             The outcome, and a function that serialises the weights if there are any. Only the first rank's count.
         """
 
+    async def run_trial(
+        self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
+        """Call `train`, and add the files of the trial's callbacks to its outcome."""
+        with collect_trial_files() as files:
+            outcome, weights = await self.train(group, assignment, link)
+        return outcome and replace(outcome, files=files), weights
+
     async def drop_lost_ranks(self, group: Transport) -> None:  # noqa: B027
         """Called before each trial, to continue without ranks that have died."""
 
@@ -169,6 +178,6 @@ class BlockRunner:
         if link:
             link.begin_trial(assignment.until)
         with relay_search_warnings() as warnings:
-            outcome, weights = await self._trainer.train(group, assignment, link)
+            outcome, weights = await self._trainer.run_trial(group, assignment, link)
         if link and outcome:
             await link.report_outcome(outcome, weights, warnings)

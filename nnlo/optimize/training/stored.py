@@ -21,6 +21,7 @@ from nnlo.training.config.faults import FaultToleranceArguments
 #: Settings that a journal has only where they apply. A search that began without one goes on without it.
 KEEPS_OPTIONS = "keeps_options"
 COMPILED_OPTIMIZER = "compiled_optimizer"
+SEED_OF_BUILD = "seed_of_build"
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
 JOB_OPTIONS = {
     name

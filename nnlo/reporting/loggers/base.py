@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from nnlo.logs import LOG
+from nnlo.runtime.trial_scope import note_trial_file
 from nnlo.storage.io.atomic import WriteError, catch_write_errors
 from nnlo.training.callbacks import Logs
 from nnlo.training.output_callback import OutputCallback
@@ -81,6 +82,8 @@ class LineLogger(OutputCallback):
         with catch_write_errors(self.path):
             if self.path.is_file():  # never a pipe, or a device such as /dev/stdout
                 self.path.unlink(missing_ok=True)
+        if not self.path.exists():
+            note_trial_file(self, self.path)
         self._log = LogFile(self.path)
 
     def write(self, text: str) -> None:

@@ -147,3 +147,26 @@ def test_a_cost_gets_the_keras_model_with_the_trained_weights():
     result = nnlo.search(build, {"pace": [0.25, 0.125]}, data, data, costs=costs, **options)
     assert [(row["output"], row["size"]) for row in result.trials] == [(0.5, 1), (0.25, 1)]
     assert result.best_model.get_weights()[0].item() == 0.25
+
+
+def test_a_trial_is_repeated_and_shared_files_are_reported(caplog):
+    def build():
+        keras.utils.set_random_seed(1)
+        model = keras.Sequential([keras.Input((2,)), keras.layers.Dropout(0.3), keras.layers.Dense(1)])
+        model.compile("sgd", "mse")
+        return model
+
+    x = np.random.default_rng(0).normal(size=(16, 2)).astype("float32")
+    options = {"train_split": 0.5, "batch": 4, "epochs": 1, "split_batches": True, "verbose": False}
+    callbacks = [
+        keras.callbacks.ModelCheckpoint("{epoch}.weights.h5", save_weights_only=True),
+        keras.callbacks.CSVLogger("log.csv"),
+        keras.callbacks.CSVLogger("all.csv", append=True),
+        keras.callbacks.BackupAndRestore("backup"),
+    ]
+    result = nnlo.search(build, {"lr": [0.1, 0.2]}, (x, x[:, :1]), trials=2, callbacks=callbacks, **options)
+    shared = [text.partition(", so")[0] for text in caplog.messages if "both use" in text]
+    paths = {"ModelCheckpoint": "1.weights.h5", "CSVLogger": "log.csv", "BackupAndRestore": "backup"}
+    assert shared == [f"callback {name}: trials 0 and 1 both use {Path(paths[name]).absolute()}" for name in paths]
+    again = nnlo.fit(build(), (x, x[:, :1]), **result.best_params, **options)
+    assert again["epochs"][-1]["val_loss"] == result.best_value
