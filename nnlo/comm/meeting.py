@@ -80,8 +80,9 @@ class _FixedMeeting(Meeting):
     def __init__(self, group: CollectiveTransport, head_size: int, most_bytes: int) -> None:
         super().__init__(group, head_size)
         self._most_bytes = most_bytes
-        self._rooms: dict[float, _Capacity] = {}
-        self._call = self._previous_call = 0.0
+        self._rooms: dict[float | None, _Capacity] = {}
+        self._call: float | None = None
+        self._previous_call: float | None = None
 
     def _start(self, head: Bytes, message: Sequence[Bytes], length: int, is_scattered: bool) -> Waitable:
         self._previous_call = self._call
@@ -107,6 +108,8 @@ class _FixedMeeting(Meeting):
     def read_heads(self) -> None:
         self._table_bytes[:] = self._incoming[:, : self._head.size]
         self._call = float(self._table[:, 0].max())
+        if self._previous_call is None:  # a step may have only this one call
+            self._previous_call = self._call
 
     async def receive(self, wait: Wait) -> list[Bytes]:
         lengths = self._table[:, -2].astype(int).tolist()

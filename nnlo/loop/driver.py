@@ -308,7 +308,7 @@ class RoleDriver:
             result = await session.train(transport)
         except Finished as finished:
             if transport.rank == 0:
-                LOG.warning("nothing is trained: %s", finished)
+                LOG.warning("nothing is trained: %s", spell_as_keywords(str(finished), training_options()))
             await self._write_sharded_weights(transport)
             return
         self._objects.distributed.reshard()

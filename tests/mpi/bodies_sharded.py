@@ -82,7 +82,7 @@ def body_optimizers_may_step_within_the_backward_pass(comm):
 @contextmanager
 def counting_costs(costs):
     """Appends the collectives and meetings that the package nnlo.loop starts, and the number of its lines that run."""
-    collectives = ("all_gather", "all_gather_bytes", "all_reduce", "broadcast", "start")
+    collectives = ("all_gather", "all_gather_bytes", "all_reduce", "broadcast")
     count = Counter()
 
     def is_of_loop(frame):
@@ -90,7 +90,11 @@ def counting_costs(costs):
 
     def trace(frame, event, _):
         name = frame.f_code.co_qualname
-        if event == "call" and frame.f_code.co_name in collectives and is_of_loop(frame.f_back):
+        if (
+            event == "call"
+            and (frame.f_code.co_name in collectives or name == "Meeting.start")
+            and is_of_loop(frame.f_back)
+        ):
             count[frame.f_code.co_name] += 1
         count["lines"] += event == "line"
         is_waiting = name.startswith(("StepRendezvous.wait", "DeadlockWatch.wait"))

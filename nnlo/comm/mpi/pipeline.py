@@ -17,8 +17,8 @@ from typing import Any
 from nnlo.comm import tags
 from nnlo.comm.base import Waitable
 from nnlo.comm.mpi.progress import MpiCollective, MpiRequest, ProgressEngine
-from nnlo.comm.shm.segments import Bytes
 from nnlo.errors import PeerLost
+from nnlo.tensors.rows import Bytes
 
 #: The most pieces that are open at a time. Each has a segment in flight, which keeps the link busy between two polls.
 OPEN_PIECES = 16

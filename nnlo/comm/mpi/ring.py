@@ -24,8 +24,8 @@ from nnlo.comm.base import Condition, Waitable
 from nnlo.comm.mpi.pipeline import Pipeline, SendRecv, Steps
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.shm.group import SharedGroup
-from nnlo.comm.shm.segments import Bytes
 from nnlo.comm.sum_sizes import MAX_SEGMENT_BYTES
+from nnlo.tensors.rows import Bytes
 
 
 class RingCollectives:

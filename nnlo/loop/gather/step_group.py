@@ -71,6 +71,7 @@ class LoopStepGroup:
         self._state.has_gathered = True
         call = _describe(place, len(vector))
         iterator = collectives.begin_call(call)
+        total: Tensor | None
         if worker := driver.allreduce:
             worker.rendezvous.loader = name_loader(iterator)
             rows, total = driver.ask(partial(worker.rendezvous.call_layer, place, vector))
