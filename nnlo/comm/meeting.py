@@ -48,11 +48,10 @@ class Meeting(ABC):
         """
         length = sum(piece.shape[-1] for piece in message)
         is_scattered = any(piece.ndim > 1 for piece in message)
-        packed = np.frombuffer(self._head.pack(*head, length, is_scattered), np.uint8)
-        return self._start(packed, message, length, is_scattered)
+        return self._start(self._head.pack(*head, length, is_scattered), message, length, is_scattered)
 
     @abstractmethod
-    def _start(self, head: Bytes, message: Sequence[Bytes], length: int, is_scattered: bool) -> Waitable: ...
+    def _start(self, head: bytes, message: Sequence[Bytes], length: int, is_scattered: bool) -> Waitable: ...
 
     @abstractmethod
     def read_heads(self) -> None:
@@ -84,12 +83,12 @@ class _FixedMeeting(Meeting):
         self._call: float | None = None
         self._previous_call: float | None = None
 
-    def _start(self, head: Bytes, message: Sequence[Bytes], length: int, is_scattered: bool) -> Waitable:
+    def _start(self, head: bytes, message: Sequence[Bytes], length: int, is_scattered: bool) -> Waitable:
         self._previous_call = self._call
         self._room = room = self._rooms.get(self._previous_call, _Capacity())
         self._message = message
         outgoing = np.zeros((self._size if room.scatters else 1, self._head_bytes + room.length), np.uint8)
-        outgoing[:, : len(head)] = head
+        outgoing[:, : len(head)] = np.frombuffer(head, np.uint8)
         if length <= room.length and is_scattered <= room.scatters:
             _write_message(message, outgoing[:, self._head_bytes :])
         return self._exchange(outgoing)
@@ -136,20 +135,19 @@ class _SharedMeeting(Meeting):
         super().__init__(group, head_size)
         self._memory = memory
 
-    def _start(self, head: Bytes, message: Sequence[Bytes], length: int, is_scattered: bool) -> Waitable:
+    def _start(self, head: bytes, message: Sequence[Bytes], length: int, is_scattered: bool) -> Waitable:
         shape = (self._size if is_scattered else 1, align(length))
         end = self._head_bytes + shape[0] * shape[1]
 
         def write(memory: Bytes) -> None:
-            memory[: len(head)] = head
+            memory.data[: len(head)] = head
             _write_message(message, memory[self._head_bytes : end].reshape(shape))
 
         self._shared = self._memory.share(end, write)
         return self._shared
 
     def read_heads(self) -> None:
-        for row, memory in zip(self._table_bytes, self._shared.parts, strict=True):
-            row[:] = memory[: self._head.size]
+        self._table_bytes.data.cast("B")[:] = b"".join([part.data[: self._head.size] for part in self._shared.parts])
 
     async def receive(self, wait: Wait) -> list[Bytes]:
         messages = []

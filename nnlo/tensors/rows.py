@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Sequence
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
@@ -52,9 +52,8 @@ def view_tensors(memory: Tensor, forms: Sequence[Form]) -> list[Tensor]:
 
 
 def as_array(tensor: Tensor) -> Bytes:
-    """The raw bytes of a dense CPU tensor, shape (nbytes,): its own memory if it is contiguous, else a copy."""
-    # After `Tensor.numpy`, its owner could never resize the tensor.
-    return cast(Bytes, np.from_dlpack(view_bytes(tensor.detach().resolve_conj().resolve_neg())))
+    """The raw bytes of a dense CPU tensor, shape (nbytes,). If they are its own memory, it can never be resized."""
+    return view_bytes(tensor.detach().resolve_conj().resolve_neg()).numpy()
 
 
 def view_tensor(data: Bytes, dtype: torch.dtype, shape: Sequence[int], start: int = 0) -> Tensor:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -144,8 +143,9 @@ class BatchGatherer:
 
     def _send_by_host(self, part: Part, counts: bool, leaves_on_device: bool) -> tuple[list[Answer], list[Message]]:
         """Return the answers of all workers, and their messages unless this worker is alone."""
-        pieces = write_part(part, counts, leaves_on_device) if self._driver.worker.world_size > 1 else []
-        answers = self._collectives.join(GATHER, torch.from_numpy(np.concatenate(pieces)) if pieces else None)
+        is_alone = self._driver.worker.world_size == 1
+        data = None if is_alone else torch.from_numpy(write_part(part, counts, leaves_on_device))
+        answers = self._collectives.join(GATHER, data)
         return answers, [read_message(answer.value.numpy()) for answer in answers if len(answers) > 1]
 
     def join(self, exchanged: Exchanged, keeps_padding: bool = False) -> list[Tensor]:

@@ -27,7 +27,7 @@ from nnlo.tensors.gradients import GradientVector
 from nnlo.tensors.named import as_real
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples, write_weighted_mean
 from nnlo.tensors.placement import upload
-from nnlo.tensors.rows import view_tensor
+from nnlo.tensors.rows import Bytes, as_array, view_tensor
 
 #: In shared memory, gradients are averaged in buckets of this size, one after another in the same buffer.
 _SHARED_BUCKET_BYTES = 2 << 20
@@ -68,7 +68,7 @@ class GradientMean(Exchange):
         self._codec = codec
         self._bucket_bytes = bucket_bytes if codec is None or isinstance(codec, BucketedCast) else 0
         self._shared = None if link or codec or bucket_bytes else transport.shared
-        self._is_short = False  # whether the gradient travels with the call
+        self._short_bytes: Bytes | None = None  # the gradient, if it is short enough to travel with the call
         self._assumed_total = 0.0  # if some worker has left out `weigh`, the sum of the weights that all go by
         self._buckets: list[GradientVector] = []
         self._tracker: GradientTracker | None = None
@@ -96,10 +96,10 @@ class GradientMean(Exchange):
         layout = Layout(dtype, slots, (), (), "")
         self._nbytes = layout.numel * dtype.itemsize
         is_plain = not (self._link or self._codec) and not 0 < self._bucket_bytes <= self._nbytes
-        self._is_short = is_plain and self._transport.is_short(self._nbytes)
-        takes_turns = self._shared is not None and not self._is_short
+        is_short = is_plain and self._transport.is_short(self._nbytes)
+        takes_turns = self._shared is not None and not is_short
         nbytes = _SHARED_BUCKET_BYTES if takes_turns else self._bucket_bytes or self._nbytes + 1
-        runs = split_into_runs(layout, nbytes, tapers=self._bucket_bytes > 0 and not self._is_short)
+        runs = split_into_runs(layout, nbytes, tapers=self._bucket_bytes > 0 and not is_short)
         size = max(sum(slots[index].size for index in run) for run in runs) if takes_turns else layout.numel
         if parameters[0].is_cpu:
             memory = self._transport.alloc(size * dtype.itemsize).view(dtype)
@@ -110,6 +110,7 @@ class GradientMean(Exchange):
             start = 0 if takes_turns else slots[run[0]].offset
             self._buckets.append(GradientVector({parameters[index]: slots[index] for index in run}, memory[start:]))
         self._vector = memory
+        self._short_bytes = as_array(memory) if is_short else None
         if isinstance(self._codec, BucketedCast):
             this = weakref.proxy(self)  # a cycle would hold the memory
             self._queue = self._codec.attach(memory, lambda number: this._pack_for_codec(number))
@@ -204,11 +205,11 @@ class GradientMean(Exchange):
         `share` weights this worker's gradient. It equals `weight`, the loss's weight, unless that is applied already.
         """
         message = []
-        if self._is_short:  # then nothing overlaps, and the backward pass is over
+        if self._short_bytes is not None:  # then nothing overlaps, and the backward pass is over
             self._buckets[0].pack()
-            message = [self._vector.view(torch.uint8).numpy()]
+            message = [self._short_bytes]
         rows = await self._rendezvous.call(Call.AVERAGE, share, [weight], message)
-        self.total_weight = weight if rows is None else float(rows[:, RECORD].sum())
+        self.total_weight = weight if rows is None else sum(rows[:, RECORD].tolist())
         self._weights = [] if rows is None else rows[:, WEIGHT].tolist()
         self._queue.started = 0
         if isinstance(self._codec, BucketedCast):
@@ -278,7 +279,7 @@ class GradientMean(Exchange):
             await self._reduce_encoded(self._codec)
             return
         self.bytes_up = self.bytes_down = self.bytes_up + round(2 * (1 - 1 / self._transport.size) * self._nbytes)
-        if self._is_short:
+        if self._short_bytes is not None:
             mean = self._vector
             vectors = [view_tensor(message, mean.dtype, mean.shape) for message in await self._rendezvous.receive()]
             write_weighted_mean(vectors, self._weights, mean, mean)

@@ -235,11 +235,12 @@ class StepRendezvous:
 
         While some workers are still working on that batch, the call of the others counts as `Call.END`.
         """
-        least = self._postponed_states.min()
+        states = self._postponed_states.tolist()  # for a few workers, numpy's reductions take longer
+        least = min(states)
         if (postponed := self.postponed) and least == _ENCLOSED:
             self.postponed = None
             await postponed.commit(self._postponed_records)
-        elif least == _NOT_POSTPONED and self._postponed_states.any():
+        elif least == _NOT_POSTPONED and any(states):
             self._rows[self._postponed_states != _NOT_POSTPONED, :RECORD] = (Call.END, 0, 0, 0, 0)
 
     async def receive(self) -> list[Bytes]:
@@ -298,14 +299,14 @@ class StepRendezvous:
         rows = await self.call(Call.EXCHANGE, record=[is_gather, own.samples, own.has_read], message=message)
         if rows is None:
             return None
-        are_gathers, samples, have_read = rows[:, RECORD : RECORD + 3].astype(int).T.tolist()
+        are_gathers, samples, have_read = rows[:, RECORD : RECORD + 3].T.tolist()
         if not all(are_gathers):
             with self.waiting():
                 parts = await self.attempt(lambda: self.transport.all_gather_bytes(own.encode()))
             return None if parts is None else list(map(Answer.decode, parts))
         if (messages := await self.attempt(self.receive)) is None:
             return None
-        self.gathered_samples = samples
+        self.gathered_samples = samples = list(map(int, samples))
         return [
             Answer(peer, GATHER, torch.from_numpy(data), own.loader, count, False, bool(has_read), {})
             for peer, data, count, has_read in zip(self.transport.peers, messages, samples, have_read, strict=True)

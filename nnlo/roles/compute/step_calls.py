@@ -99,8 +99,7 @@ class StepCalls:
             most_bytes: The size above which the parts of a batch are not sent.
         """
         message = write_part(part)
-        nbytes = sum(map(len, message))
-        await self._meet(GATHER, message if nbytes <= most_bytes else (), weight, nbytes, most_bytes)
+        await self._meet(GATHER, [message] if len(message) <= most_bytes else (), weight, len(message), most_bytes)
         if self._is_too_large:
             return Obstacle.SIZE
         return await self._receive_parts(part)

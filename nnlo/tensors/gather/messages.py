@@ -6,6 +6,7 @@ import json
 import math
 import pickle
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import compress
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ from nnlo.tensors.rows import Bytes, Form, align, as_array, view_tensor
 _LENGTH_BYTES = 4
 #: The ways in which a tensor travels: as raw bytes, by a collective on the devices, or pickled since it is not dense.
 _RAW, _ON_DEVICE, _PICKLED = range(3)
+_REMEMBERED_HEADS = 64
 
 
 class Message(NamedTuple):
@@ -42,30 +44,64 @@ class Message(NamedTuple):
     device_forms: list[Form]
 
 
-def write_part(part: Part, counts: bool = True, leaves_on_device: bool = False) -> list[Bytes]:
-    """Return the pieces of the message of `part`. With `leaves_on_device`, it has no values of tensors on a device."""
+class _Head(NamedTuple):
+    """The start of a message, which says where the rest lies. Most batches have the head of an earlier one.
+
+    Attributes:
+        data: Its bytes, which the pickled outlines follow.
+        counts: As in `Message`.
+        entries: For each tensor, the way in which it travels, its type and shape, and where its raw bytes begin.
+        pickled_bytes: The length of the pickled outlines and irregular tensors.
+        nbytes: The length of the whole message.
+    """
+
+    data: bytes
+    counts: bool
+    entries: list[tuple[int, torch.dtype, list[int], int]]
+    pickled_bytes: int
+    nbytes: int
+
+
+@lru_cache(_REMEMBERED_HEADS)
+def _write_head(counts: bool, forms: tuple[tuple[int, torch.dtype, torch.Size], ...], pickled_bytes: int) -> _Head:
+    named = [(way, str(dtype).removeprefix("torch."), shape) for way, dtype, shape in forms]
+    text = json.dumps([counts, named, pickled_bytes]).encode()
+    return _read_head(len(text).to_bytes(_LENGTH_BYTES, "little") + text)
+
+
+@lru_cache(_REMEMBERED_HEADS)
+def _read_head(data: bytes) -> _Head:
+    counts, forms, pickled_bytes = json.loads(data[_LENGTH_BYTES:])
+    entries = []
+    end = align(len(data) + pickled_bytes)
+    for way, name, shape in forms:
+        dtype = getattr(torch, name)
+        entries.append((way, dtype, shape, end))
+        if way == _RAW:
+            end += align(math.prod(shape) * dtype.itemsize)
+    return _Head(data, counts, entries, pickled_bytes, end)
+
+
+def write_part(part: Part, counts: bool = True, leaves_on_device: bool = False) -> Bytes:
+    """Return the message of `part`. With `leaves_on_device`, it lacks the values of the tensors on a device."""
     forms = []
-    pieces = []
     irregular = []
     for tensor in part.tensors:
+        way = _RAW
         if leaves_on_device and not tensor.is_cpu:
             way = _ON_DEVICE
         elif tensor.layout is not torch.strided:
             way = _PICKLED
             irregular.append(tensor.detach().cpu())
-        else:
-            way = _RAW
-            pieces += _pad(as_array(read_on_host(tensor)))
-        forms.append((way, str(tensor.dtype).removeprefix("torch."), tensor.shape))
+        forms.append((way, tensor.dtype, tensor.shape))
     pickled = pickle.dumps((part.outlines, irregular)) if part.outlines or irregular else b""
-    head = json.dumps([counts, forms, len(pickled)]).encode()
-    start = len(head).to_bytes(_LENGTH_BYTES, "little") + head + pickled
-    return [*_pad(np.frombuffer(start, np.uint8)), *pieces]
-
-
-def _pad(piece: Bytes) -> list[Bytes]:
-    missing = align(len(piece)) - len(piece)
-    return [piece, np.zeros(missing, np.uint8)] if missing else [piece]
+    head = _write_head(counts, tuple(forms), len(pickled))
+    data = np.zeros(head.nbytes, np.uint8)
+    data.data[: len(head.data) + len(pickled)] = head.data + pickled
+    for tensor, (way, dtype, shape, start) in zip(part.tensors, head.entries, strict=True):
+        if way == _RAW:
+            view_tensor(data, dtype, shape, start).copy_(read_on_host(tensor).detach())
+    return data
 
 
 def read_message(data: Bytes) -> Message:
@@ -73,16 +109,13 @@ def read_message(data: Bytes) -> Message:
     if not len(data):
         return Message(False, [], [], [])
     data = data.copy()
-    start = _LENGTH_BYTES + int.from_bytes(data.data[:_LENGTH_BYTES], "little")
-    counts, forms, pickled_bytes = json.loads(str(data.data[_LENGTH_BYTES:start], "ascii"))
-    outlines, irregular = pickle.loads(data.data[start : start + pickled_bytes]) if pickled_bytes else ([], [])
-    message = Message(counts, outlines, [], [])
-    start = align(start + pickled_bytes)
-    for way, name, shape in forms:
-        dtype = getattr(torch, name)
+    end = _LENGTH_BYTES + int.from_bytes(data.data[:_LENGTH_BYTES], "little")
+    head = _read_head(bytes(data.data[:end]))
+    outlines, irregular = pickle.loads(data.data[end : end + head.pickled_bytes]) if head.pickled_bytes else ([], [])
+    message = Message(head.counts, outlines, [], [])
+    for way, dtype, shape, start in head.entries:
         if way == _RAW:
             message.tensors.append(view_tensor(data, dtype, shape, start))
-            start += align(math.prod(shape) * dtype.itemsize)
         elif way == _PICKLED:
             message.tensors.append(irregular.pop(0))
         else:
@@ -108,7 +141,7 @@ def pack_parts(messages: Sequence[Message], worker: int, weights: Sequence[float
 
 def write_gradients(flags: Sequence[bool], rows: Tensor | None = None) -> list[Bytes]:
     """Return the pieces of a backward pass's message. Each worker gets its row of `rows`, shape (workers, n)."""
-    pieces = _pad(np.array(flags, np.uint8))
+    pieces = [np.frombuffer(bytes(flags).ljust(align(len(flags)), b"\0"), np.uint8)]
     if rows is not None:
         pieces.append(as_array(rows.cpu()).reshape(len(rows), rows.shape[1] * rows.itemsize))
     return pieces

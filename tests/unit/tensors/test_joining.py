@@ -3,7 +3,6 @@
 import random
 from itertools import accumulate, pairwise
 
-import numpy as np
 import pytest
 import torch
 
@@ -19,7 +18,7 @@ from tests.support.nested_batches import assert_same_batch, make_batch, score
 def join(values, sizes, memory=None):
     """The batch that each worker gets, and the warnings."""
     parts = [Part([Piece(value, [size], memory or ListMemory())]) for value, size in zip(values, sizes, strict=True)]
-    outlines = [read_message(np.concatenate(write_part(part))).outlines for part in parts]
+    outlines = [read_message(write_part(part)).outlines for part in parts]
     joining = Joining(outlines, memory)
     for part in parts:
         joining.check(part)
