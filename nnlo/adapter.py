@@ -98,6 +98,10 @@ class ModelAdapter:
         """The rate by the optimizer's earlier steps in this run, if a schedule is a part of the job's optimizer."""
         return None
 
+    def describe_rate_schedule(self, job: Any) -> str | None:
+        """The class and the settings of a schedule that is a part of the job's optimizer; None if there is none."""
+        return None
+
     def keep_history(self, history: Mapping[str, Any]) -> None:
         """Leave the history of a training in the model, if the framework's own training does."""
 

@@ -104,6 +104,10 @@ class KerasAdapter(ModelAdapter):
         compiled = find_compiled_optimizer(job)
         return compiled.find_rate_schedule() if compiled else None
 
+    def describe_rate_schedule(self, job: Job) -> str | None:
+        compiled = find_compiled_optimizer(job)
+        return compiled.describe_rate_schedule() if compiled else None
+
     def keep_history(self, history: Mapping[str, Any]) -> None:
         callback = import_keras().callbacks.History()
         callback.set_model(self.module.shared_model)

@@ -60,6 +60,14 @@ class CompiledOptimizer(WrappedOptimizer):
         taken = self.optimizer.variables[0].value.detach().clone()
         return lambda steps: float(rate(taken + steps))
 
+    def describe_rate_schedule(self) -> str | None:
+        """The class of the rate's schedule, with the numbers in its attributes; None if the rate is a number."""
+        rate = self._read_first_rate()
+        if not is_keras(rate, "LearningRateSchedule"):
+            return "a function as the rate" if callable(rate) else None
+        settings = [f"{name}={value}" for name, value in vars(rate).items() if _is_numeric(value)]
+        return f"{type(rate).__name__}({', '.join(settings)})"
+
     def _read_first_rate(self) -> Any:
         """The rate or the schedule that logs show: as with torch's optimizers, that of the first group."""
         return read_settings(list_parts(self.optimizer)[0])["lr"]
@@ -107,6 +115,8 @@ class KerasOptimizer(torch.optim.Optimizer):
             if not state:  # its keys are part of the format of checkpoints
                 for position, variable in enumerate(optimizer.variables):
                     state[str(position)] = variable._value.to(first.device, copy=True)
+            elif len(state) != len(optimizer.variables):
+                _fit_rate_variable(optimizer, state)
             self.compiled.stepped = [state[str(position)] for position in range(len(state))]
             variables = [self._module.variables_by_name[name] for name in self._names]
             if not is_keras(optimizer, "MultiOptimizer"):  # which wants all variables; Keras warns of the unused ones
@@ -117,6 +127,27 @@ class KerasOptimizer(torch.optim.Optimizer):
                     write_settings(part, group)
                 optimizer.apply([None if one is None else optimizer.scale_loss(one) for one in gradients], variables)
         return loss
+
+
+def _fit_rate_variable(optimizer: Any, state: dict[str, Tensor]) -> None:
+    """Adapt a restored state whose run had a schedule where the optimizer has a number, or the other way round.
+
+    Only a number is among the variables, right after the count of steps. Raises OptionsError for other differences.
+    """
+    values = [state[str(position)] for position in range(len(state))]
+    has_number = is_keras(optimizer._learning_rate, "Variable")
+    if is_keras(optimizer, "MultiOptimizer") or len(optimizer.variables) - len(values) != (1 if has_number else -1):
+        raise OptionsError("--restore: the saved optimizer had other variables: create the optimizer as before")
+    if has_number:
+        values.insert(1, optimizer._learning_rate._value.to(values[0].device, copy=True))
+    else:
+        del values[1]
+    state.clear()
+    state.update({str(position): value for position, value in enumerate(values)})
+
+
+def _is_numeric(value: object) -> bool:
+    return all(map(_is_numeric, value)) if isinstance(value, list | tuple) else isinstance(value, int | float)
 
 
 def list_parts(optimizer: Any) -> list[Any]:

@@ -49,6 +49,9 @@ def build_loop_manager(
         refuse(NO_MODEL)
     stepping.begin_training()
     objects.begin_training()
+    if options.get("checkpoint") or options.get("restore"):
+        with user_code("checkpoint: state_dict() of a prepared object"):
+            objects.note_schedulers()
     if options.get("checkpoint"):
         state.values.begin_training()
         with user_code("checkpoint: state_dict() of a prepared object"):

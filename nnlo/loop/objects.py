@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -10,12 +10,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.compatibility import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
-from nnlo.optim.wrappers import list_states
+from nnlo.optim.wrappers import drives_any, list_states
+from nnlo.storage.checkpoint.schedule_changes import Change, SavedScheduler, describe_settings, describe_start
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, spell_value
 from nnlo.tensors import module_state
@@ -38,6 +40,8 @@ class LoopObjects:
         module: One module that holds all trained parameters; set when training starts.
         parts: The other objects and their attributes, as a GradScaler or a scheduler in a wrapper.
         lazy_tensors: The tensors that were lazy when their models were prepared.
+        initial_settings: The numbers in the optimizers' groups when they were prepared, by `name_setting`.
+        scheduler_starts: For each of `first_others`, what `note_schedulers` has kept; None if it is no scheduler.
         distributed: The submodules that use DDP or FSDP.
         is_internal: Whether nnlo itself, and not the script, is saving or loading a state.
     """
@@ -52,12 +56,14 @@ class LoopObjects:
         self.lazy_tensors: list[Any] = []
         self.distributed = DistributedModels()
         self.is_internal = False
+        self.initial_settings: dict[str, str] = {}
+        self.scheduler_starts: list[Tree | None] = []
         self._sharded_parameters: dict[nn.Module, list[nn.Parameter]] = {}  # a forward pass swaps those of the module
-        self._initial_settings: dict[str, str] = {}
         self._optimizer_states: dict[Optimizer, OptimizerState] = {}
         self._at_start: dict[str, list[Any]] = {}
         self._late: dict[str, dict[str, list[Any]]] = {}  # prepared during the training, by class and moment
         self._saved_late: dict[str, Tree] = {}
+        self._late_changes: list[Change] = []
 
     def __contains__(self, item: object) -> bool:
         return any(item is other for other in (*self.modules, *self.optimizers, *self.others))
@@ -91,19 +97,20 @@ class LoopObjects:
     def _note_settings(self, optimizer: Optimizer) -> None:
         first = sum(len(known.param_groups) for known in self.optimizers)
         for number, group in enumerate(optimizer.param_groups, first):
-            prefix = f"group{number}." if number else ""
             for name, value in group.items():
+                if isinstance(value, Tensor) and name in ("lr", "initial_lr"):
+                    value = value.item()
                 if isinstance(value, int | float | tuple) and not isinstance(value, bool):
-                    self._initial_settings[prefix + name] = spell_value(value)
+                    self.initial_settings[name_setting(number, name)] = spell_value(value)
 
     def warn_of_other_settings(self, state: Tree) -> None:
         """Warn if the optimizers' initial hyperparameters differ from the checkpoint's, which override them."""
         saved = state.get("initial_settings", {})
-        if names := find_changed_params(saved, self._initial_settings):
+        if names := find_changed_params(saved, self.initial_settings):
             LOG.warning(
                 "restore: %s has no effect, since the optimizer goes on as in the checkpoint, whose run began with "
                 "%s: write to param_groups within the loop, or train without restore=",
-                format_params(self._initial_settings, names),
+                format_params(self.initial_settings, names),
                 format_params(saved, names),
             )
 
@@ -111,6 +118,19 @@ class LoopObjects:
     def first_optimizers(self) -> list[Optimizer]:
         """The optimizers that the script had prepared when the training began."""
         return self._at_start.get("optimizers", [])
+
+    @property
+    def first_others(self) -> list[Any]:
+        """The objects other than models and optimizers that the script had prepared when the training began."""
+        return self._at_start["others"]
+
+    def note_schedulers(self) -> None:
+        """Keep the schedulers as they are before the training, by which a resumed run tells what has changed."""
+        for item in self.first_others:
+            numbers = [number for number, one in enumerate(self.first_optimizers) if drives_any(item, [one])]
+            state = self._save(item) if numbers else None
+            start = describe_start(item, state) | {"optimizer": numbers[0]} if isinstance(state, Mapping) else None
+            self.scheduler_starts.append(start)
 
     def list_optimized(self) -> list[nn.Parameter]:
         """Return the parameters of all prepared optimizers; without an optimizer, the parameters of all models."""
@@ -206,7 +226,7 @@ class LoopObjects:
 
         The keys are part of the file format.
         """
-        state: Tree = {"initial_settings": self._initial_settings}
+        state: Tree = {"initial_settings": self.initial_settings, "schedulers": self.scheduler_starts}
         for kind, objects in self._at_start.items():
             state[kind] = [[_name_class(item), self._save(item)] for item in objects]
         state["meters"] = [[_name_class(item), self._save(item)] for item in self._list_meters()]
@@ -241,7 +261,7 @@ class LoopObjects:
 
     def load_state_dict(self, state: Tree) -> None:
         """Load a result of `state_dict`. Raise OptionsError if it was saved for other prepared objects."""
-        self._initial_settings = state.get("initial_settings", {})
+        self.initial_settings = state.get("initial_settings", {})
         for optimizer, groups in zip(self._at_start["optimizers"], state.get("groups", ()), strict=False):
             self._add_groups(optimizer, groups[len(optimizer.param_groups) :])
         for kind, objects in self._at_start.items():
@@ -261,6 +281,19 @@ class LoopObjects:
             name, _, key = path.rpartition(".")
             parameter = find_parameter(self.module, name)
             setattr(parameter, key, value.to(parameter.device, copy=True))
+
+    @contextmanager
+    def edit_saved_optimizer(self, state: Tree, number: int) -> Iterator[None]:
+        """Load one of the optimizers in a result of `state_dict`, and put it back there as the body has left it."""
+        optimizer = self.first_optimizers[number]
+        entries = list(state["optimizers"])  # the list may be that of other workers too
+        name, saved = entries[number]
+        if "groups" in state:
+            self._add_groups(optimizer, state["groups"][number][len(optimizer.param_groups) :])
+        self._load(optimizer, saved)
+        yield
+        entries[number] = [name, self._save(optimizer)]
+        state["optimizers"] = entries
 
     def load_trainable(self, state: Tree) -> None:
         """Restore each parameter's `requires_grad` from the checkpoint's `state`."""
@@ -284,7 +317,15 @@ class LoopObjects:
             moments = self._match_moments(name)
             for moment, states in saved.items():
                 for item, state in zip(moments.get(moment, ()), states, strict=False):
+                    self._note_late_change(item, state)
                     self._load(item, state)
+
+    def _note_late_change(self, item: Any, saved: Tree) -> None:
+        """Keep a warning if `item` is a scheduler whose settings the saved state is about to override."""
+        if isinstance(item, LRScheduler) and isinstance(saved, Mapping):
+            start = describe_start(item, self._save(item))
+            if settings := SavedScheduler(saved, None, start["name"]).find_other_settings(item, start):
+                self._late_changes.append(describe_settings(start["name"], settings))
 
     def _match_moments(self, name: str) -> dict[str, list[Any]]:
         """Return the objects of class `name` that were prepared during training, keyed as their saved states are.
@@ -301,7 +342,11 @@ class LoopObjects:
 
     def end_restoring(self) -> list[str]:
         """Stop loading saved states into newly prepared objects, and return warnings about unmatched states."""
-        warnings = []
+        warnings = [
+            f"{new} goes on as {old}, since it was prepared during the training: to change it, prepare it before"
+            for old, new in self._late_changes
+        ]
+        self._late_changes = []
         for name, (saved, is_renewed) in self._saved_late.items():
             moments = self._match_moments(name)
             last = next(reversed(saved))
@@ -324,6 +369,11 @@ class LoopObjects:
                 _load_module(item, saved)
             else:
                 load_object_state(item, saved)
+
+
+def name_setting(group: int, name: str) -> str:
+    """Return the key of a group's setting in `initial_settings`, where the groups of all optimizers are numbered."""
+    return f"group{group}.{name}" if group else name
 
 
 def _name_class(item: object) -> str:

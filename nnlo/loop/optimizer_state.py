@@ -23,6 +23,13 @@ from nnlo.torch_compat import is_initialized
 _WRAPPER = "nnlo.wrapper"
 
 
+def read_saved_groups(state: Tree) -> list[dict[str, Any]]:
+    """Return the parameter groups in a result of `OptimizerState.read`; none if it is not of torch's form."""
+    if not isinstance(state, dict):
+        return []
+    return list((state[_WRAPPER]["optimizer"] if _WRAPPER in state else state).get("param_groups", ()))
+
+
 class OptimizerState:
     """Saves and loads the state of a prepared optimizer, which may be a wrapper around other optimizers.
 

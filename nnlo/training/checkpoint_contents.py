@@ -188,16 +188,19 @@ class RestoredCheckpoint:
         pools = [pool["epoch"] + 1 for pool in scheduler["pools"] if pool["next"]]
         return max([*pools, *(span[0] + 1 for span in spans)], default=0)
 
+    def count_rounds(self, job: Job) -> int:
+        """The steps so far, as the job's `rounds` and schedulers count them."""
+        if job.counts_batches and "applied_batches" in self.master:
+            return int(self.master["applied_batches"]) // job.round_batches
+        return int(self.checkpoint.manifest["rounds"])
+
     def finished_reason(self, job: Job, rules: Collection[str]) -> str | None:
         """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
         epochs = job.epochs
         if job.loop and job.loop.is_finished(self.master["marks"].get("step", 0)):
             return "all steps are done: give run.steps() more to go on"
         if job.rounds is not None:
-            rounds = self.checkpoint.manifest["rounds"]
-            if job.counts_batches and "applied_batches" in self.master:
-                rounds = self.master["applied_batches"] // job.round_batches
-            if job.is_last_step(rounds):
+            if job.is_last_step(self.count_rounds(job)):
                 return f"all {job.rounds} rounds are done: ask for more --rounds to go on"
         elif self.epochs_closed >= epochs:
             return f"all {epochs} epochs are done: ask for more --epochs to go on"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from numbers import Real
 from typing import Any
 
 from torch.optim import Optimizer
@@ -31,6 +32,7 @@ class StepWarnings:
         self._warn = progress.warnings.warn
         self._options = options
         self._watches_rates = bool(options.get("checkpoint") or options.get("restore"))
+        self._idle_optimizers: set[Optimizer] | None = None  # after a resume, those whose last step had the rate 0
         self._equal_losses = 0
         self._synced_steps = range(0)
         self._micro_steps_at_validation: int | None = None
@@ -43,6 +45,7 @@ class StepWarnings:
         roles = driver.roles
         rank, workers = driver.worker
         if roles.restored:
+            self._idle_optimizers = set(self._state.objects.optimizers)  # so that the first step counts
             for name in find_differences(roles.restored.get("contents", {}), self._state.contents)[:1]:
                 self._warn(f"restore: the saved run had other training data, or another order of them ({name} differs)")
             driver.last_checks.callback(lambda: self._warn_of_restart(self._state.rates.list_suspects()))
@@ -58,12 +61,25 @@ class StepWarnings:
                 )
 
     def check_rates(self, optimizer: Optimizer) -> None:
-        """Warn if the learning-rate schedule has started over after a resume. Call this after each optimizer step."""
+        """Warn if the learning-rate schedule has started over or ended after a resume. Call this after each step."""
+        self._check_zero_rate(optimizer)
         state = self._state
         optimizers = state.objects.first_optimizers
         if self._watches_rates and optimizer in optimizers:
             number = optimizers.index(optimizer)
             self._warn_of_restart(state.rates.note_step(number, optimizer, state.epoch, state.objects.parts))
+
+    def _check_zero_rate(self, optimizer: Optimizer) -> None:
+        """Warn of the rate 0 in a resumed run, except in a single step, as at the start of a warm-up."""
+        if self._idle_optimizers is None:
+            return
+        rates = [group.get("lr") for group in optimizer.param_groups]
+        if not all(isinstance(rate, Real) and rate == 0 for rate in rates):
+            self._idle_optimizers.discard(optimizer)
+            return
+        if optimizer in self._idle_optimizers:
+            self._warn("restore: the loop trains at the learning rate 0: make the schedule as long as the whole run")
+        self._idle_optimizers.add(optimizer)
 
     def _warn_of_restart(self, jumps: list[Jump]) -> None:
         for before, after in jumps[:1]:

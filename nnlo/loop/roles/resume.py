@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from operator import add
@@ -13,6 +14,7 @@ from nnlo.logs import LOG
 from nnlo.loop.data.shards import WorkerRank, list_pool
 from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.distributed.checkpoints import load_shards
+from nnlo.loop.roles.resumed_schedule import follow_script
 from nnlo.loop.state import LoopState
 from nnlo.loop.values import digest_tree, has_changed_values
 from nnlo.manager.data_setup import DATASET_ORDER
@@ -52,6 +54,7 @@ class ScriptStates:
         restored: The checkpoint.
         workers: The number of workers that resume.
         batches: The number of batches in a pass over the first loader; 0 if it is not known.
+        epoch_steps: How many of these batches, or slices of them, a worker gets.
 
     Attributes:
         for_roles: The rest of the checkpoint.
@@ -60,7 +63,7 @@ class ScriptStates:
         OptionsError: If the checkpoint is not from a custom loop.
     """
 
-    def __init__(self, restored: RestoredCheckpoint, workers: int, batches: int) -> None:
+    def __init__(self, restored: RestoredCheckpoint, workers: int, batches: int, epoch_steps: int) -> None:
         self._restored = restored
         numbers = list(filter(restored.has_worker, range(1, restored.history["ranks"])))
         self._first_number = numbers[0]
@@ -79,10 +82,18 @@ class ScriptStates:
             for number in numbers:
                 if number > workers:
                     self._keep_logs(self._read(number)["computing"]["loop"])
+        self._step_ratio = self._find_step_ratio(len(numbers), workers, epoch_steps)
         self._shard_index = index_shards(restored.checkpoint)
         self.for_roles = LoopCheckpoint(
             restored.checkpoint, restored.master, restored.record, {numbers[0]: self._first}
         )
+
+    def _find_step_ratio(self, saved_workers: int, workers: int, epoch_steps: int) -> float:
+        """Return a worker's steps in an epoch, divided by those in the saved run; 1 if that is not known."""
+        job = self._restored.checkpoint.manifest["job"]
+        if saved_workers == workers or job.get("split_batches") or not (epoch_steps and isinstance(job["batch"], int)):
+            return 1.0
+        return epoch_steps / math.ceil(job["samples"] / (job["batch"] * saved_workers))
 
     def _keep_logs(self, dropped: Tree) -> None:
         """Add the epoch's logged sums of a worker that does not resume to the first worker's, so that none are lost."""
@@ -130,6 +141,8 @@ class ScriptStates:
             "local": own.get("local", {}),
             "weights": {name: centre[name] for name in ("vector", "buffers", "counters")},
             "epoch": self._restored.epochs_closed,
+            "step_ratio": self._step_ratio,
+            "is_first": number == 1,
         }
 
     def _migrate_positions(self, numbers: list[int], batches: int) -> dict[int, Tree]:
@@ -201,6 +214,10 @@ def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> No
     context.local_state.load_state_dict(saved.pop("local"))
     if shards := saved.pop("shards"):
         load_shards(shards, state.objects, saved)
+    if not saved["is_finished"]:
+        follow_script(state.objects, saved)
+    if saved["is_first"]:
+        state.objects.warn_of_other_settings(saved["objects"])
     state.load_state_dict(saved)
     if saved["position"].get("draws") is None:
         _keep_old_cut(state)

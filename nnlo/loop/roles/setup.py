@@ -245,14 +245,14 @@ class LoopRoles(OwnLoop):
         follower: Follower | None,
     ) -> RankContext:
         restored = context.restored
+        epoch_steps = self.epoch_steps if self.length.steps is None else 0  # else epochs do not set the length
         states = await run_on_all(
-            transport, lambda: restored and ScriptStates(restored, job.topology.workers, self.batches)
+            transport, lambda: restored and ScriptStates(restored, job.topology.workers, self.batches, epoch_steps)
         )
         if states and announcer:
             for number, channel in enumerate(announcer.channels.values(), 1):
                 message = states.read(number)
-                if number == 1:
-                    self.state.objects.warn_of_other_settings(message["objects"])
+                message["is_finished"] = self.finished_reason is not None
                 if number == 1 and transport.shares_process:  # which needs no copy
                     self.restored = message
                     message = None

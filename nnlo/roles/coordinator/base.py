@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from nnlo.adapter import adapter_of
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError
+from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.checkpointer import Checkpointer
@@ -96,6 +97,8 @@ class Coordinator(ABC):
         )
         this = weakref.proxy(self)  # a reference cycle would keep shared memory open after the training
         self.controller = TrainingController(job, context, callbacks, lambda: this._lr_samples())
+        if context.checkpointing and not job.loop:
+            self.controller.note_schedule()
         if callbacks.may_change_steps:
             self._step_recorder.around_hooks = self.controller.attributes.watch
         if every := job.config.observation.log_every:
@@ -124,12 +127,14 @@ class Coordinator(ABC):
     def learning_rate(self) -> float:
         """The learning rate of the last step."""
         if self._rate_schedule:
-            steps = self.recorder.total_steps
-            if self.job.algorithm.worker_optimizer is not None:
-                steps = math.ceil(self.batches_done / self.job.topology.workers)
-            return self._rate_schedule(max(0, steps - 1))
+            return self._rate_schedule(max(0, self._count_optimizer_steps() - 1))
         applied = self.controller.applied_lr
         return self._scheduled_rate() if applied is None else applied
+
+    def _count_optimizer_steps(self) -> int:
+        if self.job.algorithm.worker_optimizer is None:
+            return self.recorder.total_steps
+        return math.ceil(self.batches_done / self.job.topology.workers)
 
     @abstractmethod
     def _scheduled_rate(self) -> float:
@@ -220,14 +225,13 @@ class Coordinator(ABC):
             return
         state = self._restored.master
         with catch_malformed_checkpoint(self._restored.checkpoint.folder):
+            if "control" in state:  # first, so that a new scheduler may do what it may before the first step
+                self.controller.resume(self._restored)
             self._stopwatch.add(state["seconds"])
             self.samples_done = state["clock"]
             self.batches_done = state["batches"]
             self.recorder.total_steps = self._restored.checkpoint.manifest.get("rounds", 0)
             self._sync_points.load_state_dict(state["marks"])
-            if "control" in state:
-                self.controller.load_state_dict(state["control"])
-                self.controller.check_restored(state["control"])
             if self.job.config.ema is not None:
                 self.validation.model.average = state.get("ema")
             if self._load_pattern_state(self._restored):
@@ -239,4 +243,16 @@ class Coordinator(ABC):
                 steps.pop()
             self._update_filter.load_state_dict(state["judge"])
             self.validation.model.copy_from(self.arena)
+            self._warn_of_ended_schedule()
             RngState.from_state_dict(state["random"]).restore()
+
+    def _warn_of_ended_schedule(self) -> None:
+        """Warn if a schedule within the optimizer gives the rate 0 for the next steps."""
+        if self._rate_schedule:
+            steps = self._count_optimizer_steps()
+            if not (self._rate_schedule(steps) or self._rate_schedule(steps + 1)):
+                LOG.warning(
+                    "--restore: the optimizer's schedule has reached the learning rate 0 after %d steps: make it as "
+                    "long as the whole run",
+                    steps,
+                )

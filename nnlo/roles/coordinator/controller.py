@@ -34,11 +34,14 @@ from nnlo.optim.wrappers import drives_any
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
+from nnlo.roles.coordinator import resumed_schedule
 from nnlo.roles.plan import Backend
+from nnlo.storage.checkpoint.schedule_changes import Change, describe_changes, list_scheduled_keys
 from nnlo.storage.checkpoint.schedulers import SchedulerState
 from nnlo.storage.checkpoint.serialize import Tree, serialize
 from nnlo.torch_compat import list_step_hooks, mark_stepped
 from nnlo.training.callbacks import CallbackList
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
 from nnlo.training.own_loop import Groups
@@ -109,7 +112,8 @@ class TrainingController:
         self.schedulers = self._build_schedulers()
         self._scheduler_states = self._track_schedulers()
         self._highest_lr: float | None = None  # of all groups, in the steps of this epoch until one is above 0
-        self._warns_of_zero_lr = bool(self.schedulers)
+        self._warns_of_zero_lr = bool(self.schedulers) or (context.resuming and not job.loop)
+        self._schedule: Tree | None = None  # as it is before the training
         self._first_rates = [_plain(group.get("lr")) for group in self.optimizer.param_groups] if self._initial else []
         self.is_stepwise = (
             any(config.interval == "step" for config in self.schedulers)
@@ -126,19 +130,20 @@ class TrainingController:
 
     # The optimizer and its scheduler.
 
+    def _build_optimizer(self) -> Optimizer:
+        layout = self._context.layout
+        if isinstance(self._context.optimized.optimizers, OptimizerSet):
+            return self._context.optimized.optimizers.copy_initial_groups()
+        if spec := self._job.torch_optimizer:
+            vector = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
+            return spec.build(vector, self._context.optimized).optimizer
+        rate = self._job.algorithm.rate
+        return torch.optim.SGD([torch.zeros(1, device="cpu")], lr=1.0 if math.isnan(rate) else rate)
+
     @cached_property
     def optimizer(self) -> Optimizer:
         """An optimizer with the groups and settings of those that take the steps; plain SGD if the mode has none."""
-        layout = self._context.layout
-        optimizer: Optimizer
-        if isinstance(self._context.optimized.optimizers, OptimizerSet):
-            optimizer = self._context.optimized.optimizers.copy_initial_groups()
-        elif spec := self._job.torch_optimizer:
-            vector = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
-            optimizer = spec.build(vector, self._context.optimized).optimizer
-        else:
-            rate = self._job.algorithm.rate
-            optimizer = torch.optim.SGD([torch.zeros(1, device="cpu")], lr=1.0 if math.isnan(rate) else rate)
+        optimizer = self._build_optimizer()
         mark_stepped(optimizer)
         vars(optimizer)["state"] = _AbsentState()
         copy_state = weakref.WeakMethod(self._copy_optimizer_state)  # a cycle would keep shared memory open
@@ -239,7 +244,7 @@ class TrainingController:
         factor = control.factor_at(self._job, lr_samples, self._epoch_samples)
         if control.groups:
             self.applied_lr = control.groups[0]["lr"] * factor
-        if self._warns_of_zero_lr and not self._highest_lr:
+        if self._warns_of_zero_lr and not self._highest_lr and (control.groups or self.schedulers):
             self._highest_lr = max(group.get("lr") or 0.0 for group in control.groups or self._initial)
         return factor * control.lr_ratio
 
@@ -263,7 +268,11 @@ class TrainingController:
 
     def _warn_of_zero_lr(self) -> None:
         self._warns_of_zero_lr = False
-        if self._job.config.scheduler_interval == "epoch":
+        if not self.schedulers:
+            fix = "a callback has set it, in this run or before the checkpoint: let the callback raise it again"
+        elif self._context.resuming:
+            fix = "make the schedule as long as the whole run, with the epochs before the checkpoint"
+        elif self._job.config.scheduler_interval == "epoch":
             fix = "if the scheduler counts steps, as a warm-up often does, give --scheduler-interval step"
         else:
             fix = "make the schedule as long as the run or, if it counts epochs, give --scheduler-interval epoch"
@@ -420,6 +429,13 @@ class TrainingController:
 
     # Checkpoints.
 
+    def note_schedule(self) -> None:
+        """Keep the schedule as it is before the training, by which a resumed run tells what has changed."""
+        groups = self._initial or self._build_optimizer().param_groups
+        rates = [_plain(group.get("lr")) for group in groups]
+        states = [state.state_dict() for state in self._scheduler_states]
+        self._schedule = resumed_schedule.describe_schedule(self._job, self._context, rates, self.schedulers, states)
+
     def state_dict(self) -> Tree:
         """The controller's part of a checkpoint. The keys are part of the file format."""
         names = [slot.name for slot in self._context.layout.parameters]
@@ -433,6 +449,7 @@ class TrainingController:
             "schedulers_waited": [config.waited for config in self.schedulers],
             "applied_lr": self.applied_lr,
             "attributes": dict(self.attributes.changes),
+            **({"schedule": self._schedule} if self._schedule else {}),
         }
 
     def load_state_dict(self, state: Tree) -> None:
@@ -454,18 +471,82 @@ class TrainingController:
         self.attributes.restore(state.get("attributes", {}))
         self.control = replace(self.control, number=self.control.number + 1, groups=tuple(state["groups"]))
 
-    def check_restored(self, state: Tree) -> None:
-        """Raises OptionsError if a saved state would override what this job asks for."""
-        if self.schedulers and state["scheduler"] is None:
-            LOG.warning("--restore: the saved run had no scheduler, so this run's scheduler starts from its beginning")
-        is_manual = isinstance(self._context.optimized.optimizers, OptimizerSet)
-        if is_manual and state["initial_lrs"] == self._first_rates:  # as 0.2.0 stored them
+    def resume(self, restored: RestoredCheckpoint) -> None:
+        """Load the controller's part of a checkpoint. If the schedule has changed, that part gets the new schedule.
+
+        Raises:
+            OptionsError: If the new schedule cannot be taken to the saved step.
+        """
+        state = restored.master["control"]
+        if self._schedule is None:  # a custom loop has the schedule itself
+            self.load_state_dict(state)
             return
-        if state["groups"] and state["initial_lrs"] != [group["lr"] for group in self._initial]:
+        is_used = resumed_schedule.has_used_scheduler(state, self._schedule)
+        changes = self._find_changes(restored, is_used)
+        if changes and (self.schedulers or state["groups"]):
+            self._start_new_schedule(state, changes, needs_replay=not is_used)
+        else:
+            self.load_state_dict(state)
+        if changes := changes + resumed_schedule.find_formula_changes(self._job, restored, self._schedule):
+            outcome = f"the new schedule goes on from step {restored.count_rounds(self._job)}"
+            if self.schedulers and self._watches_callbacks:
+                outcome += ", without any change that a callback has made to the rate until then"
+            LOG.warning("--restore: %s: %s", describe_changes(changes), outcome)
+
+    def _find_changes(self, restored: RestoredCheckpoint, is_used: bool) -> list[Change]:
+        """What makes the saved rates void; `is_used` if the script's scheduler objects have taken steps since."""
+        state = restored.master["control"]
+        schedule: Tree = self._schedule
+        changes = resumed_schedule.find_scheduler_changes(state, schedule, self.schedulers, self._watches_callbacks)
+        saved_rates = [group["lr"] for group in state["groups"]]
+        has_moved = bool(saved_rates) and saved_rates != state["initial_lrs"]
+        is_set_by_callback = has_moved and state["scheduler"] is None
+        if is_set_by_callback and not self._watches_callbacks:
+            changes.append(Change("a callback that set the learning rate", "no such callback"))
+        is_manual = isinstance(self._context.optimized.optimizers, OptimizerSet)
+        if is_used or (is_manual and state["initial_lrs"] == self._first_rates):  # as 0.2.0 stored them
+            return changes
+        rate_change = resumed_schedule.find_rate_change(self._job, restored, schedule)
+        if rate_change is None:
+            return changes
+        if self._job.instances and has_moved and schedule["rates"] == saved_rates:
             raise OptionsError(
-                f"--restore: a scheduler or a callback of the saved run has changed the learning rate, which began at "
+                f"--restore: the optimizer has the learning rate with which the saved run ended, {saved_rates[0]:g}: "
+                f"create it anew with the rate at which the schedule begins, which was {state['initial_lrs'][0]:g}"
+            )
+        if is_set_by_callback and not changes:
+            raise OptionsError(
+                f"--restore: a callback of the saved run has changed the learning rate, which began at "
                 f"{state['initial_lrs'][0]:g}: give the same --lr, or start from its weights with --weights"
             )
+        return [rate_change, *changes]
+
+    def _start_new_schedule(self, state: Tree, changes: list[Change], needs_replay: bool) -> None:
+        """Load `state` but for its schedule, and put this job's schedule there, as it is at the saved step."""
+        groups = self.optimizer.param_groups
+        try:
+            if needs_replay:
+                resumed_schedule.replay_schedulers(self._job, self._context, self.schedulers)
+        except Exception as error:
+            raise OptionsError(
+                f"--restore: {describe_changes(changes)}: the scheduler cannot take the steps of the saved run "
+                f"({describe_error(error)}): make it as long as the whole run"
+            ) from error
+        kept_groups = []
+        has_cycled = any(each.state.get("cycle_momentum") for each in resumed_schedule.list_saved_schedulers(state))
+        for group, initial, saved in zip(groups, self._initial, state["groups"] or [{}] * len(groups), strict=True):
+            scheduled = list_scheduled_keys(has_cycled or "max_momentum" in group)
+            own = {name: _plain(group[name]) for name in initial}
+            replayed = {name: value for name, value in own.items() if value != initial[name]}
+            reset = {name: own[name] for name in scheduled if name in own and name in {"lr", *saved}}
+            kept_groups.append({name: value for name, value in saved.items() if name in own} | reset | replayed)
+        has_groups = bool(state["groups"]) and all("lr" in group for group in kept_groups)
+        self.load_state_dict(state | {"groups": kept_groups, "scheduler": None, "schedulers_waited": ()})
+        if not has_groups:
+            self.control = replace(self.control, groups=())
+            self.applied_lr = None
+        self.publish()
+        state.update(self.state_dict())  # which is loaded again after the callbacks' first hooks
 
 
 def _plain(value: Any) -> Any:

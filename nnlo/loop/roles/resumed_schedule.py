@@ -1,0 +1,234 @@
+"""Adapts the saved state of a custom loop to a script whose learning rates or schedulers have changed.
+
+A scheduler that only counts steps is replayed: the new object is stepped as often as the saved one. One that needs
+arguments cannot be, so it gets the saved counters with its new settings, and the saved rates are scaled.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from typing import Any, NoReturn
+
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from nnlo.errors import OptionsError, describe_error
+from nnlo.logs import LOG
+from nnlo.loop.objects import LoopObjects, name_setting
+from nnlo.loop.optimizer_state import read_saved_groups
+from nnlo.storage.checkpoint.schedule_changes import (
+    Change,
+    SavedScheduler,
+    describe_changes,
+    find_other_count,
+    find_other_rate,
+    list_scheduled_keys,
+    read_position,
+)
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.provenance import read_literals
+from nnlo.torch_compat import mark_stepped
+
+
+class _Schedule:
+    """The schedule of one optimizer, in the script and in the checkpoint.
+
+    Args:
+        objects: The script's objects, before anything is loaded into them.
+        saved: A result of `ScriptStates.read`.
+        number: The optimizer's number.
+
+    Attributes:
+        schedulers: The script's schedulers for the optimizer.
+        states: The state that each of them is to get.
+        changes: How the script differs from the checkpoint.
+    """
+
+    def __init__(self, objects: LoopObjects, saved: Tree, number: int) -> None:
+        self._objects = objects
+        self._saved = saved
+        self._number = number
+        self.optimizer = objects.first_optimizers[number]
+        self._first_group = sum(len(other.param_groups) for other in objects.first_optimizers[:number])
+        self._saved_groups = read_saved_groups(saved["objects"]["optimizers"][number][1])
+        pairs = zip(objects.first_others, objects.scheduler_starts, strict=True)
+        own = [(item, start) for item, start in pairs if start and start["optimizer"] == number]
+        self.schedulers = [item for item, _ in own]
+        self._starts = [start for _, start in own]
+        self._old = [scheduler for owner, scheduler in _list_saved(objects, saved["objects"]) if owner == number]
+        self.states = [scheduler.state for scheduler in self._old]
+        self.changes: list[Change] = []
+        self._old_rates, self._new_rates = self._read_initial_rates()
+        self._needs_replay = False
+        if self._saved_groups:
+            self._compare()
+
+    def _read_initial_rates(self) -> tuple[list[Any], list[Any]]:
+        """Return each group's rate before any scheduler, in the saved run and in the script; None if it is unknown."""
+        old = read_literals(self._saved["objects"].get("initial_settings", {}))
+        new = read_literals(self._objects.initial_settings)
+        numbers = range(self._first_group, self._first_group + len(self.optimizer.param_groups))
+        keys = [(name_setting(number, "initial_lr"), name_setting(number, "lr")) for number in numbers]
+        old_rates = [old.get(initial, old.get(rate)) for initial, rate in keys]
+        new_rates = [new.get(initial, new.get(rate)) for initial, rate in keys]
+        if new_rates == [group.get("lr") for group in self._saved_groups] and not self._can_replay:
+            return new_rates, new_rates  # the optimizer has trained before, or the script has loaded it itself
+        return old_rates, new_rates
+
+    @property
+    def _can_replay(self) -> bool:
+        """Whether there are schedulers, which all go by one count of steps, and none has taken over from them."""
+        late = [moments for moments, _ in self._saved["objects"].get("late", {}).values()]
+        if any(read_position(state) for moments in late for states in moments.values() for state in states):
+            return False
+        positions = {read_position(scheduler.state) for scheduler in self._old}
+        return len(positions) == 1 and None not in positions and all(map(_counts_steps, self.schedulers))
+
+    def _compare(self) -> None:
+        if change := find_other_rate(self._old_rates, self._new_rates):
+            self.changes.append(change)
+            self._needs_replay = self._can_replay
+        if change := find_other_count(self._old, self.schedulers):
+            self.changes.append(change)
+            self._needs_replay = True
+            return
+        for old, scheduler, start in zip(self._old, self.schedulers, self._starts, strict=True):
+            if change := old.find_change(scheduler, start, False, self._warn):
+                self.changes.append(change)
+                self._needs_replay |= _counts_steps(scheduler) or not old.is_same_kind(scheduler)
+
+    def _warn(self, text: str) -> None:
+        if self._saved["is_first"]:
+            LOG.warning("restore: %s", text)
+
+    def follow(self) -> None:
+        """Set `states`, and give the saved optimizer the rates of the script's schedule. May raise OptionsError."""
+        groups = self.optimizer.param_groups
+        before = [dict(group) for group in groups]
+        if self._needs_replay:
+            self._replay()
+            cycles_momentum = any("max_momentum" in group for group in (*groups, *self._saved_groups))
+            keys = list_scheduled_keys(cycles_momentum)
+        else:
+            self._merge()
+            keys = ["lr", "initial_lr"] if "initial_lr" in groups[0] else ["lr"]
+        new_groups = [
+            {key: copy.deepcopy(value) for key, value in group.items() if key in keys or value is not old.get(key)}
+            for group, old in zip(groups, before, strict=True)
+        ]
+        state = self._saved["objects"]
+        with self._objects.edit_saved_optimizer(state, self._number):
+            for group, new in zip(self.optimizer.param_groups, new_groups, strict=False):
+                for key in group.keys() & keys:
+                    del group[key]
+                group.update(new)
+        names = {name_setting(self._first_group + index, key) for index in range(len(before)) for key in keys}
+        kept = {name: text for name, text in state.get("initial_settings", {}).items() if name not in names}
+        followed = {name: text for name, text in self._objects.initial_settings.items() if name in names}
+        state["initial_settings"] = kept | followed
+
+    def _merge(self) -> None:
+        """Scale the saved rates as the initial ones, and give the schedulers' saved states the new settings."""
+        groups = zip(self.optimizer.param_groups, self._saved_groups, self._old_rates, self._new_rates, strict=False)
+        for group, saved_group, old, new in groups:
+            rate = saved_group["lr"]
+            if None not in (old, new) and old != new:
+                rate = rate * (new / old) if old and rate != old else new
+            group["lr"] = rate
+        for index, (old, scheduler, start) in enumerate(zip(self._old, self.schedulers, self._starts, strict=True)):
+            changed = {path.partition(".")[0] for path in old.find_other_settings(scheduler, start)}
+            if self._old_rates != self._new_rates:
+                changed.add("base_lrs")
+            if isinstance(scheduler, ReduceLROnPlateau) and "mode" in changed:
+                changed |= {"best", "num_bad_epochs"}
+            settings = {key: value for key, value in scheduler.state_dict().items() if key in changed}
+            self.states[index] = old.state | copy.deepcopy(settings)
+
+    def _replay(self) -> None:
+        """Step the script's schedulers to the saved position. A new plateau scheduler begins there."""
+        position = self._find_position()
+        mark_stepped(self.optimizer)
+        try:
+            for step in range(position):
+                for scheduler, start in zip(self.schedulers, self._starts, strict=True):
+                    if step >= start["position"]:
+                        scheduler.step()
+        except Exception as error:
+            self._refuse(
+                f"the scheduler cannot take the {position} steps of the saved run ({describe_error(error)}): make it "
+                "as long as the whole run"
+            )
+        self.states = [copy.deepcopy(scheduler.state_dict()) for scheduler in self.schedulers]
+
+    def _find_position(self) -> int:
+        """Return the steps that the script's schedulers are to have taken. Raise OptionsError if that is not known."""
+        epochs = self._saved["epoch"]
+        if all(isinstance(scheduler, ReduceLROnPlateau) for scheduler in self.schedulers):
+            return 0
+        if not self._old and all(start["position"] for start in self._starts):  # the script has stepped them itself
+            return 0
+        if not self._old:
+            self._refuse(
+                "nnlo cannot tell how often the loop steps a new scheduler: before run.prepare(), step it as the loop "
+                f"would have in the {epochs} epochs and {self._saved['position']['step']} steps so far"
+            )
+        if not self._can_replay:
+            self._refuse("nnlo cannot tell how the loop steps these schedulers: create them as in the saved run")
+        position = read_position(self._old[0].state) or 0
+        counts_batches = position > epochs + 1
+        return round(position * self._saved["step_ratio"]) if counts_batches else position
+
+    def _refuse(self, advice: str) -> NoReturn:
+        raise OptionsError(f"restore: {describe_changes(self.changes)}: {advice}, or train without restore=")
+
+
+def _counts_steps(scheduler: Any) -> bool:
+    return not isinstance(scheduler, ReduceLROnPlateau) and read_position(scheduler.state_dict()) is not None
+
+
+def _list_saved(objects: LoopObjects, state: Tree) -> Iterator[tuple[int | None, SavedScheduler]]:
+    """Yield each of the saved "others", after the number of the optimizer whose scheduler it is, or else None."""
+    are_as_many = len(state["others"]) == len(objects.first_others)
+    for index, (name, saved) in enumerate(state["others"]):
+        start = state["schedulers"][index] if state.get("schedulers") else None
+        own = objects.scheduler_starts[index] if are_as_many else None
+        counts_steps = read_position(saved) is not None
+        owner = None
+        if state.get("schedulers"):
+            owner = start and start["optimizer"]
+        # Checkpoints up to version 0.6.0 do not say which objects are schedulers.
+        elif own and (own["name"] == name or counts_steps):
+            owner = own["optimizer"]
+        elif counts_steps and not are_as_many and len(objects.first_optimizers) == 1:
+            owner = 0
+        yield owner, SavedScheduler(saved, start, name)
+
+
+def follow_script(objects: LoopObjects, saved: Tree) -> None:
+    """Replace the rates and schedulers in a worker's saved state by the script's, where these have changed.
+
+    Args:
+        objects: The script's objects, before anything is loaded into them.
+        saved: A result of `ScriptStates.read`.
+
+    Raises:
+        OptionsError: If a new schedule cannot be taken to the saved step.
+    """
+    state = saved["objects"]
+    if [name for name, _ in state["optimizers"]] != [type(one).__name__ for one in objects.first_optimizers]:
+        return  # loading refuses that
+    schedules = [_Schedule(objects, saved, number) for number in range(len(objects.first_optimizers))]
+    changed = [schedule for schedule in schedules if schedule.changes]
+    if not changed:
+        return
+    for schedule in changed:
+        schedule.follow()
+    others = [[other.name, other.state] for owner, other in _list_saved(objects, state) if owner is None]
+    states = [iter(schedule.states) for schedule in schedules]
+    for index, start in enumerate(objects.scheduler_starts):
+        if start:
+            others.insert(index, [start["name"], next(states[start["optimizer"]])])
+    state["others"] = others
+    if saved["is_first"]:
+        changes = describe_changes([change for schedule in changed for change in schedule.changes])
+        LOG.warning("restore: %s: the new schedule goes on from step %d", changes, saved["position"]["step"])

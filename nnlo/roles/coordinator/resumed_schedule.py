@@ -1,0 +1,141 @@
+"""Compares the learning rate schedule of a job with that of its checkpoint, and takes a new one to the saved step."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from nnlo.adapter import adapter_of
+from nnlo.logs import LOG
+from nnlo.optim import SCHEDULES
+from nnlo.optim.scheduler_config import SchedulerConfig
+from nnlo.roles.context import RankContext
+from nnlo.storage.checkpoint.schedule_changes import (
+    Change,
+    SavedScheduler,
+    describe_start,
+    find_other_count,
+    find_other_rate,
+)
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
+from nnlo.training.job import Job
+
+
+def describe_schedule(
+    job: Job, context: RankContext, rates: list[Any], schedulers: Sequence[SchedulerConfig], states: Sequence[Tree]
+) -> Tree:
+    """What a checkpoint keeps of the schedule as it is before the training. The keys are part of the file format.
+
+    Args:
+        job: The job.
+        context: Rank 0's model and data.
+        rates: The initial rate of each group.
+        schedulers: The job's schedulers.
+        states: The state of each scheduler.
+    """
+    return {
+        "rates": rates,
+        "schedulers": [
+            describe_start(
+                each.scheduler, state, interval=each.interval, frequency=each.frequency, monitor=each.monitor
+            )
+            for each, state in zip(schedulers, states, strict=True)
+        ],
+        "in_optimizer": adapter_of(context.module).describe_rate_schedule(job),
+    }
+
+
+def list_saved_schedulers(control: Tree) -> list[SavedScheduler]:
+    """The schedulers in the controller's part of a checkpoint."""
+    states = [] if control["scheduler"] is None else [control["scheduler"], *control.get("further_schedulers", ())]
+    if "schedule" not in control:
+        return [SavedScheduler(state, None, None) for state in states]
+    starts = control["schedule"]["schedulers"]
+    return [SavedScheduler(state, start, start["name"]) for state, start in zip(states, starts, strict=True)]
+
+
+def has_used_scheduler(control: Tree, schedule: Tree) -> bool:
+    """Whether a scheduler object of the script has gone on since the saved run began, as in an earlier `fit`."""
+    saved = [each.start["position"] if each.start else 0 for each in list_saved_schedulers(control)]
+    positions = [start["position"] for start in schedule["schedulers"]]
+    return any(position and position not in saved for position in positions)
+
+
+def find_rate_change(job: Job, restored: RestoredCheckpoint, schedule: Tree) -> Change | None:
+    """How the initial learning rates in `schedule`, a result of `describe_schedule`, differ from the saved ones."""
+    control = restored.master["control"]
+    saved = control["schedule"]["rates"] if "schedule" in control else control["initial_lrs"]
+    optimizer = restored.history["arguments"].get("optimizer")
+    if not saved and isinstance(optimizer, dict) and math.isnan(job.algorithm.rate):
+        saved = [optimizer.get("lr")]
+    return find_other_rate(saved, schedule["rates"])
+
+
+def find_scheduler_changes(
+    control: Tree, schedule: Tree, schedulers: Sequence[SchedulerConfig], has_callbacks: bool
+) -> list[Change]:
+    """How the job's schedulers differ from the saved ones; `has_callbacks` if callbacks may change the rates too."""
+    saved = list_saved_schedulers(control)
+    current = [config.scheduler for config in schedulers]
+    if change := find_other_count(saved, current):
+        return [change]
+    is_sole_writer = len(current) == 1 and not has_callbacks
+    pairs = zip(saved, current, schedule["schedulers"], strict=False)
+    changes = [old.find_change(new, start, is_sole_writer, LOG.warning) for old, new, start in pairs]
+    return list(filter(None, changes))
+
+
+def find_formula_changes(job: Job, restored: RestoredCheckpoint, schedule: Tree) -> list[Change]:
+    """How the schedules that have no state differ from the saved ones: --schedule, and one within the optimizer."""
+    changes = []
+    new = job.config.schedule.recorded()
+    old = restored.history["arguments"].get("schedule")
+    if isinstance(old, dict) and _name_schedule(old) != _name_schedule(new):
+        changes.append(Change(_name_schedule(old), _name_schedule(new)))
+    inner = schedule["in_optimizer"]
+    saved_inner = restored.master["control"].get("schedule", schedule)["in_optimizer"]
+    if saved_inner != inner:
+        changes.append(Change(saved_inner or "a constant rate", inner or "a constant rate"))
+    return changes
+
+
+def _name_schedule(recorded: dict[str, Any]) -> str:
+    if recorded["name"] not in SCHEDULES:  # the recorded name of a user's object may differ from run to run
+        return "a schedule of your own"
+    values = [f"{key}={float(value):g}" for key, value in sorted(recorded.items()) if key != "name" and value]
+    return f"the schedule {recorded['name']}" + (f" ({', '.join(values)})" if values else "")
+
+
+def replay_schedulers(job: Job, context: RankContext, schedulers: Sequence[SchedulerConfig]) -> None:
+    """Step new schedulers as the saved run would have; a plateau scheduler gets the values of the saved history."""
+    restored = context.restored
+    assert restored is not None
+    entries = restored.history["epochs"]
+    stepwise = [config for config in schedulers if config.interval == "step"]
+    steps = _count_steps(job, context, restored) if stepwise else 0
+    taken = 0
+    for epoch in range(restored.epochs_closed + 1):
+        entry = entries[epoch] if epoch < len(entries) else {}
+        until = min(steps, round(steps * entry["samples"] / max(1, restored.master["clock"]))) if entry else steps
+        for _ in range(taken, until):
+            for config in stepwise:
+                config.end_interval()
+        taken = until
+        for config in schedulers if epoch < restored.epochs_closed else ():
+            if config.monitor in entry:
+                config.end_interval(entry[config.monitor])
+            elif config.monitor is None and config.interval == "epoch":
+                config.end_interval()
+
+
+def _count_steps(job: Job, context: RankContext, restored: RestoredCheckpoint) -> int:
+    """The steps of a scheduler until the checkpoint, as a run with this job's workers would have counted them."""
+    history = restored.history
+    ranks = {part["ranks"] for part in (history, *history.get("restored", ()))}
+    if job.rounds is not None or job.splits_batches or job.data.is_full_batch or ranks == {job.topology.size}:
+        return restored.count_rounds(job)
+    batches = context.train_data.batches
+    within_epoch = max(0, restored.master["batches"] - restored.epochs_closed * batches)
+    return int(restored.epochs_closed * math.ceil(batches / job.round_batches) + within_epoch // job.round_batches)

@@ -1,0 +1,259 @@
+"""Finds how a script's learning rate schedulers differ from those of a checkpoint.
+
+A scheduler's `state_dict` mixes its settings with what it counts. So a checkpoint also has each scheduler as it was
+before the training: an entry that the training has left alone is a setting.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeAlias
+
+from torch import Tensor
+from torch.optim import lr_scheduler
+
+from nnlo.runtime.rng import RngState
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.provenance import spell_value
+
+Warn: TypeAlias = Callable[[str], None]
+
+#: What `OneCycleLR` and `CyclicLR` keep of their settings in the optimizer's groups.
+_GROUP_SETTINGS = ("max_lr", "min_lr", "base_momentum", "max_momentum")
+#: The entries in the state of torch's schedulers that are no settings, or that only some versions of torch have.
+_NO_SETTINGS = {
+    *("last_epoch", "_step_count", "_last_lr", "T_i", "T_cur", "best", "num_bad_epochs", "cooldown_counter"),
+    *("verbose", "_is_initial", "_get_lr_called_within_step"),
+}
+_MOST_NAMED_SETTINGS = 3
+_LONGEST_VALUE = 40
+#: Of a larger tensor in a scheduler's state, only the shape is compared.
+_LARGEST_TENSOR = 1000
+#: Rates that differ by less than this share may come from one formula, in float32 or on another machine.
+_TOLERANCE = 1e-6
+#: A step that lies beyond the milestones of any schedule.
+_DISTANT_STEP = 10**9
+
+
+class Change(NamedTuple):
+    """What the saved run had and what this run has, in the words of a message."""
+
+    old: str
+    new: str
+
+
+@dataclass(frozen=True)
+class SavedScheduler:
+    """A scheduler in a checkpoint.
+
+    Attributes:
+        state: Its `state_dict`.
+        start: The result of `describe_start`; None in checkpoints up to version 0.6.0.
+        name: The name of its class; None if the checkpoint does not have it.
+    """
+
+    state: Tree
+    start: Tree | None
+    name: str | None
+
+    def is_same_kind(self, scheduler: Any) -> bool:
+        """Whether the state is that of a scheduler of this class."""
+        if self.name is not None:
+            return self.name == type(scheduler).__name__
+        own = scheduler.state_dict().keys() - _NO_SETTINGS
+        saved = self.state.keys() - _NO_SETTINGS
+        return bool(own == saved if _is_torchs(scheduler) else own <= saved)
+
+    def find_other_settings(self, scheduler: Any, start: Tree) -> dict[str, tuple[str, str]]:
+        """The saved and the present value of each setting that differs, by its path; `start` describes `scheduler`."""
+        saved = _spell_state(self.state)
+        if self.start is not None:
+            kept = {path: text for path, text in self.start["state"].items() if saved.get(path) == text}
+            old = kept | self.start["settings"]
+        elif _is_torchs(scheduler):
+            has_own_rates = "cycle_momentum" in saved  # otherwise they are the optimizer's, and scripts change them
+            old = {path: text for path, text in saved.items() if has_own_rates or not path.endswith("base_lrs")}
+        else:
+            old = {}
+        new = start["state"] | start["settings"]
+        return {path: (text, new[path]) for path, text in old.items() if new.get(path, text) != text}
+
+    def find_change(self, scheduler: Any, start: Tree, is_sole_writer: bool, warn: Warn) -> Change | None:
+        """How a scheduler of the script differs from this one; None if it does not.
+
+        Args:
+            scheduler: The script's scheduler, before any state is loaded into it.
+            start: The result of `describe_start` for `scheduler`.
+            is_sole_writer: Whether nothing but `scheduler` can have set the rates.
+            warn: Gets a warning if it cannot be told whether the scheduler differs.
+        """
+        name = type(scheduler).__name__
+        if not self.is_same_kind(scheduler):
+            return Change(self.name or "another scheduler", name)
+        if settings := self.find_other_settings(scheduler, start):
+            return describe_settings(name, settings)
+        if self.start is not None and self.start["parts"] != start["parts"]:
+            return Change(f"{name} of {', '.join(self.start['parts'])}", f"{name} of {', '.join(start['parts'])}")
+        with RngState():
+            if _has_other_function(scheduler, self.state, is_sole_writer, warn):
+                return Change(f"one function in {name}", "another")
+        return None
+
+
+def describe_start(scheduler: Any, state: Tree, **stepping: object) -> Tree:
+    """What a checkpoint keeps of a scheduler as it is before the training. The keys are part of the file format.
+
+    Args:
+        scheduler: The scheduler.
+        state: Its `state_dict`.
+        **stepping: Further settings, such as the interval at which it is stepped.
+    """
+    groups = scheduler.optimizer.param_groups
+    in_groups = {key: [group.get(key) for group in groups] for key in _GROUP_SETTINGS if key in groups[0]}
+    return {
+        "name": type(scheduler).__name__,
+        "parts": [type(part).__name__ for part in _list_parts(scheduler)],
+        "position": read_position(state),
+        "state": _spell_state(state),
+        "settings": _spell_state(in_groups | stepping),
+    }
+
+
+def read_position(state: Tree) -> int | None:
+    """The steps that a scheduler has taken, by its `state_dict`; None if it does not count them as torch's do."""
+    if not isinstance(state, Mapping):
+        return None
+    if "last_epoch" not in state and state.get("_schedulers"):
+        return read_position(state["_schedulers"][0])
+    position = state.get("last_epoch")
+    return int(position) if isinstance(position, int | float) else None
+
+
+def list_scheduled_keys(cycles_momentum: bool) -> list[str]:
+    """The keys of a parameter group that belong to torch's schedulers."""
+    return ["lr", "initial_lr", *_GROUP_SETTINGS, *(("momentum", "betas") if cycles_momentum else ())]
+
+
+def find_other_rate(saved: Sequence[float | None], current: Sequence[float | None]) -> Change | None:
+    """The first initial learning rate that differs, given that of each group; None stands for an unknown rate."""
+    for number, (old, new) in enumerate(zip(saved, current, strict=False)):
+        if old is not None and new is not None and old != new:
+            group = f" in group {number}" if number else ""
+            return Change(f"the learning rate {old:g}{group}", f"the learning rate {new:g}{group}")
+    return None
+
+
+def find_other_count(saved: Sequence[SavedScheduler], current: Sequence[Any]) -> Change | None:
+    """The change if schedulers were added or removed."""
+    if len(saved) == len(current):
+        return None
+    old = ", ".join(each.name or "a scheduler" for each in saved)
+    new = ", ".join(type(scheduler).__name__ for scheduler in current)
+    return Change(old or "no scheduler", new or "no scheduler")
+
+
+def describe_changes(changes: Sequence[Change]) -> str:
+    """The first part of a message about these changes."""
+    old, new = zip(*dict.fromkeys(changes), strict=True)
+    return f"the saved run had {' and '.join(old)}, and this run has {' and '.join(new)}"
+
+
+def describe_settings(name: str, settings: Mapping[str, tuple[str, str]]) -> Change:
+    """Name a few of the settings; those that torch derives from others only if no other differs."""
+    derived = [path for path in settings if path.startswith("_schedule_phases") or path.endswith("base_lrs")]
+    paths = [path for path in settings if path not in derived] or derived
+    sides = []
+    for side in range(2):
+        values = {path.rpartition(".")[2].lstrip("_"): settings[path][side] for path in paths[:_MOST_NAMED_SETTINGS]}
+        words = [f"{key}={text if len(text) <= _LONGEST_VALUE else '...'}" for key, text in values.items()]
+        sides.append(f"{name}({', '.join(words)})")
+    return Change(*sides)
+
+
+def _list_parts(scheduler: Any) -> Sequence[Any]:
+    """The schedulers within a `SequentialLR` or a `ChainedScheduler`."""
+    is_container = isinstance(scheduler, lr_scheduler.SequentialLR | lr_scheduler.ChainedScheduler)
+    return vars(scheduler)["_schedulers"] if is_container else ()
+
+
+def _is_torchs(scheduler: Any) -> bool:
+    return type(scheduler).__module__ == lr_scheduler.__name__ and all(map(_is_torchs, _list_parts(scheduler)))
+
+
+def _spell_state(state: Tree) -> dict[str, str]:
+    """The entries of a scheduler's state that may be settings, as text, by paths such as "_schedulers.1.T_max"."""
+    return dict(_list_entries("", state))
+
+
+def _list_entries(path: str, value: Any) -> Iterator[tuple[str, str]]:
+    if isinstance(value, list | tuple) and any(isinstance(item, Mapping) for item in value):
+        value = {str(index): item for index, item in enumerate(value)}
+    if isinstance(value, Mapping) and value and all(isinstance(key, str) for key in value):
+        for key, item in value.items():
+            if key not in _NO_SETTINGS:
+                yield from _list_entries(f"{path}.{key}" if path else key, item)
+    else:
+        yield path, spell_value(_as_plain(value))
+
+
+def _as_plain(value: Any) -> Any:
+    """A value in the form that it keeps through a checkpoint, which stores a Counter as a dict."""
+    if isinstance(value, Mapping):
+        return {key: _as_plain(value[key]) for key in sorted(value, key=str)}
+    if isinstance(value, list | tuple):
+        return list(map(_as_plain, value))
+    if isinstance(value, float):
+        return float(value)  # and not NumPy's subclass
+    if isinstance(value, Tensor):
+        return value.tolist() if value.numel() <= _LARGEST_TENSOR else list(value.shape)
+    return value
+
+
+def _has_other_function(scheduler: Any, state: Tree, is_sole_writer: bool, warn: Warn) -> bool:
+    """Whether the function of a `LambdaLR` or `MultiplicativeLR` is another; no state has it, but only its last rates.
+
+    Other rates prove nothing if the function does not go by the step, or if other code may have changed the rate that
+    it multiplies. Then there is a warning instead.
+    """
+    if parts := _list_parts(scheduler):
+        states = zip(parts, state["_schedulers"], strict=False)
+        return any(_has_other_function(part, own, False, warn) for part, own in states if not _multiplies(part))
+    is_lambda = getattr(type(scheduler), "get_lr", None) is lr_scheduler.LambdaLR.get_lr
+    if not (is_lambda or _multiplies(scheduler)) or "lr_lambdas" not in state:
+        return False
+    own = scheduler.state_dict()
+    step = state["last_epoch"]
+    if step < 0 or any(_as_plain(own[key]) != _as_plain(state[key]) for key in ("base_lrs", "lr_lambdas")):
+        return False  # it has not begun, or the training has changed more than its step
+    for function, base, rate in zip(scheduler.lr_lambdas, state["base_lrs"], state["_last_lr"], strict=False):
+        try:
+            factor = function(step) if is_lambda else math.prod(map(function, range(1, step + 1)))
+        except Exception:  # it needs what only the training provides
+            return False
+        if math.isclose(base * factor, rate, rel_tol=_TOLERANCE):
+            continue
+        if _goes_by_step(function, step) if is_lambda else is_sole_writer:
+            return True
+        warn(
+            f"the function of {type(scheduler).__name__} gives the learning rate {base * factor:.3g} for step {step}, "
+            f"where the checkpoint has {rate:.3g}: the saved rate holds until the scheduler's next step"
+        )
+        break
+    return False
+
+
+def _multiplies(scheduler: Any) -> bool:
+    return getattr(type(scheduler), "get_lr", None) is lr_scheduler.MultiplicativeLR.get_lr
+
+
+def _goes_by_step(function: Callable[[int], float], step: int) -> bool:
+    """False for a function that is random, or that ignores its argument, as one that reads a variable does."""
+    value = function(step)
+    if function(step) != value:
+        return False
+    try:
+        return bool(function(0) != value or function(_DISTANT_STEP) != value)
+    except Exception:  # as beyond the end of a table
+        return True
