@@ -481,7 +481,8 @@ class TrainingController:
         if self._schedule is None:  # a custom loop has the schedule itself
             self.load_state_dict(state)
             return
-        is_used = resumed_schedule.has_used_scheduler(state, self._schedule)
+        resumed_schedule.check_scaled_rate(restored, self._schedule)
+        is_used = self._job.instances is not None and resumed_schedule.has_used_scheduler(state, self._schedule)
         changes = self._find_changes(restored, is_used)
         if changes and (self.schedulers or state["groups"]):
             self._start_new_schedule(state, changes, needs_replay=not is_used)
@@ -533,18 +534,16 @@ class TrainingController:
                 f"({describe_error(error)}): make it as long as the whole run"
             ) from error
         kept_groups = []
-        has_cycled = any(each.state.get("cycle_momentum") for each in resumed_schedule.list_saved_schedulers(state))
+        has_cycled = any(each.cycles_momentum for each in resumed_schedule.list_saved_schedulers(state))
         for group, initial, saved in zip(groups, self._initial, state["groups"] or [{}] * len(groups), strict=True):
             scheduled = list_scheduled_keys(has_cycled or "max_momentum" in group)
             own = {name: _plain(group[name]) for name in initial}
             replayed = {name: value for name, value in own.items() if value != initial[name]}
             reset = {name: own[name] for name in scheduled if name in own and name in {"lr", *saved}}
             kept_groups.append({name: value for name, value in saved.items() if name in own} | reset | replayed)
-        has_groups = bool(state["groups"]) and all("lr" in group for group in kept_groups)
         self.load_state_dict(state | {"groups": kept_groups, "scheduler": None, "schedulers_waited": ()})
-        if not has_groups:
+        if not state["groups"]:
             self.control = replace(self.control, groups=())
-            self.applied_lr = None
         self.publish()
         state.update(self.state_dict())  # which is loaded again after the callbacks' first hooks
 

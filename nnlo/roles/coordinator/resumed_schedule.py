@@ -7,9 +7,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from nnlo.adapter import adapter_of
+from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optim import SCHEDULES
 from nnlo.optim.scheduler_config import SchedulerConfig
+from nnlo.optim.schedules import Constant
 from nnlo.roles.context import RankContext
 from nnlo.storage.checkpoint.schedule_changes import (
     Change,
@@ -49,11 +51,11 @@ def describe_schedule(
 
 def list_saved_schedulers(control: Tree) -> list[SavedScheduler]:
     """The schedulers in the controller's part of a checkpoint."""
-    states = [] if control["scheduler"] is None else [control["scheduler"], *control.get("further_schedulers", ())]
+    states = [control["scheduler"], *control.get("further_schedulers", ())]
     if "schedule" not in control:
-        return [SavedScheduler(state, None, None) for state in states]
+        return [SavedScheduler(state, None, None) for state in states if state is not None]
     starts = control["schedule"]["schedulers"]
-    return [SavedScheduler(state, start, start["name"]) for state, start in zip(states, starts, strict=True)]
+    return [SavedScheduler(state, start, start["name"]) for state, start in zip(states, starts, strict=False)]
 
 
 def has_used_scheduler(control: Tree, schedule: Tree) -> bool:
@@ -61,6 +63,19 @@ def has_used_scheduler(control: Tree, schedule: Tree) -> bool:
     saved = [each.start["position"] if each.start else 0 for each in list_saved_schedulers(control)]
     positions = [start["position"] for start in schedule["schedulers"]]
     return any(position and position not in saved for position in positions)
+
+
+def check_scaled_rate(restored: RestoredCheckpoint, schedule: Tree) -> None:
+    """Raises OptionsError if the saved run has scaled a rate, and this job's optimizer has a schedule in its place."""
+    control = restored.master["control"]
+    if not schedule["in_optimizer"] or control.get("schedule", schedule)["in_optimizer"]:
+        return
+    has_schedule = restored.history["arguments"]["schedule"] != Constant().recorded()
+    if has_schedule or control["groups"]:
+        raise OptionsError(
+            "--restore: a callback or a schedule of the saved run has changed the learning rate, and this run's "
+            f"optimizer has {schedule['in_optimizer']}: give it a number as its rate, or begin a new run"
+        )
 
 
 def find_rate_change(job: Job, restored: RestoredCheckpoint, schedule: Tree) -> Change | None:

@@ -58,11 +58,19 @@ class SavedScheduler:
     start: Tree | None
     name: str | None
 
+    @property
+    def cycles_momentum(self) -> bool:
+        """Whether it has set the optimizer's momentum too."""
+        return isinstance(self.state, Mapping) and bool(self.state.get("cycle_momentum"))
+
     def is_same_kind(self, scheduler: Any) -> bool:
         """Whether the state is that of a scheduler of this class."""
         if self.name is not None:
             return self.name == type(scheduler).__name__
-        own = scheduler.state_dict().keys() - _NO_SETTINGS
+        state = scheduler.state_dict()
+        if not (isinstance(state, Mapping) and isinstance(self.state, Mapping)):
+            return isinstance(state, Mapping) == isinstance(self.state, Mapping)
+        own = state.keys() - _NO_SETTINGS
         saved = self.state.keys() - _NO_SETTINGS
         return bool(own == saved if _is_torchs(scheduler) else own <= saved)
 
