@@ -93,7 +93,8 @@ class ScriptStates:
         job = self._restored.checkpoint.manifest["job"]
         if saved_workers == workers or job.get("split_batches") or not (epoch_steps and isinstance(job["batch"], int)):
             return 1.0
-        return epoch_steps / math.ceil(job["samples"] / (job["batch"] * saved_workers))
+        saved_steps: int = math.ceil(job["samples"] / (job["batch"] * saved_workers))
+        return epoch_steps / saved_steps
 
     def _keep_logs(self, dropped: Tree) -> None:
         """Add the epoch's logged sums of a worker that does not resume to the first worker's, so that none are lost."""

@@ -85,15 +85,15 @@ class _Schedule:
         return len(positions) == 1 and None not in positions and all(map(_counts_steps, self.schedulers))
 
     def _compare(self) -> None:
-        if change := find_other_rate(self._old_rates, self._new_rates):
-            self.changes.append(change)
+        if rate_change := find_other_rate(self._old_rates, self._new_rates):
+            self.changes.append(rate_change)
             self._needs_replay = self._can_replay
         if change := find_other_count(self._old, self.schedulers):
             self.changes.append(change)
             self._needs_replay = True
             return
         for old, scheduler, start in zip(self._old, self.schedulers, self._starts, strict=True):
-            if change := old.find_change(scheduler, start, False, self._warn):
+            if change := old.find_change(scheduler, start, self._warn, has_other_rate=rate_change is not None):
                 self.changes.append(change)
                 self._needs_replay |= _counts_steps(scheduler) or not old.is_same_kind(scheduler)
 

@@ -498,16 +498,17 @@ class TrainingController:
         """What makes the saved rates void; `is_used` if the script's scheduler objects have taken steps since."""
         state = restored.master["control"]
         schedule: Tree = self._schedule
-        changes = resumed_schedule.find_scheduler_changes(state, schedule, self.schedulers, self._watches_callbacks)
+        is_manual = isinstance(self._context.optimized.optimizers, OptimizerSet)
+        has_same_rates = is_used or (is_manual and state["initial_lrs"] == self._first_rates)  # as 0.2.0 stored them
+        rate_change = None if has_same_rates else resumed_schedule.find_rate_change(self._job, restored, schedule)
+        changes = resumed_schedule.find_scheduler_changes(
+            state, schedule, self.schedulers, rate_change is not None, self._watches_callbacks
+        )
         saved_rates = [group["lr"] for group in state["groups"]]
         has_moved = bool(saved_rates) and saved_rates != state["initial_lrs"]
         is_set_by_callback = has_moved and state["scheduler"] is None
         if is_set_by_callback and not self._watches_callbacks:
             changes.append(Change("a callback that set the learning rate", "no such callback"))
-        is_manual = isinstance(self._context.optimized.optimizers, OptimizerSet)
-        if is_used or (is_manual and state["initial_lrs"] == self._first_rates):  # as 0.2.0 stored them
-            return changes
-        rate_change = resumed_schedule.find_rate_change(self._job, restored, schedule)
         if rate_change is None:
             return changes
         if self._job.instances and has_moved and schedule["rates"] == saved_rates:

@@ -89,7 +89,7 @@ def find_rate_change(job: Job, restored: RestoredCheckpoint, schedule: Tree) -> 
 
 
 def find_scheduler_changes(
-    control: Tree, schedule: Tree, schedulers: Sequence[SchedulerConfig], has_callbacks: bool
+    control: Tree, schedule: Tree, schedulers: Sequence[SchedulerConfig], has_other_rate: bool, has_callbacks: bool
 ) -> list[Change]:
     """How the job's schedulers differ from the saved ones; `has_callbacks` if callbacks may change the rates too."""
     saved = list_saved_schedulers(control)
@@ -98,7 +98,10 @@ def find_scheduler_changes(
         return [change]
     is_sole_writer = len(current) == 1 and not has_callbacks
     pairs = zip(saved, current, schedule["schedulers"], strict=False)
-    changes = [old.find_change(new, start, is_sole_writer, LOG.warning) for old, new, start in pairs]
+    changes = [
+        old.find_change(new, start, LOG.warning, has_other_rate=has_other_rate, is_sole_writer=is_sole_writer)
+        for old, new, start in pairs
+    ]
     return list(filter(None, changes))
 
 

@@ -60,8 +60,9 @@ class SavedScheduler:
 
     @property
     def cycles_momentum(self) -> bool:
-        """Whether it has set the optimizer's momentum too."""
-        return isinstance(self.state, Mapping) and bool(self.state.get("cycle_momentum"))
+        """Whether it, or a scheduler within it, has set the optimizer's momentum too."""
+        entries = _spell_state(self.state).items()
+        return any(path.endswith("cycle_momentum") and text == "True" for path, text in entries)
 
     def is_same_kind(self, scheduler: Any) -> bool:
         """Whether the state is that of a scheduler of this class."""
@@ -88,19 +89,23 @@ class SavedScheduler:
         new = start["state"] | start["settings"]
         return {path: (text, new[path]) for path, text in old.items() if new.get(path, text) != text}
 
-    def find_change(self, scheduler: Any, start: Tree, is_sole_writer: bool, warn: Warn) -> Change | None:
+    def find_change(
+        self, scheduler: Any, start: Tree, warn: Warn, *, has_other_rate: bool, is_sole_writer: bool = False
+    ) -> Change | None:
         """How a scheduler of the script differs from this one; None if it does not.
 
         Args:
             scheduler: The script's scheduler, before any state is loaded into it.
             start: The result of `describe_start` for `scheduler`.
-            is_sole_writer: Whether nothing but `scheduler` can have set the rates.
             warn: Gets a warning if it cannot be told whether the scheduler differs.
+            has_other_rate: Whether the optimizer's initial rates differ, of which a scheduler has a copy.
+            is_sole_writer: Whether nothing but `scheduler` can have set the rates.
         """
         name = type(scheduler).__name__
         if not self.is_same_kind(scheduler):
             return Change(self.name or "another scheduler", name)
-        if settings := self.find_other_settings(scheduler, start):
+        settings = self.find_other_settings(scheduler, start)
+        if any(not (has_other_rate and path.endswith("base_lrs")) for path in settings):
             return describe_settings(name, settings)
         if self.start is not None and self.start["parts"] != start["parts"]:
             return Change(f"{name} of {', '.join(self.start['parts'])}", f"{name} of {', '.join(start['parts'])}")

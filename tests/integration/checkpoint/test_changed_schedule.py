@@ -69,7 +69,7 @@ def test_each_scheduler_resumes_unchanged_and_with_a_longer_horizon(
 
 
 CHANGES = {
-    "rate": (Script("StepLR", 3), Script("StepLR", 5, horizon=3, lr=0.03), "the learning rate 0.03"),
+    "rate": (Script("StepLR", 3), Script("StepLR", 5, horizon=3, lr=0.03), "the learning rate 0.03: "),
     "constant rate": (Script(None, 2), Script(None, 4, lr=0.03), "the learning rate 0.03"),
     "rate on a plateau": (Script(PLATEAU, 4), Script(PLATEAU, 6, lr=0.03), "the learning rate 0.03"),
     "removed": (Script(COSINE, 3), Script(None, 5), "no scheduler"),
@@ -131,7 +131,7 @@ def test_a_change_takes_effect_within_an_epoch(interface, tmp_path):
         with pytest.raises(Preempted):
             first.fit(tmp_path, callbacks=[Told(4 * BATCH)])
     else:
-        first.loop(tmp_path, stop=2)
+        first.loop(tmp_path, stop=3)
     steps = find_latest_checkpoint(tmp_path).manifest["rounds"]
     assert steps % STEPS
     assert_close(INTERFACES[interface](second, tmp_path), train_plainly(first, second, steps))

@@ -159,16 +159,19 @@ def test_the_code_before_the_batches_counts_once_in_a_resumed_epoch(mode, stop, 
 
 
 def test_a_resumed_loop_says_what_has_no_effect(tmp_path, caplog):
-    def script(epochs, lr):
+    def script(epochs, momentum):
+        def optimizer(model):
+            return torch.optim.SGD(model.parameters(), 0.1, momentum)
+
         caplog.clear()
         with running(checkpoint=tmp_path, restore="auto") as run:
-            train(run, network(), batches(9), lambda model: torch.optim.SGD(model.parameters(), lr), epochs=epochs)
+            train(run, network(), batches(9), optimizer, epochs=epochs)
         return caplog.text
 
     script(1, 0.1)
     assert "no effect" not in script(2, 0.1)
-    assert "lr=0.5" in script(3, 0.5)
-    assert "lr=0.5" in script(4, 0.5)
+    assert "momentum=0.5 has no effect" in script(3, 0.5)
+    assert "momentum=0.5 has no effect" in script(4, 0.5)
     assert "nothing is trained" in script(4, 0.1)
 
 
@@ -177,7 +180,7 @@ def test_resuming_needs_the_epochs_of_the_run(tmp_path):
         train(run, network(), batches(9), epochs=1)
     with pytest.raises(OptionsError, match="same objects"), running(checkpoint=str(tmp_path), restore="auto") as run:
         model = network()
-        run.prepare(model, loops.momentum_sgd(model), batches(9))
+        run.prepare(model, loops.momentum_sgd(model), batches(9), torch.Generator())
         list(run.epochs(2))
     with running(checkpoint=str(tmp_path), restore="auto") as run:
         resumed = train(run, network(), batches(9))
