@@ -191,6 +191,17 @@ class H5Data(Data):
         clone._renamed = {old: new for old, new in pairs if old != new and len(split_words(new)) == 1}
         return clone
 
+    def locate_datasets(self, file: str) -> list[str]:
+        """The datasets or tables of a file that hold the features, any labels, and any weights that are no column."""
+        reader = copy.copy(self)
+        reader.needs_labels = False
+        try:
+            with reader._use_file(file) as handle:
+                specs = [selection.spec for selection in reader._select(file, handle)]
+        finally:
+            reader.drop_handles()
+        return [spec.name for spec in specs if spec.flag != WEIGHTS_FLAG or not spec.columns]
+
     def adopt_schema(self, schema: Schema | None) -> None:
         self.schema = rename_datasets(schema, self._renamed) if schema and self._renamed else schema
 

@@ -161,6 +161,15 @@ def find_prediction_reader(source: ModelSpec, files: FileList, seed: int, warns:
     return None if type(reader).load_data is Data.load_data else reader
 
 
+def find_shared_datasets(train: H5Data, val: H5Data, files: FileList) -> list[str]:
+    """Those of `NAME_OPTIONS` for which both readers take the same rows from the first of `files`."""
+    with suppress(DataError, IndexError):  # the training reports a missing or bad file
+        file = resolve_files(files, "--train-data")[0]
+        places = zip(NAME_OPTIONS, train.locate_datasets(file), val.locate_datasets(file), strict=False)
+        return [name for name, train_place, val_place in places if train_place == val_place]
+    return []
+
+
 def configure_reader(reader: Data, options: Mapping[str, Any], warns: bool) -> Data:
     """A copy of a `Data` that reads files, with the options that the user has given in place of its settings.
 

@@ -36,7 +36,14 @@ from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import OptionSet
-from nnlo.resolve.readers import NAME_OPTIONS, VAL_NAME_OPTIONS, DataPart, configure_reader, find_datasets
+from nnlo.resolve.readers import (
+    NAME_OPTIONS,
+    VAL_NAME_OPTIONS,
+    DataPart,
+    configure_reader,
+    find_datasets,
+    find_shared_datasets,
+)
 from nnlo.resolve.stored_model import make_builder
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.algo import Algo, brings_rate
@@ -361,14 +368,14 @@ class ResolvedConfig:
             if isinstance(val_reader, H5Data) and self.val_list is not None:
                 val_data = val_reader.with_validation_names(self.val_names)
             if warns:
-                self._warn_of_val_names(val_data)
+                self._warn_of_val_names(data, val_data)
         if self.sample_weights:
             data = add_sample_weights(data, self.sample_weights)
             if val_data is not None and not val_data.has_sample_weights:
                 val_data = add_sample_weights(val_data, SampleWeights(is_optional=True))
         return data, val_data
 
-    def _warn_of_val_names(self, val_data: Data | None) -> None:
+    def _warn_of_val_names(self, data: Data, val_data: Data | None) -> None:
         """Warn of names that have no effect, and of a dataset that the training and the validation then share."""
         unread = list(self.val_names)
         if isinstance(val_data, H5Data):
@@ -380,12 +387,12 @@ class ResolvedConfig:
         has_own_source = self.val_set is not None and self.val_set is not self.train_set
         if unread or has_own_source or self.val_list != self.train_list:
             return
-        options = ChainMap(*map(dict, self.layers))
-        used = ["features_name"]
-        if "label_columns" not in options:  # columns come from the table of the features
-            used += ["labels_name"] if "labels_name" in options or not self._has_step else []
-            used += ["sample_weights_name"] if "sample_weights_name" in options else []
-        for name in used:
+        shared = ["features_name"]
+        if isinstance(data, H5Data) and isinstance(val_data, H5Data):
+            shared = find_shared_datasets(data, val_data, self.train_list)
+        elif any("labels_name" in layer for layer in self.layers) or not self._has_step:
+            shared.append("labels_name")
+        for name in shared:
             if name not in self.val_names:
                 what = name.removesuffix("_name").replace("_", " ")
                 flag = flag_of(f"val_{name}")

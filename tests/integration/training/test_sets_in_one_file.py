@@ -124,6 +124,21 @@ def test_labels_that_both_sets_share_get_a_warning():
 
 
 @pytest.mark.parametrize(
+    ("options", "shared"),
+    [
+        ({}, []),
+        ({"sample_weights_name": "w"}, []),
+        ({"labels_name": "train"}, ["val_labels_name"]),
+        ({"sample_weights_name": "train/w"}, ["val_sample_weights_name"]),
+    ],
+)
+def test_a_table_warns_of_what_lies_outside_it_and_has_no_name_for_validation(options, shared):
+    tables = {"features_name": "train", "val_features_name": "val", "feature_columns": "x", "label_columns": "y"}
+    history = nnlo.fit(build(), "all.h5", **tables, **options, **RECIPE)
+    assert [warning.split("`")[1] for warning in history.get("warnings", [])] == shared
+
+
+@pytest.mark.parametrize(
     ("options", "error", "message"),
     [
         ({"val_labels_name": "y_test"}, DataError, "no dataset 'y_test' in all.h5: .* correct `val_labels_name`"),
