@@ -20,10 +20,19 @@ Override = tuple[str, str]
 
 
 def log_overrides(option_set: OptionSet, resolved: ResolvedConfig) -> None:
-    """On rank 0, log a line for each thing of a model file that a flag replaces."""
-    if launched_rank() == 0:
-        for line in describe_overrides(option_set, resolved):
-            LOG.info("%s", line)
+    """On rank 0, log a line for each thing of a model file that a flag, or the file's own `Data`, replaces."""
+    if launched_rank() != 0:
+        return
+    for line in describe_overrides(option_set, resolved):
+        LOG.info("%s", line)
+    if isinstance(resolved.train_set, Data) and resolved.train_list is not None:
+        for name in ("get_features", "get_labels"):
+            if getattr(resolved.source, name):
+                LOG.warning(
+                    "%s() has no effect, since the %s of get_datasets() reads the files: drop one of the two functions",
+                    name,
+                    type(resolved.train_set).__name__,
+                )
 
 
 def describe_overrides(option_set: OptionSet, resolved: ResolvedConfig) -> list[str]:

@@ -167,6 +167,13 @@ def test_a_generator_without_files_warns_of_a_batch_size():
     assert "--batch has no effect, since the Simulated has a batch_size of its own: drop it" in history["warnings"]
 
 
+def test_a_function_for_the_features_that_the_reader_does_not_use_gets_a_warning():
+    write_model("nnlo.H5Data(8), None", "get_features = lambda: ('features', abs)")
+    train("--train-data scaled.h5")
+    [warning] = json.loads(Path("net_t_history.json").read_text())["warnings"]
+    assert warning.startswith("get_features() has no effect, since the H5Data of get_datasets() reads the files")
+
+
 def test_a_search_varies_its_batch_size_and_notices_another_load_data():
     write_model("Scaled(8), None")
     flags = (
