@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from numbers import Number
 from typing import Any
 
@@ -32,8 +33,11 @@ def open_inputs(files: FileList, reader: Data) -> list[FileInputs]:
     names = drop_predictions(resolve_files(files, "--predict"), features)
     if not names:
         raise DataError("--predict: there is no file to predict for: name some")
-    if isinstance(reader, H5Data) and not reader.whole_files:
-        return [FileInputs(name, reader.features_spec, reader.sample_axis == "last") for name in names]
+    if isinstance(reader, H5Data):
+        if not reader.whole_files:
+            return [FileInputs(name, reader.features_spec, reader.sample_axis == "last") for name in names]
+        reader = copy.copy(reader)
+        reader.needs_labels = False
     return [LoadedInputs(name, reader) for name in names]
 
 

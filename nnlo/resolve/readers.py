@@ -31,6 +31,8 @@ NAME_OPTIONS = ("features_name", "labels_name", "sample_weights_name")
 VAL_NAME_OPTIONS = {f"val_{name}": name for name in NAME_OPTIONS}
 #: The options that say where the samples are in an HDF5 file.
 HDF5_OPTIONS = (*NAME_OPTIONS, "feature_columns", "label_columns", "sample_axis")
+#: The suffixes of text files that hold samples, and so are no lists of files.
+_TEXT_DATA_SUFFIXES = (".csv", ".tsv", ".json", ".jsonl")
 
 
 class DataPart(NamedTuple):
@@ -137,6 +139,8 @@ def name_files(reader: Data, files: FileList) -> FileList:
     """The files for a `Data`. What is no list, folder or glob is a name for its own `load_data`, or several."""
     if not isinstance(files, str | Path) or not reader.whole_files:
         return files
+    if not isinstance(reader, H5Data) and Path(files).suffix.lower() in _TEXT_DATA_SUFFIXES and Path(files).is_file():
+        return [str(files)]
     with suppress(DataError):
         return resolve_files(files, "--train-data")
     return split_paths(str(files))

@@ -31,6 +31,16 @@ class Streamed(nnlo.Data):
             for start in range(0, len(x), self.batch_size):
                 yield x[start : start + self.batch_size], y[start : start + self.batch_size]
 
+class Doubled(nnlo.H5Data):
+    def load_data(self, file):
+        x, y = super().load_data(file)
+        return 2 * x, y
+
+class Table(nnlo.Data):
+    def load_data(self, file):
+        rows = np.loadtxt(file, delimiter=",")
+        return rows[:, :4], rows[:, 4:]
+
 class Simulated(nnlo.Data):
     def generate_data(self):
         yield torch.ones(self.batch_size, 4), torch.ones(self.batch_size, 1)
@@ -124,6 +134,19 @@ def test_a_prediction_and_a_landscape_go_through_load_data():
         torch.testing.assert_close(torch.tensor(file["predictions"][:]), model(torch.tensor(X[:8] / 255)).detach())
     analysis, _ = landscape._prepare(f"--model net.py --weights plain.pt {FILES}".split())
     assert type(analysis.manager.job.data).__name__ == "Scaled"
+
+
+@pytest.mark.parametrize(("kind", "file"), [("Doubled", "new.h5"), ("Table", "new.csv")])
+def test_a_prediction_reads_a_single_file_without_labels(kind, file):
+    write_model(f"{kind}(3), None")
+    model, _ = train_plainly(8)
+    torch.save(model.state_dict(), "plain.pt")
+    np.savetxt("new.csv", X, delimiter=",")
+    with h5py.File("new.h5", "w") as handle:
+        handle["features"] = X / 2
+    train(f"--weights plain.pt --predict {file}")
+    with h5py.File("new_predictions.h5") as handle:
+        torch.testing.assert_close(torch.tensor(handle["predictions"][:]), model(torch.tensor(X)).detach())
 
 
 @pytest.mark.parametrize(
