@@ -82,9 +82,9 @@ def name_dimensions(dimensions: Sequence[str], coordinates: Mapping[str, Any]) -
 
 def _summarize(stored: Any) -> Coordinate:
     values = np.asarray(stored)
-    if values.dtype.kind in "biuf":
-        values = values.astype(np.float32).ravel()  # the same grid may be stored in single or double precision
-    if values.dtype.kind in "fmM":
+    is_numeric = values.dtype.kind in "biuf"
+    if is_numeric or values.dtype.kind in "mM":
+        values = values.ravel()
         kind = "unsorted"
         if (values[1:] > values[:-1]).all():
             kind = "ascending"
@@ -93,6 +93,8 @@ def _summarize(stored: Any) -> Coordinate:
     else:
         kind = "names"
         values = np.array([_decode(value) for value in values], dtype=str)
+    if is_numeric:
+        values = values.astype(np.float32)  # the same grid may be stored in single or double precision
     return Coordinate(text=_list(values), digest=_digest(values), sorted_digest=_digest(np.sort(values)), kind=kind)
 
 
@@ -112,9 +114,15 @@ def _list(items: Any) -> str:
     return f"({', '.join(map(str, items))})"
 
 
+def _have_same_names(columns: Sequence[str], known: Sequence[str]) -> bool:
+    """Whether `columns` can be matched with `known` by name. 0, 1, 2 are positions: pandas gives any array these."""
+    are_positions = list(columns) == [str(position) for position in range(len(columns))]
+    return sorted(columns) == sorted(known) and not are_positions
+
+
 def find_order(columns: Sequence[str], wanted: Sequence[str]) -> list[int]:
     """The positions at which to take `columns` to get `wanted`; their own order if the two have other names."""
-    if sorted(columns) != sorted(wanted):
+    if not _have_same_names(columns, wanted):
         return list(range(len(columns)))
     positions: defaultdict[str, deque[int]] = defaultdict(deque)  # a name may occur twice
     for position, name in enumerate(columns):
@@ -173,7 +181,7 @@ def _compare(own: ArrayNames, other: ArrayNames) -> Iterator[tuple[str, str, str
     other_columns = other.get("columns", [])
     if columns and other_columns and columns != other_columns and len(columns + other_columns) > 2:
         fix = "pick the same columns in the same order (--feature-columns, --label-columns)"
-        yield "columns", _list(columns), _list(other_columns), fix, sorted(columns) == sorted(other_columns)
+        yield "columns", _list(columns), _list(other_columns), fix, _have_same_names(columns, other_columns)
     dimensions = own.get("dimensions", [])
     other_dimensions = other.get("dimensions", [])
     # The dimension of the samples often has another name in each set.

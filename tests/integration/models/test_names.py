@@ -90,6 +90,14 @@ def test_other_columns_are_read_by_position_with_a_warning(names, caplog):
     assert [text.split(": ")[:2] for text in list_warnings(caplog)] == [["val_data", both], ["data", both]]
 
 
+def test_columns_that_are_only_numbered_are_read_by_position_with_a_warning(caplog):
+    model = nn.Linear(3, 2)
+    train, val = (make_records(names, names) for names in (["2", "0", "1"], ["0", "1", "2"]))
+    history = nnlo.fit(model, (train, Y), (val, Y), **OPTIONS)
+    assert history["epochs"][-1]["val_loss"] == compute_loss(model)
+    assert ["matched by position" in text for text in list_warnings(caplog)] == [True]
+
+
 def test_a_further_training_warns_of_another_order_and_adopts_it(caplog):
     model = nn.Linear(3, 2)
     nnlo.fit(model, (make_records(), Y), **OPTIONS)
@@ -192,6 +200,7 @@ def test_dimensions_and_coordinates_in_another_order_are_refused(use, changes, o
         ({"dimensions": ("sample", "lat", "lon"), "lat": (40, 50, 60)}, 0),
         ({"dimensions": ("time", "y", "x")}, 1),
         ({"lat": (60, 50, 40)}, 1),
+        ({"lat": (1_700_000_000, 1_700_000_001, 1_700_000_002)}, 0),
     ],
 )
 def test_other_dimensions_and_regions_are_read_by_position(changes, warnings, caplog):
