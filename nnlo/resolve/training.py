@@ -357,7 +357,7 @@ class ResolvedConfig:
                 options = {name: value for name, value in self.layers[0].items() if name not in NAME_OPTIONS}
                 val_set = configure_reader(val_set, options, warns=False)
             _check_val_keys(val_set, self.val_names)
-            val_keys = self.sample_keys(warns, self.val_names) if self.val_names else keys
+            val_keys = self.sample_keys(keys.warns, self.val_names) if self.val_names else keys
             val_batch = None if has_own_batches(val_set) else data.batch_size
             val_data = reader(val_set, val_keys, val_batch, "val_data")
             if val_batch and data.is_full_batch:  # its batches are micro-batches too

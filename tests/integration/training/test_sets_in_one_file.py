@@ -157,6 +157,14 @@ def test_a_set_that_does_not_fit_is_refused(options, error, message):
         nnlo.fit(build(), "all.h5", **NAMES | options, **RECIPE)
 
 
+def test_names_that_a_step_does_not_use_get_one_warning(caplog):
+    def step(model, batch):
+        return (model(batch["X_train"]) - batch["y_train"]).square().mean()
+
+    nnlo.fit(build(), ARRAYS, step=step, epochs=1, **NAMES)
+    assert caplog.text.count("has no effect with a step") == 1
+
+
 def test_a_name_that_arrays_lack_is_refused():
     with pytest.raises(OptionsError, match=r"no 'X_test', but X_train, .*: correct `val_features_name`"):
         nnlo.fit(build(), ARRAYS, **NAMES | {"val_features_name": "X_test"}, **RECIPE)
