@@ -31,6 +31,8 @@ NAME_OPTIONS = ("features_name", "labels_name", "sample_weights_name")
 VAL_NAME_OPTIONS = {f"val_{name}": name for name in NAME_OPTIONS}
 #: The options that say where the samples are in an HDF5 file.
 HDF5_OPTIONS = (*NAME_OPTIONS, "feature_columns", "label_columns", "sample_axis")
+#: The suffixes of text files that hold samples, and so are no lists of files.
+_TEXT_DATA_SUFFIXES = (".csv", ".tsv", ".json", ".jsonl")
 
 
 class DataPart(NamedTuple):
@@ -137,6 +139,8 @@ def name_files(reader: Data, files: FileList) -> FileList:
     """The files for a `Data`. What is no list, folder or glob is a name for its own `load_data`, or several."""
     if not isinstance(files, str | Path) or not reader.whole_files:
         return files
+    if not isinstance(reader, H5Data) and Path(files).suffix.lower() in _TEXT_DATA_SUFFIXES and Path(files).is_file():
+        return [str(files)]
     with suppress(DataError):
         return resolve_files(files, "--train-data")
     return split_paths(str(files))
@@ -159,6 +163,15 @@ def find_prediction_reader(source: ModelSpec, files: FileList, seed: int, warns:
             type(reader).__name__,
         )
     return None if type(reader).load_data is Data.load_data else reader
+
+
+def find_shared_datasets(train: H5Data, val: H5Data, files: FileList) -> list[str]:
+    """Those of `NAME_OPTIONS` for which both readers take the same rows from the first of `files`."""
+    with suppress(DataError, IndexError):  # the training reports a missing or bad file
+        file = resolve_files(files, "--train-data")[0]
+        places = zip(NAME_OPTIONS, train.locate_datasets(file), val.locate_datasets(file), strict=False)
+        return [name for name, train_place, val_place in places if train_place == val_place]
+    return []
 
 
 def configure_reader(reader: Data, options: Mapping[str, Any], warns: bool) -> Data:

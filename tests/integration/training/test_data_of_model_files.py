@@ -31,6 +31,16 @@ class Streamed(nnlo.Data):
             for start in range(0, len(x), self.batch_size):
                 yield x[start : start + self.batch_size], y[start : start + self.batch_size]
 
+class Doubled(nnlo.H5Data):
+    def load_data(self, file):
+        x, y = super().load_data(file)
+        return 2 * x, y
+
+class Table(nnlo.Data):
+    def load_data(self, file):
+        rows = np.loadtxt(file, delimiter=",")
+        return rows[:, :4], rows[:, 4:]
+
 class Simulated(nnlo.Data):
     def generate_data(self):
         yield torch.ones(self.batch_size, 4), torch.ones(self.batch_size, 1)
@@ -126,6 +136,19 @@ def test_a_prediction_and_a_landscape_go_through_load_data():
     assert type(analysis.manager.job.data).__name__ == "Scaled"
 
 
+@pytest.mark.parametrize(("kind", "file"), [("Doubled", "new.h5"), ("Table", "new.csv")])
+def test_a_prediction_reads_a_single_file_without_labels(kind, file):
+    write_model(f"{kind}(3), None")
+    model, _ = train_plainly(8)
+    torch.save(model.state_dict(), "plain.pt")
+    np.savetxt("new.csv", X, delimiter=",")
+    with h5py.File("new.h5", "w") as handle:
+        handle["features"] = X / 2
+    train(f"--weights plain.pt --predict {file}")
+    with h5py.File("new_predictions.h5") as handle:
+        torch.testing.assert_close(torch.tensor(handle["predictions"][:]), model(torch.tensor(X)).detach())
+
+
 @pytest.mark.parametrize(
     ("datasets", "line"),
     [
@@ -165,6 +188,13 @@ def test_a_generator_without_files_warns_of_a_batch_size():
     history = json.loads(Path("net_t_history.json").read_text())
     assert history["train_samples"] == 8
     assert "--batch has no effect, since the Simulated has a batch_size of its own: drop it" in history["warnings"]
+
+
+def test_a_function_for_the_features_that_the_reader_does_not_use_gets_a_warning():
+    write_model("nnlo.H5Data(8), None", "get_features = lambda: ('features', abs)")
+    train("--train-data scaled.h5")
+    [warning] = json.loads(Path("net_t_history.json").read_text())["warnings"]
+    assert warning.startswith("get_features() has no effect, since the H5Data of get_datasets() reads the files")
 
 
 def test_a_search_varies_its_batch_size_and_notices_another_load_data():

@@ -124,6 +124,21 @@ def test_labels_that_both_sets_share_get_a_warning():
 
 
 @pytest.mark.parametrize(
+    ("options", "shared"),
+    [
+        ({}, []),
+        ({"sample_weights_name": "w"}, []),
+        ({"labels_name": "train"}, ["val_labels_name"]),
+        ({"sample_weights_name": "train/w"}, ["val_sample_weights_name"]),
+    ],
+)
+def test_a_table_warns_of_what_lies_outside_it_and_has_no_name_for_validation(options, shared):
+    tables = {"features_name": "train", "val_features_name": "val", "feature_columns": "x", "label_columns": "y"}
+    history = nnlo.fit(build(), "all.h5", **tables, **options, **RECIPE)
+    assert [warning.split("`")[1] for warning in history.get("warnings", [])] == shared
+
+
+@pytest.mark.parametrize(
     ("options", "error", "message"),
     [
         ({"val_labels_name": "y_test"}, DataError, "no dataset 'y_test' in all.h5: .* correct `val_labels_name`"),
@@ -140,6 +155,14 @@ def test_a_set_that_does_not_fit_is_refused(options, error, message):
         handle["val_kind"] = np.zeros(8, h5py.enum_dtype({"b": 0, "a": 1}))
     with pytest.raises(error, match=message):
         nnlo.fit(build(), "all.h5", **NAMES | options, **RECIPE)
+
+
+def test_names_that_a_step_does_not_use_get_one_warning(caplog):
+    def step(model, batch):
+        return (model(batch["X_train"]) - batch["y_train"]).square().mean()
+
+    nnlo.fit(build(), ARRAYS, step=step, epochs=1, **NAMES)
+    assert caplog.text.count("has no effect with a step") == 1
 
 
 def test_a_name_that_arrays_lack_is_refused():
