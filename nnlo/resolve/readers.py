@@ -104,8 +104,9 @@ def try_datasets(source: ModelSpec, flag: str) -> tuple[Any, Any]:
     """What get_datasets() returns, to find a `Data` for the files of `flag`; (None, None) if it fails.
 
     A failure is only a warning, since the data that it would load are not needed, and may be on another machine.
+    A model file with get_features() or get_labels() has said how such files are read, so the function is not called.
     """
-    if source.get_datasets is None or source.is_ready_made:
+    if source.get_datasets is None or source.is_ready_made or source.get_features or source.get_labels:
         return None, None
     try:
         return source.datasets

@@ -190,9 +190,18 @@ def test_a_generator_without_files_warns_of_a_batch_size():
     assert "--batch has no effect, since the Simulated has a batch_size of its own: drop it" in history["warnings"]
 
 
+def test_a_function_for_the_features_still_reads_the_files_of_the_flag():
+    """As in version 0.6.0, which did not call get_datasets() then."""
+    with h5py.File("raw.h5", "w") as file:
+        file.update(features=X[:8], labels=Y[:8])
+    write_model("nnlo.H5Data(8), None", "get_features = lambda: ('features', lambda x: x / 255)")
+    train("--train-data raw.h5 --batch 8 --split-batches")
+    torch.testing.assert_close(torch.load("net_t_weights.pt")["weight"], train_plainly(8)[0].weight.detach())
+
+
 def test_a_function_for_the_features_that_the_reader_does_not_use_gets_a_warning():
-    write_model("nnlo.H5Data(8), None", "get_features = lambda: ('features', abs)")
-    train("--train-data scaled.h5")
+    write_model("with_files(nnlo.H5Data(8), 'scaled.h5'), None", "get_features = lambda: ('features', abs)")
+    train("")
     [warning] = json.loads(Path("net_t_history.json").read_text())["warnings"]
     assert warning.startswith("get_features() has no effect, since the H5Data of get_datasets() reads the files")
 

@@ -22,10 +22,11 @@ def test_every_class_exists():
 
 
 def list_definitions(path):
-    """The classes of a file, and their methods as `Class.method`."""
-    classes = [node for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef)]
+    """The functions and classes of a file, and their methods as `Class.method`."""
+    nodes = [node for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef | ast.FunctionDef)]
+    classes = [node for node in nodes if isinstance(node, ast.ClassDef)]
     methods = [f"{owner.name}.{node.name}" for owner in classes for node in owner.body if hasattr(node, "name")]
-    return [owner.name for owner in classes] + methods
+    return [node.name for node in nodes] + methods
 
 
 def test_the_code_on_the_way_of_a_batch_is_in_its_files():
