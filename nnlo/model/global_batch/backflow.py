@@ -61,7 +61,8 @@ def join_with_gradients(parts: Sequence[TensorParts], own: Sequence[Tensor], flo
     tracked = {}
     for number, (part, tensor) in enumerate(zip(parts, own, strict=True)):
         rows = part.select(tensor)
-        if rows.requires_grad and torch.is_grad_enabled():
+        # All workers have to send the gradients of the same tensors, also if an empty part is a constant.
+        if (rows.requires_grad or part.is_tracked) and torch.is_grad_enabled():
             tracked[number] = rows
             rows = rows.detach()
         joined.append(part.join(rows))

@@ -111,6 +111,13 @@ class Joining:
         """The packed tensors of a part that has samples, from what its worker has sent."""
         return self._pack(outlines, iter(tensors), is_own=False) if outlines else list(tensors)
 
+    def find_fields(self, outlines: Sequence[Outline], flags: Sequence[bool]) -> list[int]:
+        """The positions of the packed fields whose flag is set. There is a flag for each tensor that `pack` takes."""
+        if outlines:
+            first_piece = zip(outlines[0].slots, flags, strict=False)
+            flags = [flag for slot, flag in first_piece if slot.shape and not self._find_column(slot)]
+        return [position for position, flag in enumerate(flags) if flag]
+
     def _pack(self, outlines: Sequence[Outline], tensors: Iterator[Tensor], is_own: bool) -> list[Tensor]:
         fields: list[list[Tensor]] = [[] for _ in outlines]
         columns: dict[Hashable, list[Tensor]] = {}

@@ -36,12 +36,14 @@ class Message(NamedTuple):
         outlines: As in `Part`.
         tensors: As in `Part`, on the CPU; None for a tensor that has stayed on its device.
         device_forms: The types and shapes of the tensors that have stayed on their devices.
+        needs_gradients: For each of the `tensors`, whether it requires a gradient on its worker.
     """
 
     counts: bool
     outlines: list[Outline]
     tensors: list[Tensor | None]
     device_forms: list[Form]
+    needs_gradients: Sequence[bool] = ()
 
 
 class _Head(NamedTuple):
@@ -50,6 +52,7 @@ class _Head(NamedTuple):
     Attributes:
         data: Its bytes, which the pickled outlines follow.
         counts: As in `Message`.
+        needs_gradients: As in `Message`.
         entries: For each tensor, the way in which it travels, its type and shape, and where its raw bytes begin.
         pickled_bytes: The length of the pickled outlines and irregular tensors.
         nbytes: The length of the whole message.
@@ -57,21 +60,27 @@ class _Head(NamedTuple):
 
     data: bytes
     counts: bool
+    needs_gradients: list[bool]
     entries: list[tuple[int, torch.dtype, list[int], int]]
     pickled_bytes: int
     nbytes: int
 
 
 @lru_cache(_REMEMBERED_HEADS)
-def _write_head(counts: bool, forms: tuple[tuple[int, torch.dtype, torch.Size], ...], pickled_bytes: int) -> _Head:
+def _write_head(
+    counts: bool,
+    needs_gradients: tuple[bool, ...],
+    forms: tuple[tuple[int, torch.dtype, torch.Size], ...],
+    pickled_bytes: int,
+) -> _Head:
     named = [(way, str(dtype).removeprefix("torch."), shape) for way, dtype, shape in forms]
-    text = json.dumps([counts, named, pickled_bytes]).encode()
+    text = json.dumps([counts, needs_gradients, named, pickled_bytes]).encode()
     return _read_head(len(text).to_bytes(_LENGTH_BYTES, "little") + text)
 
 
 @lru_cache(_REMEMBERED_HEADS)
 def _read_head(data: bytes) -> _Head:
-    counts, forms, pickled_bytes = json.loads(data[_LENGTH_BYTES:])
+    counts, needs_gradients, forms, pickled_bytes = json.loads(data[_LENGTH_BYTES:])
     entries = []
     end = align(len(data) + pickled_bytes)
     for way, name, shape in forms:
@@ -79,7 +88,7 @@ def _read_head(data: bytes) -> _Head:
         entries.append((way, dtype, shape, end))
         if way == _RAW:
             end += align(math.prod(shape) * dtype.itemsize)
-    return _Head(data, counts, entries, pickled_bytes, end)
+    return _Head(data, counts, needs_gradients, entries, pickled_bytes, end)
 
 
 def write_part(part: Part, counts: bool = True, leaves_on_device: bool = False) -> Bytes:
@@ -95,7 +104,8 @@ def write_part(part: Part, counts: bool = True, leaves_on_device: bool = False) 
             irregular.append(tensor.detach().cpu())
         forms.append((way, tensor.dtype, tensor.shape))
     pickled = pickle.dumps((part.outlines, irregular)) if part.outlines or irregular else b""
-    head = _write_head(counts, tuple(forms), len(pickled))
+    needs_gradients = tuple([tensor.requires_grad for tensor in part.tensors])
+    head = _write_head(counts, needs_gradients, tuple(forms), len(pickled))
     data = np.zeros(head.nbytes, np.uint8)
     data.data[: len(head.data) + len(pickled)] = head.data + pickled
     for tensor, (way, dtype, shape, start) in zip(part.tensors, head.entries, strict=True):
@@ -112,7 +122,7 @@ def read_message(data: Bytes) -> Message:
     end = _LENGTH_BYTES + int.from_bytes(data.data[:_LENGTH_BYTES], "little")
     head = _read_head(bytes(data.data[:end]))
     outlines, irregular = pickle.loads(data.data[end : end + head.pickled_bytes]) if head.pickled_bytes else ([], [])
-    message = Message(head.counts, outlines, [], [])
+    message = Message(head.counts, outlines, [], [], head.needs_gradients)
     for way, dtype, shape, start in head.entries:
         if way == _RAW:
             message.tensors.append(view_tensor(data, dtype, shape, start))
@@ -129,14 +139,17 @@ def pack_parts(messages: Sequence[Message], worker: int, weights: Sequence[float
     counts = [message.counts for message in messages]
     joining = Joining([message.outlines for message in compress(messages, counts)], memory)
     packed: list[list[Tensor] | None] = []
+    tracked: set[int] = set()
     for message in messages:
         tensors = [tensor for tensor in message.tensors if tensor is not None]
         # A padding batch need not have outlined its lists.
         is_usable = message.counts or (tensors and not joining.joins_items)
         packed.append(joining.pack(message.outlines, tensors) if is_usable else None)
+        if is_usable:
+            tracked.update(joining.find_fields(message.outlines, message.needs_gradients))
     like = next(compress(packed, counts), None) or []
     tensors_by_worker = [[tensor[:0] for tensor in like] if own is None else own for own in packed]
-    return Parts(tensors_by_worker, worker, weights, joining, counts)
+    return Parts(tensors_by_worker, worker, weights, joining, counts, tracked)
 
 
 def write_gradients(flags: Sequence[bool], rows: Tensor | None = None) -> list[Bytes]:

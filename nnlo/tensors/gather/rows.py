@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import compress
 from typing import NamedTuple
 
@@ -20,16 +20,18 @@ class TensorParts:
         rows: Each worker's part, without a gradient.
         counts: For each worker, whether its rows count: False if it has a padding (dummy) batch, or no batch.
         worker: This worker's index in these lists.
+        is_tracked: Whether some worker's part requires a gradient.
 
     Attributes:
         lengths: The number of rows that each worker contributes to the global batch.
         row_shapes: The different shapes of these rows. Only rows of one shape can be joined.
     """
 
-    def __init__(self, rows: Sequence[Tensor], counts: Sequence[bool], worker: int) -> None:
+    def __init__(self, rows: Sequence[Tensor], counts: Sequence[bool], worker: int, is_tracked: bool = False) -> None:
         self.rows = rows
         self.counts = counts
         self.worker = worker
+        self.is_tracked = is_tracked
         self.lengths = [part.shape[0] * is_counted for part, is_counted in zip(rows, counts, strict=True)]
         self.row_shapes = list(dict.fromkeys([part.shape[1:] for part in compress(rows, self.lengths)]))
 
@@ -46,14 +48,17 @@ class TensorParts:
         """
         if self.lengths[self.worker]:
             return own
-        return own[:0].reshape(0, *(self.row_shapes[0] if self.row_shapes else own.shape[1:]))
+        shape = (0, *(self.row_shapes[0] if self.row_shapes else own.shape[1:]))
+        if own.is_sparse:  # which cannot be sliced
+            return own.new_empty(shape)
+        return own[:0].reshape(shape)
 
     def join(self, own: Tensor) -> Tensor:
         """Concatenate the parts in new memory on the device of `own`, which is this worker's result of `select`."""
         pieces = list(compress(self.rows, self.lengths))
         if not pieces:
             return own.clone()
-        if not own.is_cpu and all(piece.is_cpu for piece in pieces):
+        if not (own.is_cpu or own.is_sparse) and all(piece.is_cpu for piece in pieces):
             joined = upload(torch.cat(pieces), own.device)  # one copy for all
             start = sum(self.lengths[: self.worker])
             joined[start : start + len(own)] = own
@@ -79,6 +84,7 @@ class Parts(NamedTuple):
         weights: The weight of each worker's part in means over the batch.
         joining: What has packed the tensors.
         counts: As in `TensorParts`.
+        tracked: The positions of the fields that require a gradient on some worker.
     """
 
     tensors: Sequence[Sequence[Tensor]]
@@ -86,10 +92,12 @@ class Parts(NamedTuple):
     weights: Sequence[float]
     joining: Joining
     counts: Sequence[bool]
+    tracked: Collection[int] = ()
 
     def by_tensor(self) -> list[TensorParts]:
         """Return the parts of each packed tensor. All workers must have equally many tensors."""
-        return [TensorParts(rows, self.counts, self.own) for rows in zip(*self.tensors, strict=True)]
+        by_position = enumerate(zip(*self.tensors, strict=True))
+        return [TensorParts(rows, self.counts, self.own, position in self.tracked) for position, rows in by_position]
 
 
 def interleave_samples(rows: Tensor, lengths: list[int], samples: list[int]) -> Tensor:
