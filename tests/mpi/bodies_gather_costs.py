@@ -158,3 +158,53 @@ def body_tensors_of_any_type_and_layout_arrive_unchanged(comm, transport):
                 torch.testing.assert_close(nnlo.gather(convert(x)), convert(whole), atol=0, rtol=0)
                 run.backward(model(x).mean())
                 optimizer.step()
+
+
+def train_by_loss(run, loss):
+    return loops.train(run, loops.network().double(), DataLoader(make_loader(3).dataset, 23), loops.plain_sgd, loss)
+
+
+def body_a_padding_batch_may_have_a_sparse_tensor(comm):
+    def loss(model, batch):
+        return loops.classify(model, batch) * nnlo.gather(batch[0].to_sparse()).to_dense().square().mean()
+
+    with running(comm, split_batches=True) as run:
+        found = train_by_loss(run, loss)
+    assert_exact(found, train_by_loss(Alone(), loss))
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def body_a_field_may_need_a_gradient_on_only_some_workers(comm, is_used):
+    def loss(model, batch):
+        output = model(batch[0])
+        is_found = batch[0][:, 0] > 1.5
+        found = output[is_found] if is_found.any() else output.new_zeros(0, 3)
+        output, found, y = nnlo.gather((output, found, batch[1]))
+        return F.cross_entropy(output, y) + (found.square().sum() if is_used else 0)
+
+    has_found = [bool((part[:, 0] > 1.5).any()) for part in make_loader(3).dataset.tensors[0].split(BATCH)]
+    assert set(has_found) == {False, True}
+    with running(comm, split_batches=True) as run:
+        found = train_by_loss(run, loss)
+    assert_exact(found, train_by_loss(Alone(), loss))
+
+
+def body_a_worker_may_leave_its_loop_between_a_gather_and_the_backward_pass(comm):
+    """The next step has no gather that could tell the workers each other's samples anew."""
+
+    def train(run, leaver):
+        model = loops.network().double()
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), make_loader(3))
+        for _ in run.epochs(2):
+            for number, (x, y) in enumerate(loader):
+                optimizer.zero_grad()
+                loss = F.cross_entropy(*(nnlo.gather((model(x), y)) if number else (model(x), y)))
+                if number == 1 and run.worker == leaver:
+                    break
+                run.backward(loss)
+                optimizer.step()
+        return model.state_dict()
+
+    with running(comm, split_batches=True) as run:
+        found = train(run, leaver=1)
+    assert_exact(found, train(Alone(), leaver=0))

@@ -210,6 +210,7 @@ class StepRendezvous:
                 break
         if Call.IDLE in calls and not self._distributed.roots:
             self.is_cut_short = True
+            self.gathered_samples = []  # which the worker that has left would keep, unlike the others
             return rows
         other = next(rank for rank, call in enumerate(calls) if call != calls[0])
         first, second = (_DESCRIPTIONS[Call(int(calls[rank]))] for rank in (0, other))
