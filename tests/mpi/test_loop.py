@@ -89,3 +89,9 @@ def test_split_batches_stay_the_same_training_without_a_lost_worker(kind):
         3, [str(SCRIPT.with_name("split_loop.py")), *kind.split()], mpi="openmpi", flags=("--with-ft", "ulfm")
     )
     assert result.code == 0 and "2 workers have the weights of one process" in result.stdout, result
+
+
+@pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
+def test_the_rows_of_the_workers_that_are_left_get_their_gradients():
+    result = launch(3, [str(SCRIPT.with_name("lost_after_gather.py"))], mpi="openmpi", flags=("--with-ft", "ulfm"))
+    assert result.code == 0 and result.stdout.split() == ["111", "111", "101", "11"], result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -34,12 +35,14 @@ class Exchanged(NamedTuple):
         parts: For each of these tensors, the slices of all workers; empty if the worker is alone.
         samples: The size of each worker's batch.
         joining: What has packed the tensors.
+        peers: The id of each worker.
     """
 
     own: list[Tensor]
     parts: list[TensorParts]
     samples: list[int]
     joining: Joining
+    peers: Sequence[int] = ()
 
     @property
     def are_copies(self) -> bool:
@@ -111,7 +114,8 @@ class BatchGatherer:
             joining, own, _ = join_alone(part)
             return Exchanged(list(own), [], [], joining)
         assert self._driver.group is not None
-        worker = [answer.peer for answer in answers].index(self._driver.group.transport.id)
+        peers = [answer.peer for answer in answers]
+        worker = peers.index(self._driver.group.transport.id)
         samples = [answer.samples for answer in answers]
         parts = pack_parts(messages, worker, samples, part.memory)
         numbers = list(map(len, parts.tensors))
@@ -120,7 +124,7 @@ class BatchGatherer:
                 f"gather: one worker gives {min(numbers)} tensors and another {max(numbers)}: give the same structure "
                 f"on all workers, with the samples along the first axis of each tensor; {_FOR_ITEMS}"
             )
-        return Exchanged(parts.joining.pack_own(part), parts.by_tensor(), samples, parts.joining)
+        return Exchanged(parts.joining.pack_own(part), parts.by_tensor(), samples, parts.joining, peers)
 
     def _send(self, part: Part, counts: bool) -> tuple[list[Answer], list[Message]]:
         """All-gather the workers' parts. GPU tensors go by torch.distributed if possible."""
@@ -150,12 +154,12 @@ class BatchGatherer:
 
     def join(self, exchanged: Exchanged, keeps_padding: bool = False) -> list[Tensor]:
         """Concatenate the gathered slices into differentiable tensors. `keeps_padding` keeps dummy rows too."""
-        own, parts, samples, joining = exchanged
+        own, parts, samples, joining, peers = exchanged
         if not parts:
             return own
         for part in parts:
             self._check_shapes(part.row_shapes)
-        joined = join_with_gradients(parts, own, self._make_backflow(parts[0].counts[parts[0].worker]))
+        joined = join_with_gradients(parts, own, self._make_backflow(peers, parts[0].counts[parts[0].worker]))
         # A reentrant checkpoint gathers without gradients now, and with them in the backward pass.
         if is_in_autograd_function() or any(tensor.requires_grad for tensor in joined):
             self._state.has_gathered = True
@@ -189,7 +193,7 @@ class BatchGatherer:
 
     # The backward pass.
 
-    def _make_backflow(self, has_samples: bool) -> Backflow:
+    def _make_backflow(self, peers: Sequence[int], has_samples: bool) -> Backflow:
         """Return the callbacks with which a gather's backward pass sums the gradients over the workers.
 
         A loss may cover several batches, so its weight, where known, overrides `has_samples`.
@@ -203,18 +207,31 @@ class BatchGatherer:
             return state.loss_weight is not None
 
         warn = self._collectives.progress.warnings.warn
-        return Backflow(self._exchange_gradients, is_training, warn, is_counted)
+        return Backflow(partial(self._exchange_gradients, peers), is_training, warn, is_counted)
 
-    def _exchange_gradients(self, rows: Tensor, flags: list[bool], _: bool) -> tuple[Tensor, list[bool]]:
-        """Implement `Backflow.exchange`. A loop weights its losses first, so a derivative takes the same sum."""
-        if worker := self._driver.allreduce:
+    def _exchange_gradients(
+        self, peers: Sequence[int], rows: Tensor, flags: list[bool], is_derivative: bool
+    ) -> tuple[Tensor, list[bool]]:
+        """Implement `Backflow.exchange` for a gather among `peers`. A peer that has been lost since then sends zeros.
+
+        A loop weights its losses first, so a derivative takes the same sum.
+        """
+        worker = self._driver.allreduce
+        if worker and worker.rendezvous.transport.size == len(peers):
             exchanged = self._driver.ask(partial(worker.mean.exchange_gradients, rows, flags))
             return exchanged or (rows.clone(), flags)  # the gradients of an aborted step are discarded
+        received = torch.zeros_like(rows)
+        if worker:
+            survivors = worker.rendezvous.transport.peers
+            places = list(map(peers.index, survivors))
+            received[places], flags = self._exchange_gradients(survivors, rows[places], flags, is_derivative)
+            return received, flags
         if not self._collectives.rendezvous.is_lockstep:
             refuse(MEETING_IN_STEP, call=_BACKWARD, mode=self._collectives.options["mode"])
         answers = self._collectives.exchange(_BACKWARD, [rows.cpu(), flags])  # a derivative before a pass's first loss
-        if len(answers) != len(rows):  # a worker has been lost since the gather
-            return rows.clone(), flags
         matrices, all_flags = zip(*(answer.value for answer in answers), strict=True)
-        received = torch.stack([matrix[self._driver.worker.rank] for matrix in matrices])
-        return received.to(rows.device), list(map(any, zip(*all_flags, strict=True)))
+        assert self._driver.group is not None
+        own = peers.index(self._driver.group.transport.id)
+        for answer, matrix in zip(answers, matrices, strict=True):
+            received[peers.index(answer.peer)] = matrix[own]
+        return received, list(map(any, zip(*all_flags, strict=True)))
