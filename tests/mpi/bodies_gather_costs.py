@@ -1,8 +1,10 @@
 """The collectives of a step with a gather, in shared memory and over MPI, and the weights that they give."""
 
+import re
 import statistics
 from contextlib import ExitStack, contextmanager
 from itertools import pairwise
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -208,3 +210,20 @@ def body_a_worker_may_leave_its_loop_between_a_gather_and_the_backward_pass(comm
     with running(comm, split_batches=True) as run:
         found = train(run, leaver=1)
     assert_exact(found, train(Alone(), leaver=0))
+
+
+def body_a_very_long_gather_leaves_no_shared_memory_behind(comm):
+    def count_shared_bytes():
+        return 1024 * int(re.search(r"RssShmem:\s*(\d+)", Path("/proc/self/status").read_text())[1])
+
+    def evaluate(_):
+        before = count_shared_bytes()
+        rows = run.gather(torch.full((length if run.worker == 1 else 1,), run.worker, dtype=torch.uint8))
+        assert rows.bincount().tolist() == [1, length, 1]
+        assert count_shared_bytes() - before < length // 2
+
+    length = 33 << 20
+    with running(comm, split_batches=True) as run:
+        model = loops.network().double()
+        found = loops.train(run, model, make_loader(2), epochs=1, each_step=evaluate)
+    assert_exact(found, loops.train(Alone(), loops.network().double(), make_loader(2), epochs=1))

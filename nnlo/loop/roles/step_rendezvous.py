@@ -41,6 +41,9 @@ CALL, WEIGHT, LOADER, BUCKETS, UNWEIGHED, RECORD = range(6)
 _NOT_POSTPONED, _HELD_BACK, _ENCLOSED = range(3)
 #: If collectives take longer than this on a device without streams, the host finds out whether that device hangs.
 _PATIENCE_SECONDS = 0.5
+#: The longest part of a gather that travels with its call. Shared memory is never given back, and between hosts all
+#: parts are padded to the longest, so a rare gather of a whole dataset's outputs takes another way.
+_MOST_PART_BYTES = 32 << 20
 
 
 class Call(IntEnum):
@@ -293,15 +296,16 @@ class StepRendezvous:
     async def exchange(self, own: Answer) -> list[Answer] | None:
         """All-gather the workers' answers; None if a worker is lost or has left its loop.
 
-        The value of a gather is a tensor of raw bytes, which travels with the call. Other values are serialised.
+        The value of a gather is a tensor of raw bytes, which travels with the call unless it is very long. Other
+        values are serialised.
         """
-        is_gather = own.call == GATHER
-        message = [own.value.numpy()] if is_gather else []
-        rows = await self.call(Call.EXCHANGE, record=[is_gather, own.samples, own.has_read], message=message)
+        is_enclosed = own.call == GATHER and own.value.nbytes <= _MOST_PART_BYTES
+        message = [own.value.numpy()] if is_enclosed else []
+        rows = await self.call(Call.EXCHANGE, record=[is_enclosed, own.samples, own.has_read], message=message)
         if rows is None:
             return None
-        are_gathers, samples, have_read = rows[:, RECORD : RECORD + 3].T.tolist()
-        if not all(are_gathers):
+        are_enclosed, samples, have_read = rows[:, RECORD : RECORD + 3].T.tolist()
+        if not all(are_enclosed):
             with self.waiting():
                 parts = await self.attempt(lambda: self.transport.all_gather_bytes(own.encode()))
             return None if parts is None else list(map(Answer.decode, parts))
