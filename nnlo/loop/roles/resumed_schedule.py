@@ -7,6 +7,7 @@ arguments cannot be, so it gets the saved counters with its new settings, and th
 from __future__ import annotations
 
 import copy
+import inspect
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
@@ -42,6 +43,7 @@ class _Schedule:
         schedulers: The script's schedulers for the optimizer.
         states: The state that each of them is to get.
         changes: How the script differs from the checkpoint.
+        is_delayed: Whether a changed scheduler sets the new rate only at its next step.
     """
 
     def __init__(self, objects: LoopObjects, saved: Tree, number: int) -> None:
@@ -58,6 +60,7 @@ class _Schedule:
         self._old = [scheduler for owner, scheduler in _list_saved(objects, saved["objects"]) if owner == number]
         self.states = [scheduler.state for scheduler in self._old]
         self.changes: list[Change] = []
+        self.is_delayed = False
         self._old_rates, self._new_rates = self._read_initial_rates()
         self._needs_replay = False
         if self._saved_groups:
@@ -139,6 +142,8 @@ class _Schedule:
             changed = {path.partition(".")[0] for path in old.find_other_settings(scheduler, start)}
             if self._old_rates != self._new_rates:
                 changed.add("base_lrs")
+            elif changed and not isinstance(scheduler, ReduceLROnPlateau):
+                self.is_delayed = True
             if isinstance(scheduler, ReduceLROnPlateau) and "mode" in changed:
                 changed |= {"best", "num_bad_epochs"}
             settings = {key: value for key, value in scheduler.state_dict().items() if key in changed}
@@ -147,11 +152,12 @@ class _Schedule:
     def _replay(self) -> None:
         """Step the script's schedulers to the saved position. A new plateau scheduler begins there."""
         position = self._find_position()
+        starts = [start["position"] or 0 for start in self._starts]  # -1 if the script has set `last_epoch` back
         mark_stepped(self.optimizer)
         try:
-            for step in range(position):
-                for scheduler, start in zip(self.schedulers, self._starts, strict=True):
-                    if step >= start["position"]:
+            for step in range(min([0, *starts]), position):
+                for scheduler, start in zip(self.schedulers, starts, strict=True):
+                    if step >= start:
                         scheduler.step()
         except Exception as error:
             self._refuse(
@@ -163,6 +169,11 @@ class _Schedule:
     def _find_position(self) -> int:
         """Return the steps that the script's schedulers are to have taken. Raise OptionsError if that is not known."""
         epochs = self._saved["epoch"]
+        if self._old and len(self._saved_groups) > len(self.optimizer.param_groups):
+            self._refuse(
+                "nnlo cannot tell the new rates of the parameter groups that the loop has added: create the optimizer "
+                "with all of its groups"
+            )
         if all(isinstance(scheduler, ReduceLROnPlateau) for scheduler in self.schedulers):
             return 0
         if not self._old and all(start["position"] for start in self._starts):  # the script has stepped them itself
@@ -183,7 +194,14 @@ class _Schedule:
 
 
 def _counts_steps(scheduler: Any) -> bool:
-    return not isinstance(scheduler, ReduceLROnPlateau) and read_position(scheduler.state_dict()) is not None
+    """Whether the scheduler's state has its position, and its `step` needs no argument such as an epoch or a loss."""
+    if isinstance(scheduler, ReduceLROnPlateau) or read_position(scheduler.state_dict()) is None:
+        return False
+    try:
+        inspect.signature(scheduler.step).bind()
+    except (AttributeError, TypeError):
+        return False
+    return True
 
 
 def _list_saved(objects: LoopObjects, state: Tree) -> Iterator[tuple[int | None, SavedScheduler]]:
@@ -231,4 +249,7 @@ def follow_script(objects: LoopObjects, saved: Tree) -> None:
     state["others"] = others
     if saved["is_first"]:
         changes = describe_changes([change for schedule in changed for change in schedule.changes])
-        LOG.warning("restore: %s: the new schedule goes on from step %d", changes, saved["position"]["step"])
+        outcome = f"the new schedule goes on from step {saved['position']['step']}"
+        if any(schedule.is_delayed for schedule in changed):
+            outcome = "the new schedule begins only when the loop next steps the scheduler, since nnlo cannot step it"
+        LOG.warning("restore: %s: %s", changes, outcome)

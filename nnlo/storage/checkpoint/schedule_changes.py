@@ -233,7 +233,7 @@ def _has_other_function(scheduler: Any, state: Tree, is_sole_writer: bool, warn:
     if parts := _list_parts(scheduler):
         states = zip(parts, state["_schedulers"], strict=False)
         return any(_has_other_function(part, own, False, warn) for part, own in states if not _multiplies(part))
-    is_lambda = getattr(type(scheduler), "get_lr", None) is lr_scheduler.LambdaLR.get_lr
+    is_lambda = _acts_as(scheduler, lr_scheduler.LambdaLR)
     if not (is_lambda or _multiplies(scheduler)) or "lr_lambdas" not in state:
         return False
     own = scheduler.state_dict()
@@ -258,7 +258,12 @@ def _has_other_function(scheduler: Any, state: Tree, is_sole_writer: bool, warn:
 
 
 def _multiplies(scheduler: Any) -> bool:
-    return getattr(type(scheduler), "get_lr", None) is lr_scheduler.MultiplicativeLR.get_lr
+    return _acts_as(scheduler, lr_scheduler.MultiplicativeLR)
+
+
+def _acts_as(scheduler: Any, cls: type) -> bool:
+    """Whether the scheduler computes and sets its rates by the methods of `cls`."""
+    return all(getattr(type(scheduler), name, None) is getattr(cls, name) for name in ("get_lr", "step"))
 
 
 def _goes_by_step(function: Callable[[int], float], step: int) -> bool:

@@ -3,7 +3,7 @@
 from functools import partial
 
 import pytest
-from torch.optim import lr_scheduler
+from torch.optim import SGD, lr_scheduler
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
@@ -220,6 +220,96 @@ def change_by_hand(run, scheduler, epoch):
 def test_what_a_loop_changes_by_hand_is_no_change_of_the_script(make_scheduler, tmp_path):
     rates = [list_loop_rates(tmp_path / "resumed", epochs, make_scheduler, change_by_hand) for epochs in (3, 5)]
     assert rates[0] + rates[1] == list_loop_rates(tmp_path / "whole", 5, make_scheduler, change_by_hand)
+
+
+class Floored(lr_scheduler.LambdaLR):
+    def step(self):
+        super().step()
+        self.optimizer.param_groups[0]["lr"] = max(0.07, self.optimizer.param_groups[0]["lr"])
+        self._last_lr = [self.optimizer.param_groups[0]["lr"]]
+
+
+@pytest.mark.parametrize(
+    "make_scheduler",
+    [
+        lambda run, optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step * run.state.get("factor", 1)),
+        lambda run, optimizer: Floored(optimizer, lambda step: 0.5**step),
+    ],
+)
+def test_a_rate_that_goes_by_more_than_the_step_is_no_change(make_scheduler, tmp_path, caplog):
+    def train(folder, epochs):
+        return list_loop_rates(tmp_path / folder, epochs, make_scheduler, lambda run, *_: run.state.update(factor=0.5))
+
+    assert train("resumed", 3) + train("resumed", 5) == train("whole", 5)
+    assert read_changes(caplog) == []
+
+
+def test_a_scheduler_that_the_script_has_set_back_is_stepped_from_there(tmp_path):
+    def make_scheduler(length, run, optimizer):
+        scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / length)
+        scheduler.last_epoch = -1
+        return scheduler
+
+    for epochs in (3, 5):
+        rates = list_loop_rates(tmp_path, epochs, partial(make_scheduler, epochs), lambda *_: None)
+    assert rates == pytest.approx([0.06, 0.04])
+
+
+class ByEpoch:
+    def __init__(self, optimizer, length):
+        self.optimizer = optimizer
+        self.length = length
+        self.last_epoch = 0
+
+    def step(self, epoch):
+        self.last_epoch = epoch
+        self.optimizer.param_groups[0]["lr"] = 0.1 * (1 - epoch / self.length)
+
+    def state_dict(self):
+        return {"length": self.length, "last_epoch": self.last_epoch}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def test_a_scheduler_whose_step_needs_an_argument_follows_at_its_next_step(tmp_path, caplog):
+    for epochs in (2, 4):
+        rates = []
+        with running(checkpoint=tmp_path, restore="auto") as run:
+            model = loops.network()
+            model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), loops.batches(BATCH, BATCH))
+            scheduler = run.prepare(ByEpoch(optimizer, epochs))
+            for epoch in run.epochs(epochs):
+                scheduler.step(epoch)
+                rates.append(optimizer.param_groups[0]["lr"])
+                for batch in loader:
+                    take_step(run, model, optimizer, batch)
+    assert rates == pytest.approx([0.05, 0.025])
+    [line] = read_changes(caplog)
+    assert "ByEpoch(length=4): the new schedule begins only when the loop next steps the scheduler" in line
+
+
+def test_a_changed_scheduler_needs_the_groups_that_the_loop_has_added(tmp_path):
+    def train(epochs, has_all_groups=False):
+        with running(checkpoint=tmp_path, restore="auto") as run:
+            model = loops.network()
+            groups = [{"params": model[2].parameters()}, {"params": model[0].parameters(), "lr": 0.01}]
+            optimizer = SGD(groups if has_all_groups else groups[:1], lr=0.1)
+            scheduler = lr_scheduler.PolynomialLR(optimizer, epochs)
+            loader = run.prepare(model, optimizer, scheduler, loops.batches(BATCH, BATCH))[-1]
+            for _ in run.epochs(epochs):
+                if len(optimizer.param_groups) == 1:
+                    optimizer.add_param_group(groups[1])
+                rates = [group["lr"] for group in optimizer.param_groups]
+                for batch in loader:
+                    take_step(run, model, optimizer, batch)
+                scheduler.step()
+        return rates
+
+    train(2)
+    with pytest.raises(OptionsError, match="create the optimizer with all of its groups"):
+        train(4)
+    assert train(4, has_all_groups=True) == pytest.approx([0.025, 0.0025])
 
 
 def test_a_scheduler_that_is_prepared_within_the_loop_gets_a_warning(tmp_path, caplog):
