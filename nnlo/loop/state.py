@@ -133,9 +133,10 @@ class LoopState:
         return state
 
     def load_state_dict(self, state: Tree) -> None:
-        """Load a `state_dict`, except `values` and the iterators' positions. Raise OptionsError if the objects differ."""
+        """Load a `state_dict`, except the iterators' positions. Raise OptionsError if the prepared objects differ."""
         self.objects.load_state_dict(state["objects"])
         self.rates.load_state_dict(state.get("rates", ()), self.objects.first_optimizers, state["epoch"])
+        self.values.load_state_dict(state)
         self.iterators.load_draws(state["position"])
         self.passes.load_state_dict(state.get("epoch_passes", {}))
         self.logs = Means(copy.deepcopy(state["logs"]))

@@ -215,7 +215,7 @@ def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> No
     context.local_state.load_state_dict(saved.pop("local"))
     if shards := saved.pop("shards"):
         load_shards(shards, state.objects, saved)
-    state.values.load_state_dict(saved)  # first, since the function of a LambdaLR may read `run.state`
+    state.values.load_state_dict(saved)  # already here, since the function of a LambdaLR may read `run.state`
     if not saved["is_finished"]:
         follow_script(state.objects, saved)
     if saved["is_first"]:
