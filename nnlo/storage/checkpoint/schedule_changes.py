@@ -20,8 +20,8 @@ from nnlo.storage.provenance import spell_value
 
 Warn: TypeAlias = Callable[[str], None]
 
-#: What `OneCycleLR` and `CyclicLR` keep of their settings in the optimizer's groups.
-_GROUP_SETTINGS = ("max_lr", "min_lr", "base_momentum", "max_momentum")
+#: What `OneCycleLR`, `CyclicLR` and `SWALR` keep of their settings in the optimizer's groups.
+_GROUP_SETTINGS = ("max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr")
 #: The entries in the state of torch's schedulers that are no settings, or that only some versions of torch have.
 _NO_SETTINGS = {
     *("last_epoch", "_step_count", "_last_lr", "T_i", "T_cur", "best", "num_bad_epochs", "cooldown_counter"),

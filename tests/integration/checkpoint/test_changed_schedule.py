@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 from torch.optim import SGD, lr_scheduler
+from torch.optim.swa_utils import SWALR
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
@@ -97,6 +98,19 @@ def test_fit_takes_an_added_scheduler_to_the_saved_step(name, tmp_path):
     first, second = Script(None, 3), Script(name, 6)
     first.fit(tmp_path)
     assert_close(second.fit(tmp_path), train_plainly(first, second))
+
+
+@pytest.mark.parametrize("interface", ["fit", "loop"])
+def test_the_final_rate_of_swa_is_a_setting(interface, tmp_path, caplog):
+    class Averaging(Script):
+        def make_scheduler(self, optimizer):
+            return SWALR(optimizer, swa_lr=0.1 / self.epochs, anneal_epochs=3)
+
+    first, second = Averaging("SWALR", 2), Averaging("SWALR", 4)
+    INTERFACES[interface](first, tmp_path)
+    assert_close(INTERFACES[interface](second, tmp_path), train_plainly(first, second))
+    [line] = read_changes(caplog)
+    assert "this run has SWALR(swa_lr=[0.025])" in line
 
 
 def test_a_loop_is_told_to_step_an_added_scheduler(tmp_path):
