@@ -22,6 +22,8 @@ Warn: TypeAlias = Callable[[str], None]
 
 #: What `OneCycleLR`, `CyclicLR` and `SWALR` keep of their settings in the optimizer's groups.
 _GROUP_SETTINGS = ("max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr")
+#: Settings of torch's schedulers that grow with each parameter group that a loop adds.
+_LISTS_BY_GROUP = ("lr_lambdas", "min_lrs")
 #: The entries in the state of torch's schedulers that are no settings, or that only some versions of torch have.
 _NO_SETTINGS = {
     *("last_epoch", "_step_count", "_last_lr", "T_i", "T_cur", "best", "num_bad_epochs", "cooldown_counter"),
@@ -82,6 +84,8 @@ class SavedScheduler:
             kept = {path: text for path, text in self.start["state"].items() if saved.get(path) == text}
             old = kept | self.start["settings"]
         elif _is_torchs(scheduler):
+            groups = len(scheduler.optimizer.param_groups)  # the saved run may have added more
+            saved |= _spell_state({key: self.state[key][:groups] for key in _LISTS_BY_GROUP if key in self.state})
             has_own_rates = "cycle_momentum" in saved  # otherwise they are the optimizer's, and scripts change them
             old = {path: text for path, text in saved.items() if has_own_rates or not path.endswith("base_lrs")}
         else:

@@ -326,6 +326,27 @@ def test_a_changed_scheduler_needs_the_groups_that_the_loop_has_added(tmp_path):
     assert train(4, has_all_groups=True) == pytest.approx([0.025, 0.0025])
 
 
+def test_a_group_that_a_released_run_has_added_is_no_change(tmp_path, caplog, monkeypatch):
+    store_as_release(monkeypatch)
+    for epochs in (2, 4):
+        with running(checkpoint=tmp_path, restore="auto") as run:
+            model = loops.network()
+            optimizer = SGD(model[2].parameters(), lr=0.1)
+            scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 0.5**step)
+            loader = run.prepare(model, optimizer, scheduler, loops.batches(BATCH, BATCH))[-1]
+            for epoch in run.epochs(epochs):
+                if epoch == 1:
+                    optimizer.add_param_group({"params": model[0].parameters()})
+                    scheduler.base_lrs.append(0.01)
+                if epoch >= 1:
+                    scheduler.lr_lambdas = scheduler.lr_lambdas[:1] * 2
+                for batch in loader:
+                    take_step(run, model, optimizer, batch)
+                scheduler.step()
+    assert scheduler.get_last_lr() == pytest.approx([0.1 / 16, 0.01 / 16])
+    assert read_changes(caplog) == []
+
+
 def test_a_scheduler_that_is_prepared_within_the_loop_gets_a_warning(tmp_path, caplog):
     for epochs in (2, 4):
         make_scheduler = partial(lambda size, _, optimizer: lr_scheduler.StepLR(optimizer, size), epochs)
