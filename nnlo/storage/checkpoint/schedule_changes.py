@@ -20,8 +20,10 @@ from nnlo.storage.provenance import spell_value
 
 Warn: TypeAlias = Callable[[str], None]
 
-#: What `OneCycleLR` and `CyclicLR` keep of their settings in the optimizer's groups.
-_GROUP_SETTINGS = ("max_lr", "min_lr", "base_momentum", "max_momentum")
+#: What `OneCycleLR`, `CyclicLR` and `SWALR` keep of their settings in the optimizer's groups.
+_GROUP_SETTINGS = ("max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr")
+#: Settings of torch's schedulers that grow with each parameter group that a loop adds.
+_LISTS_BY_GROUP = ("lr_lambdas", "min_lrs")
 #: The entries in the state of torch's schedulers that are no settings, or that only some versions of torch have.
 _NO_SETTINGS = {
     *("last_epoch", "_step_count", "_last_lr", "T_i", "T_cur", "best", "num_bad_epochs", "cooldown_counter"),
@@ -82,6 +84,8 @@ class SavedScheduler:
             kept = {path: text for path, text in self.start["state"].items() if saved.get(path) == text}
             old = kept | self.start["settings"]
         elif _is_torchs(scheduler):
+            groups = len(scheduler.optimizer.param_groups)  # the saved run may have added more
+            saved |= _spell_state({key: self.state[key][:groups] for key in _LISTS_BY_GROUP if key in self.state})
             has_own_rates = "cycle_momentum" in saved  # otherwise they are the optimizer's, and scripts change them
             old = {path: text for path, text in saved.items() if has_own_rates or not path.endswith("base_lrs")}
         else:
@@ -233,7 +237,7 @@ def _has_other_function(scheduler: Any, state: Tree, is_sole_writer: bool, warn:
     if parts := _list_parts(scheduler):
         states = zip(parts, state["_schedulers"], strict=False)
         return any(_has_other_function(part, own, False, warn) for part, own in states if not _multiplies(part))
-    is_lambda = getattr(type(scheduler), "get_lr", None) is lr_scheduler.LambdaLR.get_lr
+    is_lambda = _acts_as(scheduler, lr_scheduler.LambdaLR)
     if not (is_lambda or _multiplies(scheduler)) or "lr_lambdas" not in state:
         return False
     own = scheduler.state_dict()
@@ -258,7 +262,12 @@ def _has_other_function(scheduler: Any, state: Tree, is_sole_writer: bool, warn:
 
 
 def _multiplies(scheduler: Any) -> bool:
-    return getattr(type(scheduler), "get_lr", None) is lr_scheduler.MultiplicativeLR.get_lr
+    return _acts_as(scheduler, lr_scheduler.MultiplicativeLR)
+
+
+def _acts_as(scheduler: Any, cls: type) -> bool:
+    """Whether the scheduler computes and sets its rates by the methods of `cls`."""
+    return all(getattr(type(scheduler), name, None) is getattr(cls, name) for name in ("get_lr", "step"))
 
 
 def _goes_by_step(function: Callable[[int], float], step: int) -> bool:
