@@ -82,6 +82,10 @@ MODULE_INTERNALS = frozenset(vars(nn.Module()))
 COMPILED_MODULE = "_orig_mod"
 #: The class of that result, by which checkpoints of version 0.5.0 and earlier name it.
 COMPILED_CLASS = "OptimizedModule"
+#: The attribute of a scheduler, and the key in its state, with the rates that it has set last.
+SCHEDULED_RATES = "_last_lr"
+#: The private entries in the state of every scheduler, of which none is a setting.
+SCHEDULER_INTERNALS = frozenset({SCHEDULED_RATES, "_step_count", "_is_initial", "_get_lr_called_within_step"})
 BATCH_NORMS = _find(
     "torch.nn.modules.batchnorm:_BatchNorm", (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 )
@@ -165,7 +169,7 @@ def has_scheduler(optimizer: Optimizer) -> bool:
 
 def read_scheduled_rates(scheduler: object) -> list[Any] | None:
     """The rates that a scheduler has set last; None if it does not keep them as torch's schedulers do."""
-    return getattr(scheduler, "_last_lr", None)
+    return getattr(scheduler, SCHEDULED_RATES, None)
 
 
 def detach_schedulers(optimizer: Optimizer) -> None:

@@ -17,6 +17,7 @@ from torch.optim import lr_scheduler
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.provenance import spell_value
+from nnlo.torch_compat import SCHEDULED_RATES, SCHEDULER_INTERNALS
 
 Warn: TypeAlias = Callable[[str], None]
 
@@ -25,10 +26,8 @@ _GROUP_SETTINGS = ("max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr"
 #: Settings of torch's schedulers that grow with each parameter group that a loop adds.
 _LISTS_BY_GROUP = ("lr_lambdas", "min_lrs")
 #: The entries in the state of torch's schedulers that are no settings, or that only some versions of torch have.
-_NO_SETTINGS = {
-    *("last_epoch", "_step_count", "_last_lr", "T_i", "T_cur", "best", "num_bad_epochs", "cooldown_counter"),
-    *("verbose", "_is_initial", "_get_lr_called_within_step"),
-}
+_NO_SETTINGS = {"last_epoch", "T_i", "T_cur", "best", "num_bad_epochs", "cooldown_counter", "verbose"}
+_NO_SETTINGS |= SCHEDULER_INTERNALS
 _MOST_NAMED_SETTINGS = 3
 _LONGEST_VALUE = 40
 #: Of a larger tensor in a scheduler's state, only the shape is compared.
@@ -244,7 +243,7 @@ def _has_other_function(scheduler: Any, state: Tree, is_sole_writer: bool, warn:
     step = state["last_epoch"]
     if step < 0 or any(_as_plain(own[key]) != _as_plain(state[key]) for key in ("base_lrs", "lr_lambdas")):
         return False  # it has not begun, or the training has changed more than its step
-    for function, base, rate in zip(scheduler.lr_lambdas, state["base_lrs"], state["_last_lr"], strict=False):
+    for function, base, rate in zip(scheduler.lr_lambdas, state["base_lrs"], state[SCHEDULED_RATES], strict=False):
         try:
             factor = function(step) if is_lambda else math.prod(map(function, range(1, step + 1)))
         except Exception:  # it needs what only the training provides
