@@ -73,7 +73,7 @@ class LossTrend:
                 return None
             present = f"{epochs[-1]:.3g} in epoch {len(epochs)}"
         else:
-            present = f"{now:.3g} in the last {len(recent)} steps"
+            present = f"{now:.3g} in the last {len(recent)} steps of epoch {len(epochs)}"
         is_guessing = now < (1 + _NEAR_CHANCE) * chance
         is_near_start = is_guessing or now + noise > _FALLEN * first
         is_back = is_near_start or now > _BACK * first

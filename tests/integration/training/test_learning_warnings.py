@@ -168,4 +168,4 @@ def test_a_verdict_on_the_end_of_an_epoch_names_the_steps():
     for loss in losses:
         trend.add(loss)
     verdict = trend.describe_failure([losses.mean()], classes=0, is_pretrained=False)
-    assert verdict == "began at 2, fell to 0.5, and is back at 2.5 in the last 20 steps"
+    assert verdict == "began at 2, fell to 0.5, and is back at 2.5 in the last 20 steps of epoch 1"

@@ -333,7 +333,7 @@ def test_workers_that_do_not_learn_are_told_once(
     assert math.isfinite(run.last["loss"])
     said = [message for message in caplog.messages if "do not seem to learn" in message]
     assert len(said) == warnings
-    assert all("in epoch 2" in message and "give --synchronous" in message for message in said)
+    assert all("steps of epoch 2" in message and "give --synchronous" in message for message in said)
 
 
 @pytest.mark.parametrize(("rate", "epochs", "warnings"), [(0.0, 5, 1), (0.01, 5, 0), (0.0, 2, 0)])
