@@ -580,7 +580,7 @@ def body_buffers_take_one_collective_in_a_step(comm):
             for group in (transport, *transport.duplicates):
                 group.all_reduce = sums.setdefault(group, mock.Mock(wraps=group.all_reduce))
             take_step(run, model, optimizer, draw_batch())
-    assert [spy.call_count for spy in sums.values()] == [3, 3, 0]  # the buffers, the gradient, and 16-bit means
+    assert [spy.call_count for spy in sums.values()] == [3, 0, 0]  # the short gradient travels with its call
 
 
 def body_a_buffer_that_changes_after_the_step_is_averaged(comm):
