@@ -114,6 +114,9 @@ def fit(
     - `checkpoint`: A folder for checkpoints.
     - `restore`: "auto" resumes from the folder of `checkpoint` if that has a checkpoint.
 
+    If samples differ in size, add `sample_sizes` to `split_batches`: a number for each training sample, such as its
+    tokens or atoms. Each batch is then sorted by size, and cut into parts of equal cost, which pad less.
+
     Args:
         model: A torch module or a Keras model. A Keras model keeps the loss, metrics and optimizer of its `compile()`,
             unless others are given, and also takes `class_weight` and `sample_weight`.

@@ -71,6 +71,7 @@ UNSPLIT_LOSS = "run.backward() with neither a prepared loader nor run.split()"
 UNSPLIT_LOADER = "training on a further stream, batch sampler or loader of small batches, without train=True"
 NO_SPLIT = "run.split() without split_batches"
 SHARE_COUNT = "a new run with more or fewer batch shares than workers"
+OTHER_SIZES = "sample sizes that differ between ranks"
 DISTRIBUTED_SHARES = "automatic batch shares for a model in DDP or FSDP2"
 
 # What a custom loop may do. It is refused at the call, by `refuse`.
@@ -206,6 +207,20 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(SHARE_COUNT, "--batch-shares has {shares} for {workers}: give one share for each worker"),
         Rule(DISTRIBUTED_SHARES,
              "batch_shares='auto' cannot tell work from waiting within {kind}: list the shares, such as [3, 3, 2, 2]"),
+    ),
+    "Samples of unequal size": (
+        Rule("--sample-sizes", _FOR_PARTS, without="--split-batches"),
+        Rule("--sample-sizes", beside="--collate-whole",
+             message="--collate-whole pads every part to the largest sample of the batch, so --sample-sizes would "
+             "gain nothing: drop one"),
+        Rule("--sample-sizes", beside="--batch-shares auto",
+             message="--batch-shares auto would take a worker with large samples for a slow one: list the shares, or "
+             "drop --sample-sizes"),
+        Rule("--sample-sizes", beside=GENERATOR,
+             message="--sample-sizes needs samples with indices, not a stream or ready batches: drop it"),
+        Rule(OTHER_SIZES,
+             "--sample-sizes differs between the ranks, which would then cut the batches differently: give every rank "
+             "the sizes of all samples, in the order of the dataset"),
     ),
     "Micro-batches": (
         Rule("--fixed-micro-batches", _FOR_PARTS, without="--split-batches"),

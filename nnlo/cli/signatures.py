@@ -47,6 +47,7 @@ _OBJECT_TYPES = {
     "early_stopping": "EarlyStoppingRule",
     "target_metric": "TargetMetricRule",
     "train_split": "TrainSplit",
+    "sample_sizes": "Any",
 }
 # Keywords that no option declares.
 _KERAS_KEYWORDS = {"class_weight": "ClassWeights", "sample_weight": "Any"}

@@ -1,12 +1,22 @@
-"""Cuts a batch into a part for each worker."""
+"""Cuts a batch into a part for each worker: by the workers' shares, and by the sizes of the samples."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import accumulate, pairwise
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import accumulate, islice, pairwise
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
 
 from nnlo.compatibility import SMALL_BATCH, refuse
+from nnlo.data.arrays.rows import Rows
 from nnlo.data.datasets.micro_batches import cut_micro_batches
+from nnlo.data.sample_weights import as_numbers
+from nnlo.errors import DataError, OptionsError
 from nnlo.logs import warn_once
 from nnlo.observer import Observer
 from nnlo.text.formatting import pluralize
@@ -16,6 +26,69 @@ LEAST_PART = 2
 ALL_ROWS = slice(0, None)
 #: A positive number for each worker, to which its part of a batch is proportional.
 Shares = tuple[int, ...]
+#: Costs that differ by less than this factor count as equal.
+_ROUNDING = 1 + 1e-9
+#: The gain from sample sizes is estimated from at most so many batches.
+_TRIED_BATCHES = 100
+
+
+class BatchSizes(NamedTuple):
+    """What the cut of a batch depends on: the sizes of its samples in ascending order, and the least part."""
+
+    ascending: tuple[float, ...]
+    least_part: int
+
+
+@dataclass(frozen=True, eq=False)
+class SampleSizes:
+    """The size of each training sample by its index, and the fewest samples of a worker while there are enough."""
+
+    values: NDArray[np.float64]
+    least_part: int = 1
+
+    @classmethod
+    def of(cls, given: Any, origin: str = "--sample-sizes") -> SampleSizes:
+        """The sizes in a list, an array or a tensor. Raises OptionsError, whose message begins with `origin`."""
+        try:
+            values = as_numbers(given, "size")
+            if (values < 0).any():
+                raise ValueError(f"the size in row {values.argmin()} is {values.min():g}")
+        except (TypeError, ValueError) as error:
+            raise OptionsError(f"{origin}: {error}: give a number of 0 or more for each sample") from None
+        return cls(np.maximum(values, 1e-30))  # the cut divides by sizes
+
+    def require_count(self, samples: int) -> None:
+        """Raises OptionsError unless there is a size for each of so many samples."""
+        if len(self.values) != samples:
+            raise OptionsError(
+                f"--sample-sizes has {len(self.values)} numbers, and the training data have {samples} samples: give "
+                "one for each sample; for a Subset, that is [sizes[i] for i in subset.indices]"
+            )
+
+    def argsort(self, keys: Any) -> Rows:
+        """The rows of the batch with these indices, from the smallest sample up. Equal samples keep their order."""
+        return np.argsort(self._look_up(keys), kind="stable")
+
+    def of_batch(self, keys: Any) -> BatchSizes:
+        """The sizes in the batch with these indices."""
+        return BatchSizes(tuple(np.sort(self._look_up(keys)).tolist()), self.least_part)
+
+    def _look_up(self, keys: Any) -> NDArray[np.float64]:
+        try:
+            sizes: NDArray[np.float64] = self.values[np.asarray(keys)]
+            return sizes.reshape(len(keys))
+        except (IndexError, TypeError, ValueError):
+            raise DataError(
+                f"--sample-sizes needs batches that are lists of indices, and the sampler yields {keys!r:.60}: drop "
+                "the option, or give the DataLoader a batch_size"
+            ) from None
+
+
+def reorder(keys: Any, rows: Rows | None) -> Any:
+    """The keys of a batch in the order of `rows`, which `SampleSizes.argsort` returns; unchanged for None."""
+    if rows is None:
+        return keys
+    return keys[rows] if isinstance(keys, np.ndarray) else [keys[row] for row in rows]
 
 
 def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> list[slice]:
@@ -39,27 +112,104 @@ def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> l
     return [slice(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
 
 
-def cut_parts(samples: int, shares: Shares, full: int, fixed_size: int | None) -> list[slice]:
-    """The rows of each worker in a global batch.
+def balance(parts: list[slice], sizes: Sequence[float], shares: Shares, least: int) -> list[slice]:
+    """Move the bounds between the parts of a sorted batch so that the dearest part is as cheap as it can be.
+
+    A part costs its number of samples times its largest size, divided by its worker's share. The least cost is found
+    by a bisection whose ends move to costs that parts can have, so it is exact after about ten rounds.
+
+    Args:
+        parts: A result of `cut_batch`. They stay as they are if no cut is cheaper, or if a worker has no sample.
+        sizes: The size of each sample: above 0, and in ascending order.
+        shares: The shares of all workers.
+        least: The smallest part.
+    """
+    if len(sizes) < least * len(shares):
+        return parts
+    size_array = np.array(sizes)
+    speeds = np.array(shares)
+    best = np.array([0, *(rows.stop for rows in parts)])
+    high = (np.diff(best) * size_array[best[1:] - 1] / speeds).max()
+    limit = low = max(math.fsum(sizes) / sum(shares), least * sizes[-1] / shares[-1])
+    while high > low * _ROUNDING:
+        bounds = np.array(_fill_parts(sizes, shares, least, float(limit) * _ROUNDING))
+        sample_costs = size_array[bounds[1:] - 1] / speeds
+        costs = np.diff(bounds) * sample_costs
+        if costs.max() < high:
+            best = bounds
+            high = costs.max()
+        if high > limit * _ROUNDING:  # the limit has to rise until a part fits into it, or takes a further sample
+            candidates = np.concatenate([costs, costs + sample_costs])
+            low = candidates[candidates > limit].min()
+        limit = (low + high) / 2
+    return [slice(start, stop) for start, stop in pairwise(best.tolist())]
+
+
+def _fill_parts(sizes: Sequence[float], shares: Shares, least: int, limit: float) -> list[int]:
+    """The bounds of the parts if each worker, from the last down, takes all that it can for a cost of `limit`.
+
+    Each takes `least` samples in any case, and leaves as many for each worker before it. The first takes the rest.
+    """
+    stop = len(sizes)
+    bounds = [stop]
+    for worker in range(len(shares) - 1, 0, -1):
+        count = int(limit * shares[worker] / sizes[stop - 1])
+        stop -= count if count > least else least  # the calls of max() would double the time of a cut
+        if stop < worker * least:
+            stop = worker * least
+        bounds.append(stop)
+    return [0, *reversed(bounds)]
+
+
+@lru_cache(maxsize=64)  # loaders ask several times for each batch
+def cut_parts(
+    samples: int, shares: Shares, full: int, fixed_size: int | None, sizes: BatchSizes | None = None
+) -> list[slice]:
+    """The rows of each worker in a global batch. The caller must not change the list.
 
     Args:
         samples: The size of the batch.
         shares: The shares of all workers.
         full: The size of a full batch.
         fixed_size: The size of fixed micro-batches, of which each worker takes whole ones, or none; else None.
+        sizes: The sizes of the samples, if the batch is sorted by them.
 
     Raises:
         OptionsError: Without fixed micro-batches, if a full batch has fewer samples than there are workers.
     """
     if fixed_size is None:
-        return cut_batch(samples, shares, choose_least_part(full, len(shares)))
+        least = min(choose_least_part(full, len(shares)), sizes.least_part if sizes else LEAST_PART)
+        parts = cut_batch(samples, shares, least)
+        return balance(parts, sizes.ascending, shares, least) if sizes else parts
     bounds = [0, *(rows.stop for rows in cut_micro_batches(samples, fixed_size))]
     count = len(bounds) - 1
     if count <= len(shares):
         parts = cut_batch(count, shares, least=1)
     else:  # cut from the end, so that rounding up falls to the worker with the last micro-batch, which may be short
         parts = [slice(count - part.stop, count - part.start) for part in reversed(cut_batch(count, shares[::-1], 1))]
+    if sizes:
+        parts = balance(parts, [sizes.ascending[stop - 1] for stop in bounds[1:]], shares, least=1)
     return [slice(bounds[part.start], bounds[part.stop]) for part in parts]
+
+
+def estimate_size_gain(sizes: SampleSizes, batches: Iterable[Any], shares: Shares, micro_batch: int | None) -> float:
+    """The speed of cuts by size relative to equal parts, by the padded sizes in the first `batches` of indices."""
+    equal = balanced = 0.0
+    for keys in islice(batches, _TRIED_BATCHES):
+        ascending = sizes.of_batch(keys).ascending
+        parts = cut_batch(len(keys), shares, sizes.least_part)
+        equal += _find_step_cost(sizes.values[keys].tolist(), parts, shares, micro_batch)
+        balanced += _find_step_cost(ascending, balance(parts, ascending, shares, sizes.least_part), shares, micro_batch)
+    return equal / balanced
+
+
+def _find_step_cost(sizes: Sequence[float], parts: list[slice], shares: Shares, micro_batch: int | None) -> float:
+    """The cost of the dearest part, each of whose micro-batches is padded by itself."""
+    costs = []
+    for rows, share in zip(parts, shares, strict=True):
+        padded = [sizes[rows][micro] for micro in cut_micro_batches(len(sizes[rows]), micro_batch or len(sizes))]
+        costs.append(sum(len(samples) * max(samples) for samples in padded) / share)
+    return max(costs)
 
 
 def warn_of_uneven_parts(full: int, shares: Shares, fixed_size: int) -> None:
@@ -117,9 +267,14 @@ class BatchCut:
         shares: The shares of all workers.
         fixed_size: The size of fixed micro-batches; None without them.
 
+    Attributes:
+        sizes: The sizes by which loaders sort each batch before they take their rows; None if they do not sort.
+
     Raises:
         OptionsError: As `cut_parts` does.
     """
+
+    sizes: SampleSizes | None = None
 
     def __init__(self, batch_size: int, worker: int, shares: Shares, fixed_size: int | None = None) -> None:
         self._batch_size = batch_size
@@ -140,9 +295,10 @@ class BatchCut:
         """The shares of all workers in batch k of an epoch."""
         return next(shares for start, shares in reversed(self._changes) if start <= (epoch, k))
 
-    def rows(self, epoch: int, k: int, samples: int) -> slice:
-        """This worker's rows of batch k of an epoch, which has `samples` samples."""
-        rows = cut_parts(samples, self.shares(epoch, k), self._batch_size, self._fixed_size)[self._worker]
+    def rows(self, epoch: int, k: int, samples: int, keys: Any = None) -> slice:
+        """This worker's rows of batch k of an epoch, which has `samples` samples; `sizes` needs their indices."""
+        sizes = self.sizes.of_batch(keys) if self.sizes else None
+        rows = cut_parts(samples, self.shares(epoch, k), self._batch_size, self._fixed_size, sizes)[self._worker]
         if Observer.current:
             Observer.current.see_cut((epoch, k), rows, samples)
         return rows

@@ -38,6 +38,7 @@ from nnlo.data.hdf5.missing import MissingDatasetError
 from nnlo.data.hdf5.selection import (
     FEATURES_FLAG,
     LABELS_FLAG,
+    SIZES_FLAG,
     WEIGHTS_FLAG,
     ArraySelection,
     ArraySpec,
@@ -264,6 +265,15 @@ class H5Data(Data):
             arrays = [array for selection in self._select(file, handle) for array in selection.arrays]
             largest = max(arrays, key=lambda array: math.prod(array.dataset.shape) * array.dataset.dtype.itemsize)
             return largest.chunk_rows
+
+    @_retried
+    def read_sizes(self, file: str, name: str) -> Arrays:
+        """The values of the dataset or column that --sample-sizes names, for all samples of a file."""
+        with self._use_file(file) as handle:
+            tables = [selection.spec for selection in self._select(file, handle)[:2]]
+            specs = [tables[0], tables[-1], ArraySpec(name, None, SIZES_FLAG)]
+            sizes = select_arrays(file, handle, specs, self.sample_axis == "last", self.ignore_label)[-1]
+            return read_arrays(sizes.arrays, [(0, sys.maxsize)])[0]
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
         if self.whole_files:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from itertools import chain, islice
 from typing import Any, TypeAlias
 
@@ -22,12 +22,12 @@ from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Arrays, Data, are_empty_labels, as_list, count_batch, count_rows, split_batch
 from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
-from nnlo.data.cut import ALL_ROWS, BatchCut
+from nnlo.data.cut import ALL_ROWS, BatchCut, SampleSizes
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.order_digest import OrderDigest
-from nnlo.data.index import SampleIndex
+from nnlo.data.index import SampleIndex, SpanTable
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
-from nnlo.data.shuffle import SampleOrder, WindowSlice
+from nnlo.data.shuffle import SampleOrder, WindowSlice, pick_rows
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.rng import RNG_LOCK, RngState, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext
@@ -88,8 +88,12 @@ class BatchLoader(ABC):
     #: Chooses the rows of each batch to read; None for all.
     cut: BatchCut | None = None
 
-    def _own_rows(self, epoch: int, k: int, samples: int) -> slice:
-        return self.cut.rows(epoch, k, samples) if self.cut else ALL_ROWS
+    def _own_rows(self, epoch: int, k: int, samples: int, keys: Any = None) -> slice:
+        return self.cut.rows(epoch, k, samples, keys) if self.cut else ALL_ROWS
+
+    @property
+    def _sizes(self) -> SampleSizes | None:
+        return self.cut.sizes if self.cut else None
 
     def _worker_context(self, epoch: int, k: int) -> AbstractContextManager[object]:
         """The context in which the user's code makes batch k of an epoch."""
@@ -160,14 +164,24 @@ class IndexedLoader(BatchLoader):
         self._buffer = ShuffleBuffer(data, index, order, dtype, rows_per_read)
         self._preloads = data.preloading > 0
         self._pending_windows: dict[tuple[int, int], list[int]] = {}
+        self._span_table = lru_cache(maxsize=4 * order.streams)(lambda window: SpanTable(order.spans(window)))
 
     def read(self, epoch: int, k: int) -> Batch | None:
         return self._assemble(*self._locate(epoch, k)) if k < self._order.batches else None
 
     def _locate(self, epoch: int, k: int) -> tuple[list[WindowSlice], int]:
         """Where the windows have this worker's rows of a batch, and the first of these rows."""
-        rows = self._own_rows(epoch, k, self.batch_size(k))
-        return self._order.batch_pieces(epoch, k, rows), rows.start
+        if self._sizes is None:
+            rows = self._own_rows(epoch, k, self.batch_size(k))
+            return self._order.batch_pieces(epoch, k, rows), rows.start
+        keys = self.list_keys(epoch, k)
+        rows = self._own_rows(epoch, k, len(keys), keys)
+        return pick_rows(self._order.batch_pieces(epoch, k), self._sizes.argsort(keys)[rows]), rows.start
+
+    def list_keys(self, epoch: int, k: int) -> Any:
+        """The numbers of the samples of batch k, as they are counted in the index."""
+        pieces = self._order.batch_pieces(epoch, k)
+        return np.concatenate([self._span_table(piece.window).rows_at(piece.rows) for piece in pieces])
 
     def _assemble(self, pieces: Sequence[WindowSlice], first_row: int) -> Batch:
         if not pieces:
@@ -213,7 +227,8 @@ class IndexedLoader(BatchLoader):
             self._buffer.preload((window for span in upcoming for window in self._windows_of(span)), keep)
 
     def _windows_of(self, span: BatchSpan) -> Iterable[int]:
-        return self._order.windows_of(span, self._own_rows(span.epoch, span.first, self._order.batch))
+        rows = ALL_ROWS if self._sizes else self._own_rows(span.epoch, span.first, self._order.batch)
+        return self._order.windows_of(span, rows)
 
     def _gather(self, piece: WindowSlice) -> tuple[Tensors, Tensors]:
         x, y = self._buffer[piece.window]

@@ -30,7 +30,7 @@ class SampleWeights:
         if given is True:
             return cls()
         try:
-            return cls(_as_weights(given))
+            return cls(as_numbers(given, "weight"))
         except (TypeError, ValueError) as error:
             raise OptionsError(
                 f"sample_weights: {error}: give a number for each sample, or True for batches (x, y, weights)"
@@ -52,7 +52,7 @@ class SampleWeights:
             )
         if has_own:
             try:
-                weights = _as_weights(batch[2])
+                weights = as_numbers(batch[2], "weight")
             except (TypeError, ValueError) as error:
                 raise DataError(f"sample_weights: in a batch, {error}: give a number for each sample") from None
         elif self.values is None:
@@ -62,15 +62,15 @@ class SampleWeights:
         return batch[0], [*labels, torch.from_numpy(weights) if isinstance(labels[0], torch.Tensor) else weights]
 
 
-def _as_weights(given: Any) -> np.ndarray[Any, Any]:
-    """A copy as float64 of shape (N,). Raises TypeError or ValueError."""
+def as_numbers(given: Any, noun: str) -> np.ndarray[Any, Any]:
+    """A copy of a finite number for each sample, as float64 of shape (N,). Raises TypeError or ValueError."""
     if isinstance(given, torch.Tensor):
         given = given.detach().cpu().double().numpy()
-    weights = np.array(given, dtype=np.float64)
-    if not weights.ndim or weights.size != len(weights):
-        raise ValueError(f"the weights have the shape {weights.shape}")
-    weights = weights.reshape(-1)
-    is_valid = np.abs(weights) <= np.finfo(np.float32).max
+    numbers = np.array(given, dtype=np.float64)
+    if not numbers.ndim or numbers.size != len(numbers):
+        raise ValueError(f"the {noun}s have the shape {numbers.shape}")
+    numbers = numbers.reshape(-1)
+    is_valid = np.abs(numbers) <= np.finfo(np.float32).max
     if not is_valid.all():
-        raise ValueError(f"the weight in row {is_valid.argmin()} is {weights[is_valid.argmin()]:g}")
-    return weights
+        raise ValueError(f"the {noun} in row {is_valid.argmin()} is {numbers[is_valid.argmin()]:g}")
+    return numbers

@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import accumulate, chain, zip_longest
+from itertools import accumulate, chain, pairwise, zip_longest
 
 import numpy as np
 from numpy.typing import NDArray
@@ -51,6 +51,14 @@ class WindowSlice:
     @property
     def rows(self) -> NDArray[np.int64]:
         return self.order[self.start : self.stop]
+
+
+def pick_rows(pieces: list[WindowSlice], rows: NDArray[np.int64]) -> list[WindowSlice]:
+    """The pieces that make up these rows, in this order, of the batch that consists of `pieces`."""
+    windows = np.repeat([piece.window for piece in pieces], [piece.stop - piece.start for piece in pieces])[rows]
+    order = np.concatenate([piece.rows for piece in pieces])[rows]
+    starts = np.flatnonzero(np.diff(windows, prepend=-1)).tolist()
+    return [WindowSlice(int(windows[start]), order, start, stop) for start, stop in pairwise([*starts, len(rows)])]
 
 
 class SampleOrder(ABC):

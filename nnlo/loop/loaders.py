@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import threading
+import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -17,7 +18,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from nnlo.comm.torch_group import count_group_ranks
-from nnlo.compatibility import OTHER_SPLIT, OWN_SHARDS, UNSPLIT_LOADER, UNSPLIT_LOSS, refuse
+from nnlo.compatibility import OTHER_SIZES, OTHER_SPLIT, OWN_SHARDS, UNSPLIT_LOADER, UNSPLIT_LOSS, refuse
+from nnlo.data.cut import SampleSizes
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
@@ -33,6 +35,7 @@ from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.engine import Activity
+from nnlo.manager.setup.batch_cut import fit_to_model
 from nnlo.resolve.keywords import name_keywords_in_errors
 from nnlo.resolve.training import training_options
 from nnlo.runtime.worker_info import WorkerInfo
@@ -157,6 +160,15 @@ class Fetcher:
         source.share_generator(self._iterators.sources.values(), self._gather_states)
         self._iterators.add_source(source)
         return PreparedLoader(source, self)
+
+    def sort_by_size(self, loader: PreparedLoader, sizes: SampleSizes) -> None:
+        """Have the training passes over `loader` sort and cut their batches by `sizes`. All workers call this."""
+        self._progress.end_pass_if_over()
+        answers = self._rendezvous.exchange("prepares a loader with sample_sizes", zlib.crc32(sizes.values.data))
+        if len({answer.value for answer in answers}) > 1:
+            refuse(OTHER_SIZES)
+        loader._source.sizes = sizes
+        loader._source.trains = True
 
     def _gather_states(self, own: torch.Tensor) -> list[torch.Tensor]:
         self._progress.end_pass_if_over()
@@ -283,6 +295,8 @@ class Fetcher:
             first_step = number * source.count_batches(worker)
         info = WorkerInfo(*worker, number if epoch is None else epoch, first_step)
         dtype = parameter_dtype(nn.ModuleList(self._state.objects.list_trained()))
+        if source.sizes:  # the script may prepare its models after the loader
+            source.sizes = fit_to_model(source.sizes, nn.ModuleList(self._state.objects.modules))
         iterator.shard = source.open_shard(iterator.seeds, info, dtype, may_seed=not iterator.is_threaded)
         if iterator.is_threaded and source.trains and self.splitter and self.splitter.schedule.is_automatic:
             self._warnings.warn("batch_shares='auto' has no effect on a loader that a thread reads: list the shares")
@@ -511,6 +525,11 @@ class Fetcher:
         """With `split_batches`, raise OptionsError unless the loss comes from slices of the same global batches."""
         if not batches.is_known:
             refuse(UNSPLIT_LOSS)
+        if len(batches.new) > 1 and len({iterator.source.sizes is None for iterator in batches.new}) > 1:
+            self._warnings.warn(
+                "sample_sizes sorts the batches of only one of the loaders behind this loss: if their rows belong "
+                "together, prepare each of them with the same sample_sizes"
+            )
         for iterator in batches.new:
             splitter = iterator.source.splitter
             is_cut_for_evaluation = splitter is not None and splitter is not self.splitter

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
 from nnlo import compatibility as terms
 from nnlo.adapter import is_keras
-from nnlo.compatibility import refuse
+from nnlo.compatibility import check_rules, refuse
+from nnlo.data.cut import SampleSizes
 from nnlo.data.loader import mix_seed
 from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
@@ -31,6 +32,8 @@ from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
 from nnlo.optim.saved_state import list_tables
 from nnlo.optim.wrappers import is_plain, list_states, named_optimizers
+from nnlo.options import build_options
+from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.seeds import GeneratorState
 
 _LOADERS = (DataLoader, PreparedLoader)
@@ -52,12 +55,15 @@ class Preparation:
         self._fetcher.on_part = self._follow_late_part
         self._moved: dict[Tensor, Tensor] = {}
 
-    def prepare(self, given: Sequence[Any], trains: bool | None, ahead: int | None) -> list[Any]:
+    def prepare(self, given: Sequence[Any], trains: bool | None, ahead: int | None, sizes: Any) -> list[Any]:
         """Register the `given` objects with the run, and return them with loaders wrapped. See `Run.prepare`."""
         if ahead is not None and (not isinstance(ahead, int) or ahead < 0):
             raise OptionsError(f"run.prepare(): ahead must be a whole number, 0 or more, not {ahead!r}")
-        if (trains, ahead) != (None, None) and not any(isinstance(item, _LOADERS) for item in given):
+        loaders = [item for item in given if isinstance(item, _LOADERS)]
+        if (trains, ahead) != (None, None) and not loaders:
             raise OptionsError("run.prepare(): train= and ahead= describe a DataLoader: give it in the same call")
+        if sizes is not None:
+            sizes = self._check_sizes(sizes, loaders, trains)
         self._collectives.tell_servers(PREPARE)
         if self._fetcher.first is None:
             self._stepping.note_prepare()
@@ -70,8 +76,23 @@ class Preparation:
         prepared = [
             self._fetcher.prepare(item, trains, ahead) if isinstance(item, _LOADERS) else item for item in given
         ]
+        if sizes is not None:
+            self._fetcher.sort_by_size(next(item for item in prepared if isinstance(item, PreparedLoader)), sizes)
         self._serve_if_complete()
         return prepared
+
+    def _check_sizes(self, given: Any, loaders: Sequence[Any], trains: bool | None) -> SampleSizes:
+        """Return the `sample_sizes` of the first of `loaders`. Raise OptionsError if they cannot be used."""
+        if not loaders or trains is False:
+            raise OptionsError("run.prepare(): sample_sizes= describes a training loader: give that in the same call")
+        loader = loaders[0]
+        is_unbatched = loader.batch_sampler is None and type(loader.sampler) in (SequentialSampler, RandomSampler)
+        facts = {"--sample-sizes": True, terms.GENERATOR: is_unbatched or isinstance(loader.dataset, IterableDataset)}
+        check_rules(build_options(RanksArguments, self._collectives.options).facts() | facts)
+        sizes = SampleSizes.of(given)
+        if isinstance(loader.dataset, Sized):
+            sizes.require_count(len(loader.dataset))
+        return sizes
 
     def _serve_if_complete(self) -> None:
         """On a parameter server, leave the script and serve once a model, an optimizer and a loader are prepared.

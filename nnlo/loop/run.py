@@ -285,7 +285,9 @@ class Run:
         return self._progress.micro_steps - (self._driver.handover.micro_step is not None)
 
     @name_keywords_in_errors(training_options)
-    def prepare(self, *objects: Any, train: bool | None = None, ahead: int | None = None) -> Any:
+    def prepare(
+        self, *objects: Any, train: bool | None = None, ahead: int | None = None, sample_sizes: Any = None
+    ) -> Any:
         """Register models, optimizers and loaders with the run. All workers call this, at any time and repeatedly.
 
         Models move to `device`, and get the first worker's weights. They are changed in place, not wrapped, as are
@@ -303,6 +305,9 @@ class Run:
             train: Whether the loop trains on these loaders, so that their `len` is the same on all workers. By default,
                 this is true for the first loader, and for any other loader from its first `backward` on.
             ahead: How many batches the loop fetches from these loaders before it needs them, as a prefetcher does.
+            sample_sizes: With `split_batches`, a number for each sample of the first loader among `objects`, such as
+                its tokens or atoms. The loop trains on that loader. Each of its batches is sorted by size, and cut into
+                parts of equal cost, which pad less. A pass under `torch.no_grad()` keeps its order.
 
         Returns:
             The objects in the same order, with new loaders in the place of the DataLoaders; one object by itself.
@@ -313,7 +318,7 @@ class Run:
         Example:
             >>> model, optimizer, loader, val_loader = run.prepare(model, optimizer, loader, val_loader)
         """
-        prepared = self._preparation.prepare(objects, train, ahead)
+        prepared = self._preparation.prepare(objects, train, ahead, sample_sizes)
         if any(unwrap(item) in self._state.objects or isinstance(item, GeneratorState.KINDS) for item in objects):
             self._state.objects.load_late_objects()
         return prepared[0] if len(prepared) == 1 else tuple(prepared)

@@ -98,6 +98,8 @@ class MPIManager:
             ranks then gives the weights of one process. It implies the mode "allreduce", in which every rank trains.
         batch_shares: With `split_batches`, each worker's share of a batch, such as [3, 3, 2, 2]; or "auto", to follow
             the workers' speeds.
+        sample_sizes: With `split_batches`, the size of each training sample, such as its tokens or atoms: an array, or
+            the name of a dataset in the files. Each batch is sorted by size, and cut into parts of equal cost.
         gather_loss: With `split_batches`, whether the loss gets the outputs and labels of the global batch. By default,
             it gets them up to 256 MiB unless it is known to be a mean. Give False for a mean of your own.
         sync_batchnorm: Whether BatchNorm layers normalise over the samples of all workers.
@@ -210,6 +212,7 @@ class MPIManager:
         synchronous: bool = False,
         split_batches: bool = False,
         batch_shares: str | Sequence[int] | None = None,
+        sample_sizes: Any = None,
         gather_loss: bool | None = None,
         sync_batchnorm: bool | None = None,
         collate_whole: bool = False,

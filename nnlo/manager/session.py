@@ -34,7 +34,7 @@ from nnlo.manager.schedule_check import (
     check_scheduler,
     describe_epoch_steps,
 )
-from nnlo.manager.setup.batch_shares import prepare_shares
+from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
 from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.loader_generator import align_generators
@@ -157,6 +157,7 @@ class Session:
             context = await prepare_shares(transport, job, context)
             with report_if_slow("choosing the order of the samples"):
                 context = await choose_order(transport, job, context)
+                context = await prepare_sizes(transport, job, context)
             with report_if_slow("trying the formats of --export"):
                 exports = await run_on_rank_zero(
                     transport, partial(prepare_exports, self.reporting.files, job, context)

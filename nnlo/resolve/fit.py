@@ -34,7 +34,7 @@ from nnlo.training.config.core import OptimizerArguments, TrainingArguments, opt
 DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data")
 #: Options for which `Algo` and `MPIManager` take objects too.
 _ALGO_OBJECTS = ("loss", "metrics")
-_MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split")
+_MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split", "sample_sizes")
 #: Keywords of `fit` that are no options.
 OBJECT_KEYWORDS = ("step", "validation_step", "scheduler", "sample_weights", "callbacks")
 

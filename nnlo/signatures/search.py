@@ -227,6 +227,7 @@ class SearchSignature(Protocol):
         count_usages: Switch = None,
         split_batches: Switch = None,
         batch_shares: Numbers = None,
+        sample_sizes: Any = None,
         gather_loss: Switch = None,
         sync_batchnorm: Switch = None,
         collate_whole: Switch = None,

@@ -143,6 +143,7 @@ class FitKeywords(TypedDict, total=False):
     count_usages: Switch
     split_batches: Switch
     batch_shares: Numbers
+    sample_sizes: Any
     gather_loss: Switch
     sync_batchnorm: Switch
     collate_whole: Switch

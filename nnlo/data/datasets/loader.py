@@ -15,6 +15,7 @@ import torch
 
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
+from nnlo.data.cut import reorder
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 from nnlo.data.datasets.reading import Collations, PartKeys, Reading
 from nnlo.data.datasets.samplers import SampledEpochs
@@ -149,22 +150,28 @@ class DatasetLoader(BatchLoader):
     def _position(self, epoch: int, k: int) -> int:
         return interleave_shares(k, self.order.count_batches(epoch), self.stride)
 
+    def list_keys(self, epoch: int, k: int) -> Any:
+        """The indices, or a sampler's keys, of all samples of batch k."""
+        return self.order.rows(epoch, self._position(epoch, k))
+
     def _rows(self, epoch: int, k: int) -> Any:
         position = self._position(epoch, k)
         rows = self.order.rows(epoch, position)
-        own = self._own_rows(epoch, k, len(rows))
+        own = self._own_rows(epoch, k, len(rows), rows)
+        sorting = self._sizes.argsort(rows) if self._sizes else None
         if self.reading is None:
-            return rows[own]
+            return reorder(rows, sorting)[own]
         reading = self.reading
         if reading.compares and (epoch or position):  # the first batch is enough for a warning
             reading = replace(reading, compares=False)
-        keys = PartKeys(rows, own, reading, self.order.seed(epoch, position))
+        keys = PartKeys(rows, own, reading, self.order.seed(epoch, position), sorting)
         return self.data.watch.follow(keys) if self.data.watch and self.locator else keys
 
     def _first_row(self, epoch: int, k: int) -> int:
         if self.cut is None:
             return 0
-        return int(self.cut.rows(epoch, k, len(self.order.rows(epoch, self._position(epoch, k)))).start)
+        keys = self.list_keys(epoch, k)
+        return int(self.cut.rows(epoch, k, len(keys), keys).start)
 
     def _seed(self, epoch: int, k: int) -> int:
         """The seed of the dataset's random draws, which differs between the parts of a batch."""

@@ -9,7 +9,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch.utils.data import Subset
 
+from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
+from nnlo.data.cut import reorder
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import cut_micro_batches, has_rows
@@ -94,11 +96,14 @@ class PartKeys(list[Any]):
         keys: The keys of the global batch.
         rows: The worker's slice of them.
         reading: How to read.
-        seed: The seed of the global batch. A sample's seed is the sum of this and its row.
+        seed: The seed of the global batch. A sample's seed is the sum of this and its row among `keys`.
+        sorting: If the batch is sorted by size, the rows of `keys` in that order. `rows` then counts in that order.
     """
 
-    def __init__(self, keys: Any, rows: slice, reading: Reading, seed: int) -> None:
-        super().__init__(keys[rows].tolist() if isinstance(keys, np.ndarray) else keys[rows])
+    def __init__(self, keys: Any, rows: slice, reading: Reading, seed: int, sorting: Rows | None = None) -> None:
+        own = reorder(keys, sorting)[rows]
+        super().__init__(own.tolist() if isinstance(own, np.ndarray) else own)
+        self._drawn_rows = range(len(keys))[rows] if sorting is None else sorting[rows].tolist()
         self.reading = reading
         self.seed = seed
         self.first_row = rows.start
@@ -178,14 +183,13 @@ class PartKeys(list[Any]):
         return sum(sample is not None for sample in samples)
 
     def _read_samples(self, get_samples: GetSamples, rows: slice) -> Any:
-        first_seed = self.seed + self.first_row + rows.start
         if not self.reading.seeds_samples:
             if self.reading.is_seeded:
-                RngState.seed(first_seed)
+                RngState.seed(self.seed + self.first_row + rows.start)
             return get_samples(self[rows])
         samples = []
-        for seed, key in enumerate(self[rows], first_seed):
-            RngState.seed(seed)
+        for row, key in zip(self._drawn_rows[rows], self[rows], strict=True):
+            RngState.seed(self.seed + row)
             samples += get_samples([key])
         return samples
 

@@ -43,9 +43,11 @@ DatasetName: TypeAlias = "str | list[str] | tuple[str, Adaptor]"
 FEATURES_FLAG = "--features-name"
 LABELS_FLAG = "--labels-name"
 WEIGHTS_FLAG = "--sample-weights-name"
+SIZES_FLAG = "--sample-sizes"
 #: By the flag that names a dataset: its default, and the flag that picks columns from it.
 _DEFAULT_NAMES = {FEATURES_FLAG: "features", LABELS_FLAG: "labels"}
-_COLUMNS_FLAGS = {FEATURES_FLAG: "--feature-columns", LABELS_FLAG: "--label-columns", WEIGHTS_FLAG: WEIGHTS_FLAG}
+_COLUMNS_FLAGS = {FEATURES_FLAG: "--feature-columns", LABELS_FLAG: "--label-columns"}
+_COLUMNS_FLAGS |= {WEIGHTS_FLAG: WEIGHTS_FLAG, SIZES_FLAG: SIZES_FLAG}
 
 
 @dataclass(frozen=True)
@@ -171,7 +173,7 @@ def select_arrays(
     Args:
         file: The file's name, for messages.
         handle: The open file.
-        specs: The features, perhaps the labels, and after those perhaps the weights.
+        specs: The features, perhaps the labels, and after those perhaps the weights or the sizes.
         samples_last: Whether the samples are on the last axis of a dataset.
         ignore_label: A label that stays a number even if it is the file's fill value.
 
@@ -188,7 +190,7 @@ def select_arrays(
         features = finder.locate_table(specs[0], specs[1])
         labels = finder.locate_table(specs[1], features)
         selections = [finder.select(features), finder.select(labels, ignore_label)]
-        return selections + [finder.select_weights(weights, (labels, features)) for weights in specs[2:]]
+        return selections + [finder.select_numbers(numbers, (labels, features)) for numbers in specs[2:]]
     except (KeyError, RuntimeError, TypeError, ValueError) as error:
         raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
 
@@ -246,19 +248,18 @@ class _ArrayFinder:
             members = [f"{part.spec.name}/{member}".rstrip("/") for part in parts for member in part.members or [""]]
         return ArraySelection(spec, [array for part in parts for array in part.arrays], tuple(members))
 
-    def select_weights(self, weights: ArraySpec, tables: Sequence[ArraySpec]) -> ArraySelection:
-        if not weights.name or weights.name not in self.handle:
-            owner = next((table.name for table in tables if weights.name in self._table(table.name)), None)
+    def select_numbers(self, spec: ArraySpec, tables: Sequence[ArraySpec]) -> ArraySelection:
+        """A number for each sample, such as its weight: a dataset, or else a column of one of the `tables`."""
+        if not spec.name or spec.name not in self.handle:
+            owner = next((table.name for table in tables if spec.name in self._table(table.name)), None)
             if owner is None:
                 columns = dict.fromkeys(name for table in tables for name in self._table(table.name))
                 contents = describe_names(self.handle) + (f", and the columns {', '.join(columns)}" if columns else "")
-                raise MissingDatasetError(self.file, weights.name, contents, weights.name_flag)
-            weights = ArraySpec(owner, None, weights.flag, (weights.name,))
-        selection = self.select(weights)
+                raise MissingDatasetError(self.file, spec.name, contents, spec.name_flag)
+            spec = ArraySpec(owner, None, spec.flag, (spec.name,))
+        selection = self.select(spec)
         if selection.members or math.prod(selection.arrays[0].shape[1:]) != 1 or selection.arrays[0].dtype.kind == "c":
-            raise DataError(
-                f"{self.file}: {selection.describe_shapes()}: {WEIGHTS_FLAG} takes one real number per sample"
-            )
+            raise DataError(f"{self.file}: {selection.describe_shapes()}: {spec.flag} takes one real number per sample")
         return selection
 
     def _table(self, name: str) -> Mapping[str, StoredArray]:

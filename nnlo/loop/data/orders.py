@@ -23,6 +23,7 @@ from torch.utils.data import (
 )
 
 from nnlo.data.arrays.rows import Rows
+from nnlo.data.cut import SampleSizes
 from nnlo.data.datasets.generators import draw_base_seed, with_generator
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.samplers import digest_batches, without_shards
@@ -46,7 +47,8 @@ class PassOrder:
     """The sample indices of each batch in one pass. `seed` and the pass's `number` seed the dataset's random draws.
 
     `noise` varies these draws between evaluations that have the same order. If a sampler is too long to be listed,
-    `batches` holds only the first batches, and `later` yields further lists.
+    `batches` holds only the first batches, and `later` yields further lists. With `sizes`, the samples of each batch
+    are sorted by them when the batch is read.
     """
 
     batches: Sequence[Any]
@@ -54,6 +56,7 @@ class PassOrder:
     number: int
     later: Iterator[list[Any]] | None = None
     noise: int = 0
+    sizes: SampleSizes | None = None
 
     def batch_seed(self, index: int) -> int:
         return mix_seed(self.seed + self.noise, self.number, index + 1)

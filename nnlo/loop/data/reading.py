@@ -18,7 +18,7 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from nnlo.compatibility import OWN_ITERATOR, refuse
-from nnlo.data.cut import ALL_ROWS
+from nnlo.data.cut import ALL_ROWS, reorder
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.data.datasets.wrappers import DatasetData, ReadWatch, set_dataset_epoch
@@ -61,6 +61,8 @@ class BatchMetadata(NamedTuple):
     def keys(self) -> Any:
         assert self.order is not None
         keys = self.order.batches[self.number]
+        if self.order.sizes:
+            keys = reorder(keys, self.order.sizes.argsort(keys))
         return keys if self.rows is None else keys[self.rows]
 
     @property
@@ -255,7 +257,9 @@ class BatchReader:
         order = metadata.order
         if self.reading and order and isinstance(order.batches[metadata.number], list | np.ndarray):
             seed = order.batch_seed(metadata.number)
-            part = PartKeys(order.batches[metadata.number], metadata.rows or ALL_ROWS, self.reading, seed)
+            keys = order.batches[metadata.number]
+            sorting = order.sizes and order.sizes.argsort(keys)
+            part = PartKeys(keys, metadata.rows or ALL_ROWS, self.reading, seed, sorting)
             return self.watch.follow(part) if self.watch else part
         keys = metadata.keys
         return keys.tolist() if isinstance(keys, np.ndarray) else keys

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, de
 
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.compatibility import OWN_SHARDS, UNKNOWN_SIZE, refuse
-from nnlo.data.cut import LEAST_PART
+from nnlo.data.cut import LEAST_PART, SampleSizes, estimate_size_gain
 from nnlo.data.datasets.generators import GatherStates, GeneratorPass, SharedGenerator, find_generator
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
 from nnlo.data.datasets.reading import Reading, has_getitems
@@ -118,6 +118,7 @@ class LoaderSource:
         caches: The dataset's lists and arrays that have changed within a pass, and so may differ between workers.
         generator: Keeps the loader's generator alike on all workers; None if the order follows the run's seed.
         first_generator: A copy of the generator as it was prepared.
+        sizes: The sizes of the samples, by which the batches of a training pass are sorted and cut; else None.
     """
 
     def __init__(
@@ -148,6 +149,7 @@ class LoaderSource:
         self.sharding = SelfSharding(loader.dataset)
         self.generator: SharedGenerator | None = None
         self.first_generator: torch.Generator | None = None
+        self.sizes: SampleSizes | None = None
         self._is_like_torchrun = is_like_torchrun and not options.splitter
         self._evaluated: dict[int, tuple[int, int]] = {}  # by the number of the pass
         self._copy: tuple[DataLoader[Any], Feed] | None = None
@@ -221,6 +223,17 @@ class LoaderSource:
             torch.distributed.all_gather_object(starts, self.orders.describe_start())
             if self.sharding.has_own_batches or (all(starts) and not np.allclose(starts, starts[0])):
                 self.sharding.kind = Sharding.BY_GROUP
+
+    def estimate_size_gain(self, seed: int) -> float | None:
+        """Return the gain from `sizes` in the first pass; NaN if only the user's sampler knows; None without sizes."""
+        if self.sizes is None or self.options.splitter is None:
+            return None
+        is_known = find_rows(self.loader) is not None
+        batches = self.orders.draw(seed, 0).batches if is_known else self.orders.preview(seed, self.first_generator)
+        if batches is None:
+            return math.nan
+        shares = self.options.splitter.schedule.current
+        return estimate_size_gain(self.sizes, batches, shares, self.options.micro_batch)
 
     # Random numbers.
 
@@ -435,7 +448,7 @@ class LoaderSource:
         order = self.orders.draw(seed, seeds.number, generator)
         if seeds.draws:
             seeds.draws.length = len(order.batches)
-        return replace(order, noise=noise)
+        return replace(order, noise=noise, sizes=None if seeds.evaluated else self.sizes)
 
     def _open_reader(
         self,

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from typing import Any
 
-from nnlo.data.cut import ALL_ROWS, LEAST_PART, Shares, ShareSchedule, cut_parts, warn_of_uneven_parts
+from nnlo.data.cut import ALL_ROWS, LEAST_PART, BatchSizes, Shares, ShareSchedule, cut_parts, warn_of_uneven_parts
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
 from nnlo.data.datasets.micro_batches import cut_micro_batches
@@ -20,7 +19,6 @@ from nnlo.loop.data.shards import MapShard, Shard, WorkerRank
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import count_samples, list_arrays
 
-_cut_parts = lru_cache(maxsize=1024)(cut_parts)
 _DONE = BatchMetadata(0, 0)
 
 
@@ -66,7 +64,7 @@ class Splitter:
         is_known = largest >= workers or samples == workers
         return max(samples, largest if is_known else LEAST_PART * workers)
 
-    def cut(self, samples: int, full: int, worker: WorkerRank) -> list[slice]:
+    def cut(self, samples: int, full: int, worker: WorkerRank, sizes: BatchSizes | None = None) -> list[slice]:
         """Return each worker's slice of a batch of `samples` rows; `full` is the size of a full batch.
 
         Raises OptionsError if a full batch is too small for the workers.
@@ -74,11 +72,13 @@ class Splitter:
         shares = self.schedule.current
         if len(shares) != worker.world_size:  # a pass and the training may learn of a lost worker at different times
             shares = (1,) * worker.world_size
-        return _cut_parts(samples, shares, full, self.fixed_size)
+        return cut_parts(samples, shares, full, self.fixed_size, sizes)
 
-    def describe_part(self, samples: int, full: int, worker: WorkerRank) -> BatchMetadata:
+    def describe_part(
+        self, samples: int, full: int, worker: WorkerRank, sizes: BatchSizes | None = None
+    ) -> BatchMetadata:
         """Return the metadata of this worker's slice of a batch. An empty slice gets the first rows, as a dummy."""
-        rows = self.cut(samples, full, worker)[worker.rank]
+        rows = self.cut(samples, full, worker, sizes)[worker.rank]
         size = rows.stop - rows.start
         share = size * worker.world_size / max(1, samples)
         padding = slice(0, min(LEAST_PART, samples, self.fixed_size or LEAST_PART))
@@ -107,7 +107,9 @@ class SplitShard(MapShard):
         splitter.schedule.read_ahead = max(splitter.schedule.read_ahead, reader.depth)
 
     def _describe(self, order: PassOrder, number: int, splitter: Splitter) -> BatchMetadata:
-        part = splitter.describe_part(count_keys(order.batches[number]), self._full, self.worker)
+        keys = order.batches[number]
+        sizes = order.sizes and order.sizes.of_batch(keys)
+        part = splitter.describe_part(count_keys(keys), self._full, self.worker, sizes)
         return part._replace(number=number, order=order)
 
     def _cut_again(self, start: int, shares: Shares) -> None:
@@ -143,9 +145,11 @@ class SplitShard(MapShard):
 
     @property
     def has_equal_counts(self) -> bool:
-        last = self._order.batches[-1:]
-        parts = (rows for keys in last for rows in self._splitter.cut(count_keys(keys), self._full, self.worker))
-        return all(rows.stop > rows.start for rows in parts)
+        sizes = self._order.sizes
+        for keys in self._order.batches[-1:]:
+            parts = self._splitter.cut(count_keys(keys), self._full, self.worker, sizes and sizes.of_batch(keys))
+            return all(rows.stop > rows.start for rows in parts)
+        return True
 
     @property
     def is_short(self) -> bool:

@@ -142,9 +142,10 @@ class LoopRoles(OwnLoop):
         self.epoch_steps = self.batches if job.splits_batches else -(-self.batches // workers)
         locator = BatchLocator(max(0, job.topology.nodes[transport.rank].worker - 1), workers, self.batches)
         no_loader = partial(GeneratorLoader, data)
-        return TrainingDataPlan(
+        plan = TrainingDataPlan(
             max(1, samples), (UNBOUNDED,), 1, None, no_loader, BatchRange(no_loader), locator=locator
         )
+        return replace(plan, size_gain=first.estimate_size_gain(job.seeds.training) if first else None)
 
     def assume_changes(self, module: nn.Module) -> StateChanges:
         """Return the state that training presumably changes: what the model declares, and its persistent buffers.

@@ -54,7 +54,7 @@ class CompiledGradient(BatchGradient):
             self._compiled = (cast(nn.Module, torch.compile(module)), loss)
         sharers = 1 if job.splits_batches else job.topology.workers
         full_size = min(job.data.batch_size, context.train_data.samples // sharers)
-        if job.data.makes_batches or job.config.ranks.has_automatic_shares:
+        if job.data.makes_batches or job.config.ranks.has_automatic_shares or job.config.sample_sizes:
             self._least_samples = 0
         elif cut := context.train_data.cut:
             rows = cut.rows(0, 0, full_size)

@@ -31,6 +31,13 @@ class RanksArguments(Options):
         metavar="SHARES",
         or_numbers=True,
     )
+    sample_sizes: str | None = option(
+        None,
+        help="with --split-batches, the dataset or column in the training files that holds each sample's size, such "
+        "as its tokens or atoms: each batch is sorted by size, and cut into parts of equal cost. fit() also takes an "
+        "array",
+        metavar="NAME",
+    )
     gather_loss: bool | None = option(
         None,
         help="with --split-batches, compute the loss from the outputs and labels of the global batch; by default, "
@@ -118,6 +125,7 @@ class RanksArguments(Options):
         omitted = {
             ("split_batches", False),
             ("batch_shares", None),
+            ("sample_sizes", None),
             ("gather_loss", None),
             ("sync_batchnorm", None),
             ("collate_whole", False),

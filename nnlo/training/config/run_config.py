@@ -10,6 +10,7 @@ from typing import Any
 
 from nnlo.adapter import is_keras, keras_adapter
 from nnlo.compatibility import FOLDER, SHUFFLE, Facts, check_rules
+from nnlo.data.cut import SampleSizes
 from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
 from nnlo.errors import OptionsError
@@ -66,6 +67,7 @@ class RunConfig:
     Attributes:
         folder: The output folder; None to write no files.
         train_split: The share of the samples to train on, or the fold to validate on.
+        sample_sizes: The sizes of the training samples, or the name of their dataset in the files.
         schedule: The learning rate schedule.
         has_warmup: Whether the user has set its warm-up, even to 0.
         scheduler: A function from the optimizer to a scheduler of torch's.
@@ -97,6 +99,7 @@ class RunConfig:
 
     folder: str | os.PathLike[str] | None
     train_split: float | Fold | None
+    sample_sizes: SampleSizes | str | None
     schedule: Schedule
     has_warmup: bool
     scheduler: SchedulerFunction | None
@@ -146,6 +149,9 @@ class RunConfig:
         delay = overrides.pop("delay", None)
         arguments = overrides.pop("arguments", None) or {}
         fold = overrides.pop("train_split") if isinstance(overrides.get("train_split"), Fold) else None
+        sizes = None
+        if not isinstance(overrides.get("sample_sizes"), str | None):
+            sizes = SampleSizes.of(overrides.pop("sample_sizes"))
         options: dict[str, Any] = dict(ChainMap(overrides, *map(dict, layers)))
         if Observer.current:
             options = Observer.current.begin_training(options | {"is_trial": is_trial})
@@ -163,6 +169,7 @@ class RunConfig:
         for section in (schedule_options, *sections.values()):
             facts |= section.facts()
         facts |= {FOLDER: folder is not None, "--export": bool(exports), "--n-fold": fold is not None}
+        facts["--sample-sizes"] |= sizes is not None
         facts["--tensorboard"] = options.get("tensorboard") is not None
         facts[SHUFFLE] = sections["data"].shuffle is True
         defaults = options.keys() - overrides.keys() - set(layers[0] if layers else ())
@@ -174,6 +181,7 @@ class RunConfig:
             default_flags=frozenset(map(flag_of, defaults)),
             folder=folder,
             train_split=sections["data_loading"].train_split if fold is None else fold,
+            sample_sizes=sizes or sections["ranks"].sample_sizes,
             schedule=schedule,
             has_warmup="warmup" in options or schedule.warmup > 0,
             scheduler=scheduler,

@@ -1,0 +1,123 @@
+"""Sets up what makes the parts of a global batch unequal: --batch-shares and --sample-sizes."""
+
+from __future__ import annotations
+
+import copy
+import zlib
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import nn
+
+from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
+from nnlo.comm.base import Transport
+from nnlo.compatibility import OTHER_SIZES, SHARE_COUNT, refuse
+from nnlo.data.base import Data
+from nnlo.data.cut import LEAST_PART, SampleSizes, estimate_size_gain
+from nnlo.data.datasets.loader import PREFETCH_FACTOR, DatasetLoader
+from nnlo.data.datasets.order_digest import to_numpy
+from nnlo.data.datasets.wrappers import DatasetData, rows_of
+from nnlo.data.h5 import H5Data
+from nnlo.data.index import SampleIndex
+from nnlo.data.loader import IndexedLoader
+from nnlo.errors import DataError, OptionsError
+from nnlo.logs import LOG
+from nnlo.manager.data_probe import count_files
+from nnlo.model.sync_norm.layers import list_norms
+from nnlo.roles.compute.prefetch import DEPTH
+from nnlo.roles.context import RankContext
+from nnlo.text.formatting import pluralize
+from nnlo.training.job import Job
+
+
+async def prepare_shares(transport: Transport, job: Job, context: RankContext) -> RankContext:
+    """Check `--batch-shares`; for automatic shares, add to `context` the most batches that any worker prefetches.
+
+    Every rank must call this, once the checkpoint to resume from is known.
+
+    Raises:
+        OptionsError: On every rank, if a new run does not have a share for each worker.
+    """
+    if job.config.ranks.fixed_shares:
+        await run_on_rank_zero(transport, partial(_check_share_count, job, context.resuming))
+    if job.loop or not job.config.ranks.has_automatic_shares:
+        return context
+    processes = job.data.processes.count if isinstance(job.data, DatasetData) else 0
+    return replace(context, read_ahead=DEPTH + PREFETCH_FACTOR * max(await all_gather_object(transport, processes)))
+
+
+def _check_share_count(job: Job, is_resumed: bool) -> None:
+    """Raise OptionsError unless `--batch-shares` has one share per worker.
+
+    A resumed run only gets a warning, since it may have lost hosts.
+    """
+    count = len(job.config.ranks.fixed_shares)
+    if count == job.topology.workers:
+        return
+    shares = pluralize(count, "share")
+    workers = pluralize(job.topology.workers, "worker")
+    if not is_resumed:
+        refuse(SHARE_COUNT, shares=shares, workers=workers)
+    LOG.warning("--batch-shares has %s for %s: the run resumes with equal shares", shares, workers)
+
+
+async def prepare_sizes(transport: Transport, job: Job, context: RankContext) -> RankContext:
+    """Read and check --sample-sizes, give them to this worker's cut, and add the expected gain to `context`.
+
+    Every rank must call this, once the order of the samples is chosen. Bad sizes raise NnloError on every rank.
+    """
+    plan = context.train_data
+    if plan.cut is None:
+        return context
+    given = job.config.sample_sizes
+    sizes = None
+    if isinstance(given, str) and not isinstance(job.data, H5Data):
+        raise OptionsError("--sample-sizes names a dataset in HDF5 files, and none are read: give fit() an array")
+    if isinstance(given, SampleSizes) and isinstance(job.data, DatasetData):
+        sizes = await run_on_all(transport, partial(_find_dataset_sizes, given, job.data))
+    elif given is not None and plan.index:
+        data = copy.copy(job.data)
+        whole = await count_files(transport, data, job.train_files, "--train-data", warns=False)
+        sizes = await run_on_all(transport, partial(_find_file_sizes, given, data, whole, plan.index))
+    if len(set(await all_gather_object(transport, sizes and zlib.crc32(sizes.values.data)))) > 1:
+        await run_on_all(transport, partial(refuse, OTHER_SIZES))
+    if sizes is None:
+        return context
+    plan.cut.sizes = sizes = fit_to_model(sizes, context.module)
+    loader = plan.make_loader(context.layout.input_dtype)
+    assert isinstance(loader, DatasetLoader | IndexedLoader)
+    batches = (loader.list_keys(0, k) for k in range(plan.batches))
+    estimate = partial(estimate_size_gain, sizes, batches, plan.cut.shares(0, 0), job.config.ranks.micro_batch)
+    return replace(context, train_data=replace(plan, size_gain=await run_on_all(transport, estimate)))
+
+
+def fit_to_model(sizes: SampleSizes, module: nn.Module) -> SampleSizes:
+    """The sizes with the least part that the model can train on: BatchNorm refuses a single sample."""
+    return replace(sizes, least_part=LEAST_PART if list_norms(module, includes_plain=True) else 1)
+
+
+def _find_dataset_sizes(given: SampleSizes, data: DatasetData) -> SampleSizes:
+    """The sizes by the indices of `data.dataset`. Raises OptionsError."""
+    given.require_count(len(data.dataset.dataset if data.is_loaders_subset else data.dataset))
+    return SampleSizes(given.values[to_numpy(data.dataset.indices)]) if data.is_loaders_subset else given
+
+
+def _find_file_sizes(given: SampleSizes | str, data: Data, whole: SampleIndex, index: SampleIndex) -> SampleSizes:
+    """The sizes of the samples in `index`, which are all or some of those in the `whole` files. Raises NnloError."""
+    if isinstance(given, SampleSizes):
+        given.require_count(whole.samples)
+        by_file = np.split(given.values, whole.ends[:-1])
+    else:
+        assert isinstance(data, H5Data)
+        by_file = list(map(partial(_read_sizes, data, given), whole.files, np.diff(whole.ends, prepend=0)))
+    return SampleSizes(np.concatenate([sizes[rows_of([(0, 0), *index.spans(n)])] for n, sizes in enumerate(by_file)]))
+
+
+def _read_sizes(data: H5Data, name: str, file: str, samples: int) -> NDArray[np.float64]:
+    sizes = SampleSizes.of(data.read_sizes(file, name), f"{file}: '{name}' (--sample-sizes)").values
+    data.drop_handles()
+    if len(sizes) != samples:
+        raise DataError(f"{file}: '{name}' has {len(sizes)} numbers for {samples} samples: correct --sample-sizes")
+    return sizes
