@@ -49,6 +49,7 @@ nav:
       - Convert other loops: howto/loop-patterns.md
       - Convert a DDP script: howto/ddp.md
       - Any number of ranks: howto/split.md
+      - Samples of unequal size: howto/sizes.md
       - Gradient accumulation: howto/micro-batches.md
       - Large models: howto/large.md
       - Write your own step: howto/steps.md

@@ -47,6 +47,7 @@ class _Stream(IterableDataset):
 class Stream(Script):
     replaces = ("sampler", "length")
     needs = ("loader",)
+    takes_sizes = False
 
     def make_loader(self, kind=DataLoader, **options):
         return kind(_Stream(self.dataset), self.batch_size, **options)
@@ -72,6 +73,7 @@ class StreamWithPosition(Stream):
 
 class _WithoutLoader(Script):
     replaces = ("loader",)
+    takes_sizes = False
     warnings = ("the steps do not take their batches from a pass",)
 
     def make_loader(self):
@@ -151,7 +153,7 @@ class Prefetcher(Script):
 
     def prepare(self):
         self.run.prepare(*self.objects())
-        self.loader = self.run.prepare(self.loader, ahead=1)
+        self.loader = self.run.prepare(self.loader, ahead=1, sample_sizes=self.list_sizes())
 
     def batches(self):
         iterator = iter(super().batches())
@@ -200,4 +202,4 @@ class LoaderForEachEpoch(Script):
     def begin_epoch(self):
         super().begin_epoch()
         self.dataset = Points(self.count_samples(), seed=10 + self.epoch)
-        self.loader = self.run.prepare(self.make_loader(), train=True)
+        self.loader = self.run.prepare(self.make_loader(), train=True, sample_sizes=self.list_sizes())

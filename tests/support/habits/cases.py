@@ -72,6 +72,14 @@ class Case:
         return random.Random(f"{self.seed} gather").random() < 0.5
 
     @property
+    def sample_sizes(self):
+        """With split_batches, sizes for half of the loops whose habits allow them; else None."""
+        rng = random.Random(f"{self.seed} sizes")
+        if not self.splits or rng.random() < 0.5 or not all(habit.takes_sizes for habit in self.habits):
+            return None
+        return [round(rng.lognormvariate(1, 1)) for _ in range(200)]
+
+    @property
     def global_batch(self):
         """With split_batches, the workers do not divide it."""
         return self.workers * self.batch_size + self.splits
@@ -106,6 +114,7 @@ class Case:
     def __str__(self):
         names = ", ".join(habit.__name__ for habit in self.habits)
         size = f"{self.global_batch}, split" if self.splits else self.batch_size
+        size = f"{size} by size" if self.sample_sizes else size
         sizes = f"{self.samples} + {self.val_samples} samples in batches of {size}"
         return f"seed {self.seed}: {names}; {self.mode} on {self.ranks} ranks, {sizes}, stop at {self.stop:.0%}"
 

@@ -39,6 +39,7 @@ class ChangingDataset(Script):
 class GrowingDataset(Script):
     replaces = ("dataset", "size")
     needs = ("epochs",)
+    takes_sizes = False
 
     def begin_epoch(self):
         super().begin_epoch()
@@ -105,6 +106,7 @@ class Squeeze(Script):
 
     replaces = ("size",)
     needs = ("loader",)
+    takes_sizes = False
 
     def count_samples(self):
         return 4 * self.case.global_batch + 2

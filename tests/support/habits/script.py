@@ -90,6 +90,8 @@ class Script:
     can_resume = True
     can_split = True
     must_split = False
+    #: False if the first loader cannot have `sample_sizes`, or if the result then differs from that of plain torch.
+    takes_sizes = True
     #: The keywords of `nnlo.init` that a habit sets to True. A loop with any runs in allreduce.
     switches = ()
     #: The other changes that a habit needs for split batches, and that a wrong conversion leaves out.
@@ -175,7 +177,11 @@ class Script:
         if self.loader is None:
             self.run.prepare(*self.objects())
         else:
-            self.loader = self.run.prepare(*self.objects(), self.loader)[-1]
+            self.loader = self.run.prepare(*self.objects(), self.loader, sample_sizes=self.list_sizes())[-1]
+
+    def list_sizes(self):
+        sizes = self.case.sample_sizes
+        return sizes and sizes[: len(self.dataset)]
 
     def before_training(self):
         pass

@@ -155,6 +155,7 @@ class MixingCollate(Script):
     replaces = ("collate",)
     needs = ("loader", "known order")
     switches = ("collate_whole",)
+    takes_sizes = False
     must_split = True
     collate = staticmethod(_mix)
 
