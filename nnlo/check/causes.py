@@ -16,6 +16,7 @@ from nnlo.check.randomness import find_batch_draws, list_reading_scopes
 from nnlo.check.record import DrawKind, Event, GatherCall, LayerCall, LossCall, ObservedStep, Place, Record, Source
 
 _COLLATE_WHOLE = "give collate_whole=True (--collate-whole)"
+_MASK_PADDING = f"mask the padding in the model, or {_COLLATE_WHOLE}"
 _IN_PADDING = "in the batch, where each part is padded by itself"
 _GATHER_ROWS = "compute that from nnlo.gather() of the rows"
 #: A pipeline of transforms may have dozens of generators.
@@ -120,7 +121,7 @@ def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
     if in_batches & {Match.SHAPES, Match.SCALARS} and find_batch_draws(list_reading_scopes(alone, ranks)):
         return _explain_batch(alone, ranks, batches)
     if _is_padded_by_part(alone, ranks):
-        finding = _add_padding(finding, meetings) if first is None else Finding(_IN_PADDING, _COLLATE_WHOLE)
+        finding = _add_padding(finding, meetings) if first is None else Finding(_IN_PADDING, _MASK_PADDING)
     return _find_permutation(ranks[-1].steps[step]) or finding
 
 

@@ -345,4 +345,6 @@ def _replace_gradients(weights: Sequence[Any], gradients: Sequence[Any], step: i
     for weight, gradient in zip(weights, gradients, strict=True):
         if gradient is not None:
             values = 0.01 * torch.cos(100 * weight.real + step)
+            if weight.ndim == 2:  # a model may count on a row that stays zero, as that of an embedding's padding_idx
+                values *= (weight != 0).any(1, keepdim=True) | (gradient.to_dense() != 0).any(1, keepdim=True)
             gradient.copy_(values.to_sparse(gradient.sparse_dim()) if gradient.is_sparse else values)
