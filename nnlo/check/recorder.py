@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -260,7 +261,7 @@ class Recorder(Observer):
         self._events = []
         self._draws.begin(self._expect_draws())
         self._draws.aligns_all |= self._has_other_gradient()
-        _replace_gradients(weights, gradients, len(steps))
+        _replace_gradients(weights, gradients, len(steps), noise=1e-10 * math.hypot(*steps[-1].gradient))
 
     def _expect_draws(self) -> DrawsByLine | None:
         """Return the single-process run's random draws for the step that begins now; None in that run itself."""
@@ -336,15 +337,15 @@ def _widen_in_place(tensor: torch.Tensor | None) -> None:
 
 
 @torch.no_grad()
-def _replace_gradients(weights: Sequence[Any], gradients: Sequence[Any], step: int) -> None:
+def _replace_gradients(weights: Sequence[Any], gradients: Sequence[Any], step: int, noise: float) -> None:
     """Overwrite the gradients with values that depend only on the weights and the step number.
 
     Adam would amplify the rounding errors of the true gradients. This way, all runs keep the same weights without
-    exchanging them, unless their optimizers differ.
+    exchanging them, unless their optimizers differ. A weight of 0 whose gradient is at most `noise` stays 0, since a
+    model may count on that, as with the `padding_idx` of an embedding.
     """
     for weight, gradient in zip(weights, gradients, strict=True):
         if gradient is not None:
             values = 0.01 * torch.cos(100 * weight.real + step)
-            if weight.ndim == 2:  # a model may count on a row that stays zero, as that of an embedding's padding_idx
-                values *= (weight != 0).any(1, keepdim=True) | (gradient.to_dense() != 0).any(1, keepdim=True)
+            values *= (weight != 0) | (gradient.to_dense().abs() > noise)
             gradient.copy_(values.to_sparse(gradient.sparse_dim()) if gradient.is_sparse else values)

@@ -1,10 +1,12 @@
 """The parts into which a batch is cut."""
 
 import random
+from dataclasses import replace
+from itertools import combinations, pairwise
 
 import pytest
 
-from nnlo.data.cut import choose_least_part, cut_batch
+from nnlo.data.cut import SampleSizes, choose_least_part, cut_batch, cut_parts
 from nnlo.errors import OptionsError
 
 
@@ -48,3 +50,36 @@ def test_the_least_part_is_one_only_if_full_batches_need_it():
     assert [choose_least_part(size, 3) for size in (3, 5, 6, 100)] == [1, 1, 2, 2]
     with pytest.raises(OptionsError, match="a batch of 2 is too small for 3 workers"):
         choose_least_part(2, 3)
+
+
+def cost_of(bounds, sizes, shares):
+    parts = zip(bounds, bounds[1:], shares, strict=False)
+    return max((stop - start) * sizes[stop - 1] / share for start, stop, share in parts)
+
+
+@pytest.mark.parametrize("least", [1, 2])
+def test_no_cut_of_a_sorted_batch_is_cheaper(least):
+    rng = random.Random(least)
+    for _ in range(300):
+        shares = tuple(rng.choice([1, 1, 2, 7]) for _ in range(rng.randint(1, 4)))
+        samples = rng.randint(least * len(shares), 12)
+        values = [round(rng.lognormvariate(1, 1), rng.choice([0, 5])) for _ in range(samples)]
+        sizes = replace(SampleSizes.of(values), least_part=least).of_batch(range(samples))
+        parts = cut_parts(samples, shares, 12, None, sizes)
+        cuts = ([0, *inner, samples] for inner in combinations(range(1, samples), len(shares) - 1))
+        allowed = [bounds for bounds in cuts if all(stop - start >= least for start, stop in pairwise(bounds))]
+        found = [0, *(rows.stop for rows in parts)]
+        assert found in allowed
+        cheapest = min(cost_of(bounds, sorted(values), shares) for bounds in allowed)
+        assert cost_of(found, sorted(values), shares) == pytest.approx(cheapest)
+
+
+@pytest.mark.parametrize("size", [0, 3])
+def test_equal_sizes_keep_the_usual_cut(size):
+    sizes = SampleSizes.of([size] * 20).of_batch(range(20))
+    assert cut_parts(20, (1,) * 9, 20, None, sizes) == cut_batch(20, (1,) * 9)
+
+
+def test_workers_take_whole_fixed_micro_batches_by_size():
+    sizes = SampleSizes.of([1] * 10 + [9, 9]).of_batch(range(12))
+    assert sizes_of(cut_parts(12, (1, 1), 12, 2, sizes)) == [10, 2]
