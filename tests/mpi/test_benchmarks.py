@@ -15,7 +15,7 @@ FOLDER = Path(__file__).parents[2] / "benchmarks"
 PROGRAMS = {path.stem for path in FOLDER.glob("*.py") if '__name__ == "__main__"' in path.read_text()}
 SCRIPTS = sorted(PROGRAMS - {"scaling_ranks"})  # the ranks of master_scaling.py
 #: The scripts that compare nnlo's speed with DDP's in `allreduce`, and those that check nnlo's results.
-HEADLINES = ("split", "shares", "links", "faults", "sharded")
+HEADLINES = ("split", "sizes", "shares", "links", "faults", "sharded")
 NEED_HOSTS = ("bandwidth", "links", "restarts", "servers")
 #: What a script prints last, if that is not a row of a table.
 RESULTS = {

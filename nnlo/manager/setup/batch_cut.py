@@ -69,22 +69,21 @@ async def prepare_sizes(transport: Transport, job: Job, context: RankContext) ->
     Every rank must call this, once the order of the samples is chosen. Bad sizes raise NnloError on every rank.
     """
     plan = context.train_data
+    given = job.config.sample_sizes
     if plan.cut is None:
         return context
-    given = job.config.sample_sizes
-    sizes = None
+    await _require_same(transport, given)
+    if given is None:
+        return context
     if isinstance(given, str) and not isinstance(job.data, H5Data):
         raise OptionsError("--sample-sizes names a dataset in HDF5 files, and none are read: give fit() an array")
-    if isinstance(given, SampleSizes) and isinstance(job.data, DatasetData):
+    if plan.index is None:
         sizes = await run_on_all(transport, partial(_find_dataset_sizes, given, job.data))
-    elif given is not None and plan.index:
+    else:
         data = copy.copy(job.data)
         whole = await count_files(transport, data, job.train_files, "--train-data", warns=False)
         sizes = await run_on_all(transport, partial(_find_file_sizes, given, data, whole, plan.index))
-    if len(set(await all_gather_object(transport, sizes and zlib.crc32(sizes.values.data)))) > 1:
-        await run_on_all(transport, partial(refuse, OTHER_SIZES))
-    if sizes is None:
-        return context
+        await _require_same(transport, sizes)
     plan.cut.sizes = sizes = fit_to_model(sizes, context.module)
     loader = plan.make_loader(context.layout.input_dtype)
     assert isinstance(loader, DatasetLoader | IndexedLoader)
@@ -93,13 +92,20 @@ async def prepare_sizes(transport: Transport, job: Job, context: RankContext) ->
     return replace(context, train_data=replace(plan, size_gain=await run_on_all(transport, estimate)))
 
 
+async def _require_same(transport: Transport, sizes: SampleSizes | str | None) -> None:
+    digest = zlib.crc32(sizes.values.data) if isinstance(sizes, SampleSizes) else sizes
+    if len(set(await all_gather_object(transport, digest))) > 1:
+        await run_on_all(transport, partial(refuse, OTHER_SIZES))
+
+
 def fit_to_model(sizes: SampleSizes, module: nn.Module) -> SampleSizes:
     """The sizes with the least part that the model can train on: BatchNorm refuses a single sample."""
     return replace(sizes, least_part=LEAST_PART if list_norms(module, includes_plain=True) else 1)
 
 
-def _find_dataset_sizes(given: SampleSizes, data: DatasetData) -> SampleSizes:
+def _find_dataset_sizes(given: SampleSizes | str, data: Data) -> SampleSizes:
     """The sizes by the indices of `data.dataset`. Raises OptionsError."""
+    assert isinstance(given, SampleSizes) and isinstance(data, DatasetData)
     given.require_count(len(data.dataset.dataset if data.is_loaders_subset else data.dataset))
     return SampleSizes(given.values[to_numpy(data.dataset.indices)]) if data.is_loaders_subset else given
 

@@ -1,0 +1,227 @@
+"""Samples of unequal size: `fit` and a custom loop with `sample_sizes`, against DDP and against one process.
+
+python benchmarks/sizes.py                 # all rows, and the time of a cut
+python benchmarks/sizes.py --rows text     # needs two free cores
+
+In the row `text`, two masked transformer layers of width 128 really compute, on batches of 32 whose lengths are
+log-normal (sigma 1) between 4 and 256. The row `equal` has the same model and 64 tokens in every sample, so nnlo gets
+no sizes. In the row `events`, 8 ranks have 8 samples each, and sleep by the summed size of their samples (sigma 0.8).
+
+DDP has a shuffling `DistributedSampler`, and the same ranks and global batch. nnlo gets the same sampler, so all
+programs train on the same global batches. One process is a plain torch loop with one thread, on the first rank.
+The programs take turns within one job. A figure is the mean step on the slowest rank, since steps differ in length,
+without the first steps, and then the median of the rounds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import tempfile
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from launch import ranks_of
+from paired import medians, repeated
+from programs import UNTIMED_STEPS
+from quick import parse_with_quick
+from scaling_report import table
+from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import DataLoader, DistributedSampler
+
+import nnlo
+from nnlo.comm import world_comm
+from nnlo.data.cut import SampleSizes, cut_parts
+from nnlo.runtime.memory import keep_freed_memory
+
+WIDTH = 128
+WORDS = 1000
+CLASSES = 4
+SECONDS_PER_TOKEN = 0.0005
+Samples = list[tuple[Tensor, int]]
+
+
+class Row(NamedTuple):
+    """With `sigma` 0, all samples have the same size. With `sleeps`, the model sleeps instead of computing."""
+
+    title: str
+    ranks: int
+    batch: int
+    sigma: float
+    sleeps: bool = False
+
+
+ROWS = {
+    "equal": Row("a transformer on 2 ranks, equal lengths", 2, 32, 0),
+    "text": Row("a transformer on 2 ranks, log-normal lengths", 2, 32, 1),
+    "events": Row("8 ranks that sleep by the summed size", 8, 64, 0.8, sleeps=True),
+}
+
+
+class Transformer(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(WORDS, WIDTH)
+        layer = partial(nn.TransformerEncoderLayer, WIDTH, 4, 4 * WIDTH, dropout=0.0, batch_first=True)
+        self.layers = nn.ModuleList([layer(), layer()])
+        self.head = nn.Linear(WIDTH, CLASSES)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        hidden = self.embedding(tokens)
+        for layer in self.layers:
+            hidden = layer(hidden, src_key_padding_mask=tokens == 0)
+        return self.head(hidden[:, 0])
+
+
+class Sleeper(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(WORDS, CLASSES)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        time.sleep(SECONDS_PER_TOKEN * int(tokens.count_nonzero()))
+        return self.embedding(tokens[:, 0])
+
+
+def draw_lengths(row: Row, count: int) -> list[int]:
+    if not row.sigma:
+        return [64] * count
+    lengths = np.random.default_rng(0).lognormal(3.6, row.sigma, count)
+    return lengths.clip(4, None if row.sleeps else 256).astype(int).tolist()
+
+
+def pad(samples: Samples) -> tuple[Tensor, Tensor]:
+    texts, labels = zip(*samples, strict=True)
+    return pad_sequence(texts, batch_first=True), torch.tensor(labels)
+
+
+class Training:
+    """One epoch of a row, by any of the programs. `starts` has the time at which each call of the model began."""
+
+    def __init__(self, row: Row, steps: int) -> None:
+        torch.manual_seed(0)
+        lengths = draw_lengths(row, (UNTIMED_STEPS + steps + 1) * row.batch)
+        self.row = row
+        self.sizes = lengths if row.sigma else None
+        self.samples = [(torch.randint(1, WORDS, (length,)), length % CLASSES) for length in lengths]
+        self.model = Sleeper() if row.sleeps else Transformer()
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.01)
+        self.starts: list[float] = []
+        self.model.register_forward_pre_hook(lambda *_: self.starts.append(time.perf_counter()))
+
+    def load(self, rank: int = 0, ranks: int = 1) -> DataLoader[Any]:
+        sampler = DistributedSampler(self.samples, ranks, rank)
+        return DataLoader(self.samples, self.row.batch // ranks, sampler=sampler, collate_fn=pad)
+
+    def train_plainly(self, model: nn.Module, loader: DataLoader[Any]) -> None:
+        for tokens, labels in loader:
+            self.optimizer.zero_grad()
+            F.cross_entropy(model(tokens), labels).backward()
+            self.optimizer.step()
+
+    def train_alone(self) -> None:
+        self.train_plainly(self.model, self.load())
+
+    def train_by_ddp(self) -> None:
+        loader = self.load(dist.get_rank(), dist.get_world_size())
+        self.train_plainly(nn.parallel.DistributedDataParallel(self.model), loader)
+
+    def train_by_fit(self) -> None:
+        options = {"epochs": 1, "split_batches": True, "verbose": False}
+        nnlo.fit(self.model, self.load(), optimizer=self.optimizer, sample_sizes=self.sizes, **options)
+
+    def train_by_loop(self) -> None:
+        with nnlo.init(split_batches=True, verbose=False) as run:
+            model, optimizer, loader = run.prepare(self.model, self.optimizer, self.load(), sample_sizes=self.sizes)
+            for _ in run.epochs(1):
+                for tokens, labels in loader:
+                    optimizer.zero_grad()
+                    run.backward(F.cross_entropy(model(tokens), labels))
+                    optimizer.step()
+
+
+def run_rank(fields: list[Any], steps: int, folder: str) -> None:
+    """One process of a job; the first prints the seconds of each program's step."""
+    comm = world_comm()
+    keep_freed_memory()  # which nnlo would do only for the programs after its first
+    row = Row(*fields)
+
+    def measure(train: Any, takes_part: bool = True) -> dict[str, float]:
+        seconds = 0.0
+        if takes_part:
+            training = Training(row, steps)
+            train(training)
+            seconds = (training.starts[-1] - training.starts[-1 - steps]) / steps
+        waiting = comm.Ibarrier()
+        while not waiting.Test():  # a rank that waited in MPI would take time from a core that computes
+            time.sleep(0.01)
+        return {"seconds": max(comm.allgather(seconds))}
+
+    results = {}
+    if not row.sleeps:
+        results["one process"] = measure(Training.train_alone, takes_part=comm.rank == 0)
+    dist.init_process_group("gloo", f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
+    results["DDP"] = measure(Training.train_by_ddp)
+    dist.destroy_process_group()
+    results["fit"] = measure(Training.train_by_fit)
+    results["custom loop"] = measure(Training.train_by_loop)
+    if comm.rank == 0:
+        print(json.dumps(results))
+
+
+def run_job(row: Row, steps: int) -> list[tuple[str, dict[str, float]]]:
+    with tempfile.TemporaryDirectory() as folder:
+        return list(ranks_of(__file__, row.ranks, json.dumps([row, steps, folder])).items())
+
+
+def time_cut(samples: int = 4096, workers: int = 512, batches: int = 100) -> float:
+    """The median seconds that a worker takes to sort and cut a batch with the lengths of the row `text`."""
+    sizes = SampleSizes.of(draw_lengths(ROWS["text"], batches * samples))
+    seconds = []
+    for keys in np.arange(batches * samples).reshape(batches, samples):
+        start = time.perf_counter()
+        sizes.argsort(keys)
+        cut_parts(samples, (1,) * workers, samples, None, sizes.of_batch(keys))
+        seconds.append(time.perf_counter() - start)
+    return statistics.median(seconds)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rows", nargs="*", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--steps", type=int, default=40, help="how many steps of a program are timed")
+    parser.add_argument("--out", type=Path, help="a JSON file for the results")
+    parser.add_argument("--rank", help=argparse.SUPPRESS)
+    arguments = parse_with_quick(parser, rows=["text"], rounds=1, steps=1)
+    if arguments.rank:
+        run_rank(*json.loads(arguments.rank))
+        return
+    results = {}
+    lines = []
+    for row in map(ROWS.__getitem__, arguments.rows):
+        results[row.title] = repeated(partial(run_job, row, arguments.steps), arguments.rounds)
+        seconds = {name: middle["seconds"] for name, middle in medians(results[row.title]).items()}
+        line = [row.title, f"{seconds['DDP']:.3f}"]
+        for base in ("DDP", "one process"):
+            line += [
+                f"{seconds[base] / seconds[name]:.2f}" if base in seconds else "" for name in ("fit", "custom loop")
+            ]
+        lines.append(line)
+    columns = [f"{name} / {base}" for base in ("DDP", "one process") for name in ("fit", "loop")]
+    print(table(["speed", "DDP, seconds a step", *columns], lines))
+    print(f"a cut of 4,096 samples for 512 workers takes {1000 * time_cut():.1f} ms")
+    if arguments.out:
+        arguments.out.write_text(json.dumps(results, indent=1))
+
+
+if __name__ == "__main__":
+    main()
