@@ -1,4 +1,4 @@
-# make demo         trains a small network on handwritten digits with 3 ranks
+# make demo         trains a small network on handwritten digits with 1 rank and with 3, and compares the weights
 # make test         runs the quick tests; ARGS='tests/unit -k flat' runs a selection of all tests
 # make test-slow    installs all extras and runs the other tests, or the selection in ARGS
 # make test-standin runs the tests of devices on a stand-in; test-slow ends with these
@@ -59,9 +59,8 @@ endif
 .DELETE_ON_ERROR:
 
 demo: $(VENV)/.demo
-	@$(RUN) mpirun -np 3 TrainingDriver --model mnist --output demo --trial-name demo --overwrite
-	@echo "Learning curves: demo/mnist_demo_curves.png"
-	@echo "To train by hand: . $(BIN)/activate && mpirun -np 3 TrainingDriver --model mnist"
+	@$(RUN) python examples/demo.py
+	@echo "To run such commands yourself, first: . $(BIN)/activate"
 
 test: $(VENV)/.quick
 	@$(PYTEST) $(or $(ARGS),--tier quick $(PARALLEL))

@@ -9,5 +9,5 @@ RUN apt-get update && apt-get install --yes --no-install-recommends make && rm -
 WORKDIR /nnlo
 COPY . .
 ENV PATH=/nnlo/.venv/bin:$PATH
-# installs nnlo, PyTorch and MPICH into /nnlo/.venv, and trains with three ranks
+# installs nnlo, PyTorch and MPICH into /nnlo/.venv, and trains with one rank and with three
 RUN make demo
