@@ -17,7 +17,8 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.lists import read_list
 from nnlo.model import load_model
 from nnlo.options import build_options
-from nnlo.resolve.training import drop_other_optimizer_defaults, make_algo, mode_defaults, model_defaults
+from nnlo.resolve.defaults import drop_other_optimizer_defaults, mode_defaults, model_defaults
+from nnlo.resolve.training import make_algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
 
 MODEL = "mnist"

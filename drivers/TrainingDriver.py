@@ -20,9 +20,10 @@ from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options, flag_of
 from nnlo.reporting.loggers.run_log import log_command
 from nnlo.resolve.early_device import take_device_early
+from nnlo.resolve.option_set import Values
 from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.stored_model import StoredModel
-from nnlo.resolve.training import ResolvedConfig, Values, build_manager, load_config, may_compile_optimizer
+from nnlo.resolve.training import ResolvedConfig, build_manager, load_config, may_compile_optimizer
 from nnlo.runtime.accelerator import count_devices
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.watchdog import SET_UP, Watchdog, watched

@@ -34,7 +34,8 @@ from nnlo.prediction.setup import align_batches, open_inputs, resolve_list
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model, wrap_instances
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords
-from nnlo.resolve.training import Values, training_options
+from nnlo.resolve.option_set import Values
+from nnlo.resolve.training import training_options
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.runtime.scoped import keep_torch_threads

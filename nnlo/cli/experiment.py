@@ -23,7 +23,8 @@ from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.logs import LOG, configure_logging
 from nnlo.model import load_model
 from nnlo.options import Options, build_options, fields_of, option, unwrap_optional
-from nnlo.resolve.training import ResolvedConfig, build_manager, resolve_layers, training_options
+from nnlo.resolve.defaults import resolve_layers
+from nnlo.resolve.training import ResolvedConfig, build_manager, training_options
 from nnlo.runtime.launcher import check_single_process, launched_rank
 from nnlo.training.config.core import ModelArguments, OptimizerArguments, modes_with_option
 

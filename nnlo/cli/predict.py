@@ -24,11 +24,13 @@ from nnlo.options import build_options
 from nnlo.prediction.noise import seed_rank
 from nnlo.prediction.predictor import Predictor, prediction_paths
 from nnlo.prediction.setup import open_inputs
+from nnlo.resolve.defaults import resolve_layers
 from nnlo.resolve.model_params import read_model_params
+from nnlo.resolve.option_set import Values
 from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.readers import configure_reader, find_prediction_reader, name_files
 from nnlo.resolve.stored_model import make_builder
-from nnlo.resolve.training import ResolvedConfig, Values, choose_dataset, resolve_layers
+from nnlo.resolve.training import ResolvedConfig, choose_dataset
 from nnlo.training.config.core import DataArguments, ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments

@@ -487,7 +487,7 @@ class MPIManager:
     @property
     def optimizer(self) -> Optimizer:
         """For callbacks: a torch optimizer whose `param_groups` all ranks follow; it takes no steps itself."""
-        return self._require_controller().optimizer
+        return self._require_controller().idle.optimizer
 
     @property
     def lr(self) -> float:
@@ -496,7 +496,7 @@ class MPIManager:
 
     @lr.setter
     def lr(self, value: float) -> None:
-        self._require_controller().set_lr(value)
+        self._require_controller().idle.set_lr(value)
 
     learning_rate = lr
 

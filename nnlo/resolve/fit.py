@@ -24,8 +24,8 @@ from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.spec import check_optimizer
 from nnlo.options import build_options
 from nnlo.resolve.compiled import optimizes_on_workers, select_compiled_optimizer
-from nnlo.resolve.option_set import OptionSet
-from nnlo.resolve.training import ResolvedConfig, Values, build_manager
+from nnlo.resolve.option_set import OptionSet, Values
+from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.sharded import has_shards
 from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings

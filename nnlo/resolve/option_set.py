@@ -13,6 +13,8 @@ from nnlo.options import Options, fields_of, hints_of, validate_option
 from nnlo.resolve.foreign_flags import OTHER_WORDS, translate_foreign_options
 from nnlo.text.yaml_reader import convert_option
 
+Values = Mapping[str, Any]
+
 
 class OptionSet:
     """The options that one program or function accepts.

@@ -9,8 +9,8 @@ from nnlo.data.sources import list_own_files
 from nnlo.logs import LOG
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import flag_of
-from nnlo.resolve.option_set import OptionSet
-from nnlo.resolve.training import ResolvedConfig, Values
+from nnlo.resolve.option_set import OptionSet, Values
+from nnlo.resolve.training import ResolvedConfig
 from nnlo.runtime.launcher import launched_rank
 from nnlo.storage.provenance import spell_value
 from nnlo.text.redaction import mask

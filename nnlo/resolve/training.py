@@ -1,10 +1,10 @@
-"""The options of a training: their defaults, and the objects that are built from them."""
+"""The options of a training, and the objects that are built from them: readers, the algorithm and the manager."""
 
 from __future__ import annotations
 
 import copy
 from collections import ChainMap
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -18,8 +18,7 @@ from nnlo.compress import CODECS
 from nnlo.compress.base import Scope
 from nnlo.data import Data, H5Data
 from nnlo.data.base import BatchSize
-from nnlo.data.datasets.keys import SampleKeys, find_entry
-from nnlo.data.prepare import prepare, preparers, ready
+from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.data.sources import add_sample_weights, check_batching, has_own_batches, open_data, yields_batches
 from nnlo.errors import OptionsError
@@ -27,28 +26,20 @@ from nnlo.logs import LOG, announce, announce_if_slow, warn_once
 from nnlo.manager import MPIManager
 from nnlo.manager.manager import keep_warnings
 from nnlo.model import load_model
-from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
-from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, optimizer_name
-from nnlo.options import Options, build_options, flag_of, split_words
+from nnlo.options import Options, build_options, flag_of
 from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
+from nnlo.resolve.data_lists import check_val_keys, find_data_lists, find_named_validation, find_val_names
+from nnlo.resolve.defaults import model_defaults, resolve_layers
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.model_params import read_model_params
-from nnlo.resolve.option_set import OptionSet
-from nnlo.resolve.readers import (
-    NAME_OPTIONS,
-    VAL_NAME_OPTIONS,
-    DataPart,
-    configure_reader,
-    find_datasets,
-    find_shared_datasets,
-)
+from nnlo.resolve.option_set import OptionSet, Values
+from nnlo.resolve.readers import NAME_OPTIONS, DataPart, configure_reader, find_datasets, find_shared_datasets
 from nnlo.resolve.stored_model import make_builder
 from nnlo.runtime.launcher import launched_rank
-from nnlo.training.algo import Algo, brings_rate
+from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback
-from nnlo.training.config.applicable import drop_conflicting_defaults, drop_inapplicable
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     DataArguments,
@@ -58,25 +49,19 @@ from nnlo.training.config.core import (
     ScheduleArguments,
     TrainingArguments,
     check_mode_options,
-    model_option_names,
     optimizer_settings,
 )
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
-from nnlo.training.config.legacy import DUMMY_LOSS, LegacyArguments
+from nnlo.training.config.legacy import LegacyArguments
 from nnlo.training.config.monitoring import MonitoringArguments
-from nnlo.training.config.ranks import RanksArguments, with_implied_mode
+from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.replay import ReplayArguments
 
-Values = Mapping[str, Any]
-
-
-#: Default options that hold only for the optimizer that they come with.
-_OPTIMIZER_SETTINGS = ("lr", "momentum", "optimizer_params")
 #: The sections that the history records whole, in this order.
 _RECORDED: tuple[type[Options], ...] = (
     ModelArguments,
@@ -107,133 +92,6 @@ def training_sections() -> list[type[Options]]:
 def training_options() -> OptionSet:
     """The options of a training, for checking the keywords of a Python call."""
     return OptionSet(training_sections(), "TrainingDriver --help-all")
-
-
-def model_defaults(option_set: OptionSet, source: ModelSpec) -> Values:
-    """The model's default options. Raises OptionsError for one that models may not set, such as the output folder."""
-    origin = f"get_model.defaults of model '{source.name}'"
-    defaults = option_set.checked(source.defaults, origin)
-    if forbidden := sorted(defaults.keys() - model_option_names()):
-        raise OptionsError(f"{origin}: {flag_of(forbidden[0])} is for the command line alone: drop it there")
-    if callable(defaults.get("optimizer")) or callable(defaults.get("worker_optimizer")):
-        raise OptionsError(f"{origin}: an optimizer must be a name there: give its name, or define get_optimizer()")
-    if source.get_optimizer is None:
-        return defaults
-    unread = (*_OPTIMIZER_SETTINGS, "weight_decay", "worker_optimizer_params", "elastic_lr", "elastic_momentum")
-    kept = {name: value for name, value in defaults.items() if name not in unread}
-    return {**kept, "optimizer": MODEL_OPTIMIZER, "worker_optimizer": MODEL_OPTIMIZER}
-
-
-def drop_other_optimizer_defaults(defaults: Values, chosen: Values) -> Values:
-    """A model's default options, without the settings of its optimizer if another optimizer is chosen."""
-    model_optimizer = defaults.get("optimizer", OptimizerArguments.optimizer)
-    if chosen.get("optimizer", model_optimizer) == model_optimizer:
-        return dict(defaults)
-    return {name: value for name, value in defaults.items() if name not in _OPTIMIZER_SETTINGS}
-
-
-def resolve_layers(
-    option_set: OptionSet, source: ModelSpec, dataset_defaults: Values, user_options: Values
-) -> tuple[Values, ...]:
-    """The given options, then the defaults of the mode, of the data set and of the model.
-
-    Defaults that the given options replace in --optimizer-params, contradict or leave without effect, are dropped.
-    Raises OptionsError.
-    """
-    if user_options.get("loss") == DUMMY_LOSS and source.training_step:
-        user_options = {name: value for name, value in user_options.items() if name != "loss"}
-    user_options = with_implied_mode(user_options)
-    of_model = model_defaults(option_set, source)
-    mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
-    own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_optimizer else {}
-    of_mode = mode_defaults(mode, {**own_optimizer, **user_options})
-    of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
-    if user_options.get("train_split", 1) != 1:  # which replaces the model's validation set
-        of_model = {name: value for name, value in of_model.items() if name not in VAL_NAME_OPTIONS}
-    of_model = {**of_model, **_replacement_rate(option_set, source, user_options)}
-    defaults = drop_conflicting_defaults(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
-    applicable = drop_inapplicable({**defaults, **user_options}, user_options, ())
-    for name in user_options.get("optimizer_params", {}):
-        applicable.pop(SETTING_ALIASES.get(name, name), None)
-    layers = (of_mode, dataset_defaults, of_model)
-    return user_options, *({name: applicable[name] for name in layer if name in applicable} for layer in layers)
-
-
-def _replacement_rate(option_set: OptionSet, source: ModelSpec, user_options: Values) -> Values:
-    """The model's default `lr` for a class that the user puts in the place of the optimizers of its manual step.
-
-    torch's own rates would not do: that of RMSprop is ten times what a GAN can take.
-    """
-    if "lr" not in source.defaults or not takes_optimizers(source.training_step):
-        return {}
-    rate = option_set.checked({"lr": source.defaults["lr"]})
-    if user_options.get("worker_optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER:
-        return {"worker_optimizer_params": rate}
-    if user_options.get("optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER:
-        return rate
-    return {}
-
-
-def mode_defaults(mode: str, user_options: Values) -> Values:
-    """The mode's default options, which override those of the model; see `nnlo.algos.Mode`."""
-    defaults = dict(MODES[mode].defaults)
-    chosen = user_options.get("optimizer", defaults.get("optimizer"))
-    if "optimizer" in defaults and (optimizer_name(chosen) != defaults["optimizer"] or brings_rate(chosen)):
-        for name in ("optimizer", *_OPTIMIZER_SETTINGS):
-            defaults.pop(name, None)
-    return defaults
-
-
-def _find_data_lists(data: DataArguments, source: ModelSpec, splits: bool, evaluates: bool) -> tuple[Any, Any, Values]:
-    """The training list, the validation list and, for a ready-made data set, its default options.
-
-    The lists are those of the data set in --data, else those given, else the model's own, else those of a data set that
-    is ready for the model.
-
-    Args:
-        data: The data options.
-        source: The model.
-        splits: Whether a part of the training data is for validation, so that only a given validation list is used.
-        evaluates: Whether the run only evaluates, and so needs no training list.
-
-    Raises:
-        OptionsError: If there are no data.
-    """
-    if data.data is None:
-        train = data.train_data or source.train_list
-        val: Any = data.val_data or None
-        if not (val or splits):
-            val = source.val_list
-        if train is not None or (evaluates and val is not None):
-            return train, val, {}
-        if val is not None:
-            raise OptionsError("--val-data needs --train-data beside it")
-    candidates = source.data_sets if data.data is None else [data.data]
-    name = ready(candidates)
-    if name is None:
-        raise _no_data_error(source, data.data)
-    lists = prepare(name)
-    if launched_rank() == 0:
-        why = "no --train-data: " if data.data is None else ""
-        if not evaluates:
-            LOG.info("%straining on %s (%s)", why, name, lists.train_list)
-        elif splits:
-            LOG.info("%sevaluating on %s (a part of %s)", why, name, lists.train_list)
-        else:
-            LOG.info("%sevaluating on %s (%s)", why, name, lists.test_list)
-    val_list = None if splits else lists.test_list
-    return lists.train_list, val_list, preparers[name].suits
-
-
-def _no_data_error(source: ModelSpec, chosen: str | None) -> OptionsError:
-    """The error if the data set of --data, `chosen`, is not at hand or, without that flag, none of the model's is."""
-    names = source.data_sets if chosen is None else [chosen]
-    if not names:
-        return OptionsError(f"model '{source.name}' comes without data: name a list of HDF5 files (--train-data)")
-    missing = f"{' or '.join(names)} is not there: make it with GetData {names[0]} --source FOLDER"
-    if chosen is None:
-        return OptionsError(f"no --train-data, and {missing}, or name a list of HDF5 files")
-    return OptionsError(f"--data {missing}")
 
 
 @dataclass(frozen=True)
@@ -271,13 +129,13 @@ class ResolvedConfig:
         if datasets := find_datasets(data, source, build_options(TrainingArguments, user_options).seed, splits):
             train, val = datasets
         else:
-            train_list, val_list, dataset_defaults = _find_data_lists(data, source, splits, evaluates)
+            train_list, val_list, dataset_defaults = find_data_lists(data, source, splits, evaluates)
             train = DataPart(train_list)
             val = DataPart(val_list)
         layers = resolve_layers(option_set, source, dataset_defaults, user_options)
-        val_names = _find_val_names(layers)
+        val_names = find_val_names(layers)
         if val_names and not splits and not val.files:
-            val = _find_named_validation(train, val)
+            val = find_named_validation(train, val)
         if train.files and val.source is not None and val.files == []:
             if launched_rank() == 0:
                 warn_once(f"the {type(val.source).__name__} for validation has no files: name them by --val-data")
@@ -356,7 +214,7 @@ class ResolvedConfig:
             if self.val_list is not None:
                 options = {name: value for name, value in self.layers[0].items() if name not in NAME_OPTIONS}
                 val_set = configure_reader(val_set, options, warns=False)
-            _check_val_keys(val_set, self.val_names)
+            check_val_keys(val_set, self.val_names)
             val_keys = self.sample_keys(keys.warns, self.val_names) if self.val_names else keys
             val_batch = None if has_own_batches(val_set) else data.batch_size
             val_data = reader(val_set, val_keys, val_batch, "val_data")
@@ -397,34 +255,6 @@ class ResolvedConfig:
                 what = name.removesuffix("_name").replace("_", " ")
                 flag = flag_of(f"val_{name}")
                 LOG.warning("validation reads the %s of the training samples: name its own by %s", what, flag)
-
-
-def _find_val_names(layers: Sequence[Values]) -> Values:
-    """The names that are given for the datasets of the validation data, by the options of the training data."""
-    options = ChainMap(*map(dict, layers))
-    return {name: options[val_name] for val_name, name in VAL_NAME_OPTIONS.items() if options.get(val_name) is not None}
-
-
-def _check_val_keys(val_set: Any, val_names: Values) -> None:
-    """Raises OptionsError if arrays with names lack one of `val_names`; others could be those of the training."""
-    if not isinstance(val_set, Mapping):
-        return
-    for name, value in val_names.items():
-        for key in split_words(value):
-            if find_entry(val_set, key) is None:
-                keys = ", ".join(map(str, val_set))
-                raise OptionsError(f"the data have no '{key}', but {keys}: correct {flag_of(f'val_{name}')}")
-
-
-def _find_named_validation(train: DataPart, val: DataPart) -> DataPart:
-    """Validation data that have names but no files: they lie beside the training data, if those have names too."""
-    if train.files is not None:
-        reader = train.source if val.source is None else val.source
-        if reader is None or isinstance(reader, H5Data):
-            return DataPart(train.files, val.source)
-    elif val.source is None and (isinstance(train.source, Mapping) or hasattr(train.source, "variables")):
-        return train
-    return val
 
 
 def load_config(option_set: OptionSet, user_options: Values, comm: Any) -> ResolvedConfig:

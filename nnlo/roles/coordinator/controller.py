@@ -7,74 +7,33 @@ loop. The outcome is a `Control`, which reaches all other ranks (see `nnlo.roles
 from __future__ import annotations
 
 import math
-import weakref
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cached_property, partial
-from numbers import Real
-from typing import Any, NoReturn
-
-import torch
-from torch import Tensor
-from torch.optim import Optimizer
+from functools import partial
+from typing import Any
 
 from nnlo.errors import OptionsError, TrainingError, describe_error
-from nnlo.logs import LOG, warn_once
+from nnlo.logs import LOG
 from nnlo.model.inspect.fingerprint import ModelFingerprint
-from nnlo.model.user_code import user_code
-from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.optimizer_set import OptimizerSet
-from nnlo.optim.plain_state import to_plain_state_dict
-from nnlo.optim.saved_state import number_parameters
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
-from nnlo.optim.wrappers import drives_any
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator import resumed_schedule
+from nnlo.roles.coordinator.idle_optimizer import AbsentState, IdleOptimizer, to_plain_setting
+from nnlo.roles.coordinator.schedulers import build_schedulers, track_schedulers
 from nnlo.roles.plan import Backend
 from nnlo.storage.checkpoint.schedule_changes import Change, describe_changes, list_scheduled_keys
-from nnlo.storage.checkpoint.schedulers import SchedulerState
-from nnlo.storage.checkpoint.serialize import Tree, serialize
-from nnlo.torch_compat import list_step_hooks, mark_stepped
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.torch_compat import list_step_hooks
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
-from nnlo.training.metric_monitor import MeasuredNames, known_mode
 from nnlo.training.own_loop import Groups
 from nnlo.training.stopping import StoppingRule
-
-
-class _AbsentState(defaultdict[Tensor, Any]):
-    """The `state` of the optimizer that callbacks see. That takes no steps, so a change would have no effect."""
-
-    def refuse(self, *_: Any) -> NoReturn:
-        raise TrainingError(
-            "manager.optimizer has only the settings in param_groups, not the state or the steps: to change either, "
-            "register a step hook in the function that you give as optimizer="
-        )
-
-    clear = pop = popitem = __delitem__ = refuse
-
-    def __missing__(self, parameter: Tensor) -> Any:
-        self._warn()
-        return {}
-
-    def items(self) -> Any:
-        self._warn()
-        return super().items()
-
-    def values(self) -> Any:
-        self._warn()
-        return super().values()
-
-    def _warn(self) -> None:
-        if not vars(self).get("has_warned"):
-            LOG.warning("manager.optimizer.state is empty: read manager.optimizer.state_dict() in a callback")
-        self.has_warned = True
 
 
 class TrainingController:
@@ -88,12 +47,12 @@ class TrainingController:
 
     Attributes:
         control: The settings of the next step.
+        idle: Holds the optimizer that the schedulers and the callbacks change.
         attributes: Follows what callbacks set in the model, the loss and the step.
         schedulers: The learning rate schedulers; only an optimizer function can give several.
         is_stepwise: Whether rank 0 has to see each step before the next is taken.
         awaits_validation: Whether training has to wait for each validation, whose result may change it.
         applied_lr: The first group's learning rate in the last step; None if only the schedule has changed it.
-        find_stepper: Gives the optimizer that takes the steps; None if other ranks have its state.
 
     Raises:
         OptionsError: If the scheduler cannot work.
@@ -105,17 +64,18 @@ class TrainingController:
         self._lr_samples = lr_samples
         self._epoch_samples = context.train_data.samples
         self._parameters = dict(context.module.named_parameters())
-        self._initial: list[dict[str, Any]] = []  # the settings of each group, once there is an optimizer
+        self.idle = IdleOptimizer(job, context)
         self._lend_model = partial(callbacks.lend, context.module)
         self._watches_callbacks = callbacks.may_change_training
         self._fingerprint: ModelFingerprint | None = None
         self.attributes = AttributeWatcher(job, context)
-        self.schedulers = self._build_schedulers()
-        self._scheduler_states = self._track_schedulers()
+        self.schedulers = build_schedulers(job, context, self.idle)
+        self._scheduler_states = track_schedulers(job, self.schedulers)
         self._highest_lr: float | None = None  # of all groups, in the steps of this epoch until one is above 0
         self._warns_of_zero_lr = bool(self.schedulers) or (context.resuming and not job.loop)
         self._schedule: Tree | None = None  # as it is before the training
-        self._first_rates = [_plain(group.get("lr")) for group in self.optimizer.param_groups] if self._initial else []
+        groups = self.idle.optimizer.param_groups if self.idle.initial else []
+        self._first_rates = [to_plain_setting(group.get("lr")) for group in groups]
         self.is_stepwise = (
             any(config.interval == "step" for config in self.schedulers)
             or job.config.schedule.is_user_code
@@ -131,107 +91,18 @@ class TrainingController:
             or (has_stopping_rule and job.config.ranks.split_batches)  # to end with the epoch of a plain loop
         )
         self.applied_lr: float | None = None
-        self.find_stepper: Callable[[], FlatOptimizer | None] = lambda: None
         self._loop_groups: Groups = ()
         self.control = Control()
 
-    # The optimizer and its scheduler.
-
-    def _build_optimizer(self) -> Optimizer:
-        layout = self._context.layout
-        if isinstance(self._context.optimized.optimizers, OptimizerSet):
-            return self._context.optimized.optimizers.copy_initial_groups()
-        if spec := self._job.torch_optimizer:
-            vector = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
-            return spec.build(vector, self._context.optimized).optimizer
-        rate = self._job.algorithm.rate
-        return torch.optim.SGD([torch.zeros(1, device="cpu")], lr=1.0 if math.isnan(rate) else rate)
-
-    @cached_property
-    def optimizer(self) -> Optimizer:
-        """An optimizer with the groups and settings of those that take the steps; plain SGD if the mode has none."""
-        optimizer = self._build_optimizer()
-        mark_stepped(optimizer)
-        vars(optimizer)["state"] = _AbsentState()
-        copy_state = weakref.WeakMethod(self._copy_optimizer_state)  # a cycle would keep shared memory open
-        after_training = partial(type(optimizer).state_dict, weakref.proxy(optimizer))
-        vars(optimizer)["state_dict"] = lambda: (copy_state() or after_training)()
-        self._initial = [
-            {name: _plain(value) for name, value in group.items() if name != "params"}
-            for group in optimizer.param_groups
-        ]
-        return optimizer
-
-    def _copy_optimizer_state(self) -> dict[str, Any]:
-        """What `optimizer.state_dict()` returns: its settings, with the state of the optimizer that takes the steps."""
-        stepper = self.find_stepper()
-        if stepper is None:
-            warn_once(
-                "manager.optimizer.state_dict() has only the settings, since other ranks hold the state: save it with "
-                "checkpoint='folder', checkpoint_interval=1, keep_best='val_loss'"
-            )
-        groups = number_parameters(self.optimizer)
-        return to_plain_state_dict(groups, stepper, self._job.torch_optimizer, self._context.optimized)
-
-    def set_lr(self, lr: float) -> None:
-        """Set the learning rate of the first group; other groups keep their proportion to it."""
-        groups = self.optimizer.param_groups
-        reference = groups if groups[0]["lr"] else self._initial
-        rates = [group["lr"] for group in reference]
-        for group, rate in zip(groups, rates, strict=True):
-            group["lr"] = lr * (rate / rates[0]) if rates[0] else lr
+    # The optimizer and its schedulers.
 
     def follow_loop(self, groups: Groups) -> None:
         """Take over the settings that a custom loop has given its optimizer."""
         if groups is not self._loop_groups:
             self._loop_groups = groups
-            for group, settings in zip(self.optimizer.param_groups, groups, strict=True):
+            for group, settings in zip(self.idle.optimizer.param_groups, groups, strict=True):
                 group.update(settings)
             self.publish()
-
-    def _build_schedulers(self) -> list[SchedulerConfig]:
-        if self._job.scheduler is None:
-            return []
-        with user_code("scheduler"):
-            built = self._job.scheduler(self.optimizer)
-        if isinstance(built, list) and built and isinstance(built[0], SchedulerConfig):
-            configs = built
-        elif drives_any(built, [self.optimizer]) and hasattr(built, "step"):
-            configs = [SchedulerConfig(built, self._job.config.scheduler_interval)]
-        else:
-            raise OptionsError("scheduler: the function must return an lr_scheduler for the optimizer that it is given")
-        for config in configs:
-            config.monitor = self._find_monitor(config) if config.is_plateau else None
-        return configs
-
-    def _track_schedulers(self) -> list[SchedulerState]:
-        with user_code("scheduler, state_dict"):
-            states = [SchedulerState(config.scheduler) for config in self.schedulers]
-            if self._job.config.checkpoints.checkpoint:
-                serialize([state.state_dict() for state in states])
-        return states
-
-    def _find_monitor(self, config: SchedulerConfig) -> str:
-        """What a plateau scheduler follows: by default the loss or, in mode "max", the first score."""
-        if config.interval == "step":
-            raise OptionsError("a plateau scheduler is stepped by epoch: drop the scheduler interval 'step'")
-        if config.monitor is not None:
-            known = list(self._job.metric_names)
-            if self._context.val_data:
-                known += [f"val_{name}" for name in self._job.validation_names]
-            if config.monitor not in known:
-                raise OptionsError(f"the scheduler's monitor is '{config.monitor}': choose one of {', '.join(known)}")
-            return config.monitor
-        maximizes = getattr(config.scheduler, "mode", None) == "max"
-        measured = MeasuredNames(self._job.metrics, False, self._job.loss.step)
-        names = self._job.validation_names if self._context.val_data else self._job.metric_names
-        scores = [name for name in names if known_mode(name, measured) != "min"]
-        if maximizes and not scores:
-            raise OptionsError(
-                "scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give a metric such as acc"
-            )
-        name = scores[0] if maximizes else "loss"
-        return f"val_{name}" if self._context.val_data else name
 
     def log_monitors(self) -> None:
         """Say which losses or metrics the user's plateau schedulers follow."""
@@ -254,7 +125,7 @@ class TrainingController:
         if control.groups:
             self.applied_lr = control.groups[0]["lr"] * factor
         if self._warns_of_zero_lr and not self._highest_lr and (control.groups or self.schedulers):
-            self._highest_lr = max(group.get("lr") or 0.0 for group in control.groups or self._initial)
+            self._highest_lr = max(group.get("lr") or 0.0 for group in control.groups or self.idle.initial)
         return factor * control.lr_ratio
 
     def end_step(self, rounds: int) -> None:
@@ -304,16 +175,16 @@ class TrainingController:
             with self._lend_model():
                 yield
             return
-        state = self.optimizer.state  # which builds it, for the model as it is before any callback has run
+        state = self.idle.optimizer.state  # which builds it, for the model as it is before any callback has run
         if self._fingerprint is not None:
             self._check_published()
-        step_hooks = list_step_hooks(self.optimizer)
+        step_hooks = list_step_hooks(self.idle.optimizer)
         with self._lend_model():
             self._fingerprint = ModelFingerprint(self._context.module)
             with self.attributes.watch():
                 yield
-            if self.optimizer.state is not state or list_step_hooks(self.optimizer) != step_hooks:
-                _AbsentState().refuse()
+            if self.idle.optimizer.state is not state or list_step_hooks(self.idle.optimizer) != step_hooks:
+                AbsentState().refuse()
             self._check_model()
         self._fingerprint = ModelFingerprint(self._context.module)  # a model's own train() may change its weights
         self.publish()
@@ -360,7 +231,7 @@ class TrainingController:
         """Bring `control` up to date. Raises TrainingError for a change that cannot take effect."""
         groups = self._read_groups()
         lr_ratio = 1.0
-        if groups and (initial_lr := max(group["lr"] for group in self._initial)):
+        if groups and (initial_lr := max(group["lr"] for group in self.idle.initial)):
             lr_ratio = max(group["lr"] for group in groups) / initial_lr
         control = Control(
             number=self.control.number,
@@ -386,15 +257,15 @@ class TrainingController:
 
     def _read_groups(self) -> tuple[dict[str, Any], ...]:
         """The settings that have ever changed in each group, and all learning rates; empty if none has changed."""
-        if not self._initial:
+        if not self.idle.initial:
             return ()
-        if len(self.optimizer.param_groups) != len(self._initial):
+        if len(self.idle.optimizer.param_groups) != len(self.idle.initial):
             raise TrainingError("the optimizer's parameter groups cannot be added or removed: give all from the start")
         groups = []
         has_changed = bool(self.control.groups)
-        for index, (group, initial) in enumerate(zip(self.optimizer.param_groups, self._initial, strict=True)):
+        for index, (group, initial) in enumerate(zip(self.idle.optimizer.param_groups, self.idle.initial, strict=True)):
             published = self.control.groups[index] if self.control.groups else {}
-            settings = {name: _plain(group[name]) for name in initial}
+            settings = {name: to_plain_setting(group[name]) for name in initial}
             changed = {name: value for name, value in settings.items() if name in published or value != initial[name]}
             for name, value in changed.items():
                 self._check_setting(name, value, is_new=not initial[name] and name not in published)
@@ -440,8 +311,8 @@ class TrainingController:
 
     def note_schedule(self) -> None:
         """Keep the schedule as it is before the training, by which a resumed run tells what has changed."""
-        groups = self._initial or self._build_optimizer().param_groups
-        rates = [_plain(group.get("lr")) for group in groups]
+        groups = self.idle.initial or self.idle.build().param_groups
+        rates = [to_plain_setting(group.get("lr")) for group in groups]
         states = [state.state_dict() for state in self._scheduler_states]
         self._schedule = resumed_schedule.describe_schedule(self._job, self._context, rates, self.schedulers, states)
 
@@ -451,7 +322,7 @@ class TrainingController:
         schedulers = [scheduler.state_dict() for scheduler in self._scheduler_states]
         return {
             "groups": list(self.control.groups),
-            "initial_lrs": [group.get("lr") for group in self._initial],
+            "initial_lrs": [group.get("lr") for group in self.idle.initial],
             "frozen": [name for name in names if not self._parameters[name].requires_grad],
             "scheduler": schedulers[0] if schedulers else None,
             "further_schedulers": schedulers[1:],
@@ -463,10 +334,11 @@ class TrainingController:
 
     def load_state_dict(self, state: Tree) -> None:
         """Restore a `state_dict`. This also undoes what callbacks have changed since the controller was built."""
-        if state["groups"] or state["frozen"] or self._initial:
-            groups = self.optimizer.param_groups
-            for group, initial, saved in zip(groups, self._initial, state["groups"] or self._initial, strict=True):
-                changed = [name for name in initial if _plain(group[name]) != initial[name]]
+        if state["groups"] or state["frozen"] or self.idle.initial:
+            groups = self.idle.optimizer.param_groups
+            saved_groups = state["groups"] or self.idle.initial
+            for group, initial, saved in zip(groups, self.idle.initial, saved_groups, strict=True):
+                changed = [name for name in initial if to_plain_setting(group[name]) != initial[name]]
                 group.update({name: saved.get(name, initial[name]) for name in {*saved, *changed}})
         for slot in self._context.layout.parameters:
             self._parameters[slot.name].requires_grad_(slot.name not in state["frozen"])
@@ -534,7 +406,7 @@ class TrainingController:
 
     def _start_new_schedule(self, state: Tree, changes: list[Change], needs_replay: bool) -> None:
         """Load `state` but for its schedule, and put this job's schedule there, as it is at the saved step."""
-        groups = self.optimizer.param_groups
+        groups = self.idle.optimizer.param_groups
         try:
             if needs_replay:
                 resumed_schedule.replay_schedulers(self._job, self._context, self.schedulers)
@@ -545,9 +417,9 @@ class TrainingController:
             ) from error
         kept_groups = []
         has_cycled = any(each.cycles_momentum for each in resumed_schedule.list_saved_schedulers(state))
-        for group, initial, saved in zip(groups, self._initial, state["groups"] or [{}] * len(groups), strict=True):
+        for group, initial, saved in zip(groups, self.idle.initial, state["groups"] or [{}] * len(groups), strict=True):
             scheduled = list_scheduled_keys(has_cycled or "max_momentum" in group)
-            own = {name: _plain(group[name]) for name in initial}
+            own = {name: to_plain_setting(group[name]) for name in initial}
             replayed = {name: value for name, value in own.items() if value != initial[name]}
             reset = {name: own[name] for name in scheduled if name in own and name in {"lr", *saved}}
             kept_groups.append({name: value for name, value in saved.items() if name in own} | reset | replayed)
@@ -556,13 +428,3 @@ class TrainingController:
             self.control = replace(self.control, groups=())
         self.publish()
         state.update(self.state_dict())  # which is loaded again after the callbacks' first hooks
-
-
-def _plain(value: Any) -> Any:
-    """A setting with its numbers as floats, and its lists as tuples."""
-    if isinstance(value, list | tuple):
-        return tuple(map(_plain, value))
-    is_number = (isinstance(value, Real) and not isinstance(value, bool)) or (
-        isinstance(value, Tensor) and value.numel() == 1
-    )
-    return float(value) if is_number else value

@@ -79,7 +79,7 @@ class Master(Coordinator):
         workers = list(self._links)
         super().__init__(transport, job, context, observers)
         if not context.slices:
-            self.controller.find_stepper = self._store.find_stepper
+            self.controller.idle.find_stepper = self._store.find_stepper
 
         self._scheduler = context.choose(BatchScheduler)(
             context.train_data.epoch_batches,

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from nnlo.algos import MODES
-from nnlo.resolve.training import drop_other_optimizer_defaults, mode_defaults
+from nnlo.resolve.defaults import drop_other_optimizer_defaults, mode_defaults
 from nnlo.training.algo import Algo
 
 

@@ -9,7 +9,8 @@ from nnlo import Algo
 from nnlo.errors import OptionsError
 from nnlo.model.spec import ModelSpec
 from nnlo.optim import name_optimizer
-from nnlo.resolve.training import model_defaults, training_options
+from nnlo.resolve.defaults import model_defaults
+from nnlo.resolve.training import training_options
 
 
 def make_adam(model):

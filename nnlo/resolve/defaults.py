@@ -1,0 +1,95 @@
+"""Puts the defaults of the mode, the data set and the model beneath the options that the user has given."""
+
+from __future__ import annotations
+
+from nnlo.algos import MODES
+from nnlo.errors import OptionsError
+from nnlo.model.manual.trial import takes_optimizers
+from nnlo.model.spec import ModelSpec
+from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, optimizer_name
+from nnlo.options import build_options, flag_of
+from nnlo.resolve.option_set import OptionSet, Values
+from nnlo.resolve.readers import VAL_NAME_OPTIONS
+from nnlo.training.algo import brings_rate
+from nnlo.training.config.applicable import drop_conflicting_defaults, drop_inapplicable
+from nnlo.training.config.core import OptimizerArguments, TrainingArguments, model_option_names
+from nnlo.training.config.legacy import DUMMY_LOSS
+from nnlo.training.config.ranks import with_implied_mode
+
+#: Default options that hold only for the optimizer that they come with.
+_OPTIMIZER_SETTINGS = ("lr", "momentum", "optimizer_params")
+
+
+def model_defaults(option_set: OptionSet, source: ModelSpec) -> Values:
+    """The model's default options. Raises OptionsError for one that models may not set, such as the output folder."""
+    origin = f"get_model.defaults of model '{source.name}'"
+    defaults = option_set.checked(source.defaults, origin)
+    if forbidden := sorted(defaults.keys() - model_option_names()):
+        raise OptionsError(f"{origin}: {flag_of(forbidden[0])} is for the command line alone: drop it there")
+    if callable(defaults.get("optimizer")) or callable(defaults.get("worker_optimizer")):
+        raise OptionsError(f"{origin}: an optimizer must be a name there: give its name, or define get_optimizer()")
+    if source.get_optimizer is None:
+        return defaults
+    unread = (*_OPTIMIZER_SETTINGS, "weight_decay", "worker_optimizer_params", "elastic_lr", "elastic_momentum")
+    kept = {name: value for name, value in defaults.items() if name not in unread}
+    return {**kept, "optimizer": MODEL_OPTIMIZER, "worker_optimizer": MODEL_OPTIMIZER}
+
+
+def drop_other_optimizer_defaults(defaults: Values, chosen: Values) -> Values:
+    """A model's default options, without the settings of its optimizer if another optimizer is chosen."""
+    model_optimizer = defaults.get("optimizer", OptimizerArguments.optimizer)
+    if chosen.get("optimizer", model_optimizer) == model_optimizer:
+        return dict(defaults)
+    return {name: value for name, value in defaults.items() if name not in _OPTIMIZER_SETTINGS}
+
+
+def resolve_layers(
+    option_set: OptionSet, source: ModelSpec, dataset_defaults: Values, user_options: Values
+) -> tuple[Values, ...]:
+    """The given options, then the defaults of the mode, of the data set and of the model.
+
+    Defaults that the given options replace in --optimizer-params, contradict or leave without effect, are dropped.
+    Raises OptionsError.
+    """
+    if user_options.get("loss") == DUMMY_LOSS and source.training_step:
+        user_options = {name: value for name, value in user_options.items() if name != "loss"}
+    user_options = with_implied_mode(user_options)
+    of_model = model_defaults(option_set, source)
+    mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
+    own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_optimizer else {}
+    of_mode = mode_defaults(mode, {**own_optimizer, **user_options})
+    of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
+    if user_options.get("train_split", 1) != 1:  # which replaces the model's validation set
+        of_model = {name: value for name, value in of_model.items() if name not in VAL_NAME_OPTIONS}
+    of_model = {**of_model, **_replacement_rate(option_set, source, user_options)}
+    defaults = drop_conflicting_defaults(mode, {**of_model, **dataset_defaults, **of_mode}, user_options)
+    applicable = drop_inapplicable({**defaults, **user_options}, user_options, ())
+    for name in user_options.get("optimizer_params", {}):
+        applicable.pop(SETTING_ALIASES.get(name, name), None)
+    layers = (of_mode, dataset_defaults, of_model)
+    return user_options, *({name: applicable[name] for name in layer if name in applicable} for layer in layers)
+
+
+def _replacement_rate(option_set: OptionSet, source: ModelSpec, user_options: Values) -> Values:
+    """The model's default `lr` for a class that the user puts in the place of the optimizers of its manual step.
+
+    torch's own rates would not do: that of RMSprop is ten times what a GAN can take.
+    """
+    if "lr" not in source.defaults or not takes_optimizers(source.training_step):
+        return {}
+    rate = option_set.checked({"lr": source.defaults["lr"]})
+    if user_options.get("worker_optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER:
+        return {"worker_optimizer_params": rate}
+    if user_options.get("optimizer", MODEL_OPTIMIZER) != MODEL_OPTIMIZER:
+        return rate
+    return {}
+
+
+def mode_defaults(mode: str, user_options: Values) -> Values:
+    """The mode's default options, which override those of the model; see `nnlo.algos.Mode`."""
+    defaults = dict(MODES[mode].defaults)
+    chosen = user_options.get("optimizer", defaults.get("optimizer"))
+    if "optimizer" in defaults and (optimizer_name(chosen) != defaults["optimizer"] or brings_rate(chosen)):
+        for name in ("optimizer", *_OPTIMIZER_SETTINGS):
+            defaults.pop(name, None)
+    return defaults
