@@ -191,7 +191,7 @@ def _spread_bits(words: Array, bits: int) -> Array:
 
 
 def _lane_mask(half: int, used_bits: int, at: int = 0) -> np.uint64:
-    """A mask with `held` bits set, from bit `at` on, in each lane of two halves of a word."""
+    """A mask with `used_bits` bits set, from bit `at` on, in each lane of two halves of a word."""
     return np.uint64(sum((1 << used_bits) - 1 << at + lane for lane in range(0, 64, 2 * half)))
 
 

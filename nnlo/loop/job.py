@@ -1,4 +1,8 @@
-"""Builds the `MPIManager` that runs the roles for a custom loop."""
+"""Builds the `MPIManager` that runs the roles for a custom loop.
+
+A loop reuses the set-up, the checkpoints and the history of `fit`. So its prepared objects are described here as the
+model and the options of an ordinary training, although the script itself reads the data and takes the steps.
+"""
 
 from __future__ import annotations
 
@@ -38,49 +42,73 @@ def build_loop_manager(
     length: Length,
     seeds: JobSeeds,
 ) -> MPIManager:
-    """Build the `MPIManager` for a custom loop when its training starts; `first` is its first training loader.
+    """Build the `MPIManager` for a custom loop. Call this once, when the loop's training starts.
 
-    Raises OptionsError if the mode cannot train the prepared objects.
+    Args:
+        world: The ranks of the job.
+        options: The options that the script has given to `nnlo.init`.
+        keywords: Further arguments of `MPIManager`.
+        stepping: What a step does in the run's mode. Its `state` has the prepared objects.
+        first: The loop's first training loader; None if it has prepared none.
+        length: How long the loop trains.
+        seeds: The seeds that the run has been using since `nnlo.init`.
+
+    Raises:
+        OptionsError: If the mode cannot train the prepared objects.
     """
     state = stepping.state
     objects = state.objects
     trained = objects.list_trained()
     if not objects.list_optimized():
         refuse(NO_MODEL)
+
     stepping.begin_training()
     objects.begin_training()
     if options.get("checkpoint") or options.get("restore"):
         with user_code("checkpoint: state_dict() of a prepared object"):
-            objects.note_schedulers()
+            objects.note_schedulers()  # before a checkpoint is loaded into them, to tell whether the script has changed
     if options.get("checkpoint"):
         state.values.begin_training()
+        # The result is dropped: a state that cannot be saved is to fail now, and not at the first checkpoint.
         with user_code("checkpoint: state_dict() of a prepared object"):
             SerializedTree(split_shards(objects.state_dict(), {}))
+
     data = None
     if first is not None:
         first.orders.epochs = length.epochs
         data = _describe_data(first, seeds.training)
+    # The set-up reads samples only from arrays. Another dataset is compared by the lists and arrays that it holds,
+    # since its `__getitem__` may have effects.
     if data is not None and not data.indexes_arrays:
         state.contents = describe_contents(data.dataset)
+
     optimizers = OptimizerLink(objects.optimizers)
     roles = stepping.roles(stepping.handover, state, optimizers, length, data is not None, "log_every" in options)
     options = options | describe_optimizer(options["mode"], optimizers.first, objects.module)
-    options |= {"epochs": length.epochs, "scale": "off"}
+    options |= {"epochs": length.epochs, "scale": "off"}  # the learning rate is the script's own
+    # The batch size is only for the history. As an option, it would apply to the placeholder loader below.
     roles.batch_size = options.pop("batch", first.batch_size if first else 0)
     model = trained[0] if trained else objects.module
+    # The name begins those of the run's files. `fully_shard` gives the model a new class, "FSDP" + its old name.
     name = type(model).__name__.removeprefix("FSDP" if has_shards(model) else "")
+    # A manager needs data, but the roles of a loop train on none of their own, so a placeholder will do.
     source = ModelSpec(name, "nnlo.init()", lambda: objects.module, get_datasets=lambda: (DataLoader(range(1)), None))  # type: ignore[arg-type]
     option_set = training_options()
     resolved = ResolvedConfig.of(option_set, options, source)
     manager = build_manager(option_set, options, world, resolved, output=options.get("output"), **keywords)
+    # There are no metrics to compute, since the script logs its own.
     manager.job = replace(manager.job, loop=roles, metrics=(), seeds=seeds)
-    if data is not None:
+    if data is not None:  # the same object as `val_data` means that there are no validation data
         manager.job = replace(manager.job, data=data, val_data=data)
     return manager
 
 
 def _describe_data(first: LoaderSource, seed: int) -> DatasetData | None:
-    """Describe the first loader's data, to compare ranks and checkpoints; None if that would need reading it."""
+    """Describe the first loader's data, so that the set-up can compare them between ranks and with a checkpoint.
+
+    Returns None if the batches cannot be known without iterating the loader. That could use up a stream or advance a
+    sampler, and so change what the script trains on.
+    """
     loader = first.loader
     if first.is_stream or loader.batch_sampler is None or not is_plain(loader):
         return None
@@ -89,6 +117,7 @@ def _describe_data(first: LoaderSource, seed: int) -> DatasetData | None:
     data = as_data(loader)
     assert isinstance(data, DatasetData)
     if data.sampler is not None:
+        # The set-up gets a list of batches in the place of the script's sampler, which it must not advance.
         batches = first.orders.preview(seed, first.first_generator)
         if batches is None:
             return None

@@ -1,8 +1,10 @@
 """What callbacks change in the user's objects on rank 0: the model's attributes, the loss, the step and the dataset.
 
-Rank 0 lists the values that it can reach from these objects before and after the hooks. Plain values that differ
-(numbers, texts, and short lists of them) go to the workers by their paths, such as "model.dropout.p". Any
-other difference ends the job, as does any in the dataset, whose batches are read ahead; loggers get a warning.
+Callbacks run on rank 0 alone, so a change that stayed there would silently have no effect on the training. Rank 0
+therefore lists the values that it can reach from these objects before and after the hooks. Plain values that differ
+(numbers, texts, and short lists of them) go to the workers by their paths, such as "model.dropout.p". The first name
+in a path is its root. Any other difference ends the job, and so does a change of the dataset, whose batches are read
+ahead. A change of a logger or a cache gets at most a warning, since the training need not depend on it.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from nnlo.training.callbacks import Callback
 from nnlo.training.job import Job
 
 _DATA_ROOTS = ("dataset", "sampler", "collate_fn")
-#: So many numbers at the start of a long container are compared.
+#: Of a long list or dict, only this many numbers at its start are compared, since that is done around every hook.
 _MOST_NUMBERS = 1 << 15
 
 
@@ -47,16 +49,19 @@ class _Value(NamedTuple):
         return isinstance(self.state, str)
 
     def differs_from(self, other: _Value | None) -> bool:
+        """Whether the setting is new, modified or replaced; `other` is its earlier value, or None if it had none."""
         if other is None or self.state != other.state:
             return True
         new, old = self.member.value, other.member.value
-        are_dicts = isinstance(new, dict) and isinstance(old, dict)  # whose items are compared
+        are_dicts = isinstance(new, dict) and isinstance(old, dict)  # their items have paths of their own
         return not (self.is_plain or are_dicts or new is old)
 
     def can_replace(self, old: _Value | None) -> bool:
-        """Whether the path and the JSON tell a worker all that it needs, also the types of the key and the value."""
+        """Whether a worker that has the value `old` can rebuild this value from its path and its JSON."""
+        # JSON has only lists, so the worker has to have a container of the right type already.
         if isinstance(self.member.value, (set, deque)):
             return self.is_plain and old is not None and type(old.member.value) is type(self.member.value)
+        # A path spells every key as a text, so a new key of another type, such as 3, would arrive as "3".
         return self.is_plain and (old is not None or isinstance(self.member.key, str))
 
 
@@ -75,7 +80,7 @@ def _list_data_objects(data: Any) -> dict[str, Any]:
 
 
 def _find_shared(job: Job, context: RankContext) -> set[str]:
-    """The names of the objects that all ranks share, because they run in one process."""
+    """The roots whose objects rank 0 shares with the workers in its process, so that no change has to be sent."""
     group = context.exchange_group
     if not isinstance(group, VirtualTransport):
         return set()
@@ -87,19 +92,20 @@ def _find_shared(job: Job, context: RankContext) -> set[str]:
 
 
 class AttributeFollower:
-    """Sets in a worker's objects what callbacks have set in those of rank 0."""
+    """Repeats in a worker's model, loss and step the changes that callbacks have made on rank 0."""
 
     def __init__(self, job: Job, context: RankContext) -> None:
         self._roots = {"model": context.module, **_list_loss_objects(job.loss)}
         self._own = self._roots.keys() - _find_shared(job, context)
         self._adopted: Mapping[str, str] = {}
-        self._roots_of_rank_zero: dict[str, Any] = {}  # if that runs in this process
+        self._roots_of_rank_zero: dict[str, Any] = {}  # empty unless rank 0 runs in this process
         if isinstance(context.exchange_group, VirtualTransport):
             self._roots_of_rank_zero = {"model": job.built_modules.get(0), **_list_loss_objects(job.given_loss)}
 
     def adopt(self, changes: Mapping[str, str]) -> None:
         """Take over `AttributeWatcher.changes`. Raises TrainingError if this rank lacks one of the objects."""
         for path, text in changes.items():
+            # `changes` has all changes so far. To set an old one again would undo what steps have done to the value.
             if self._adopted.get(path) != text and _root_of(path) in self._own:
                 self._set(path, json.loads(_json_of(text)))
         self._adopted = changes
@@ -109,13 +115,15 @@ class AttributeFollower:
         with suppress(KeyError):
             other_owner, _, other = find_setting(self._roots_of_rank_zero, path)
             if owner is other_owner or (isinstance(old, (list, set, deque)) and old is other):
-                return  # as two hooks with one closure: to set it again would undo what other ranks have done since
+                # Rank 0 has changed this very object, such as a closure that the copies of a hook share. To set the
+                # value again would undo what other ranks have done to it since.
+                return
         if owner is not None:  # this rank may have None in the place of a logger
             assign_setting(owner, key, old, value)
 
 
 class AttributeWatcher:
-    """Finds what hooks change in rank 0's objects.
+    """Finds what the hooks of callbacks change in rank 0's model, loss, step and data.
 
     Attributes:
         changes: The plain values that hooks have set, as JSON, by path. If a value is set again, a second line has a
@@ -126,8 +134,8 @@ class AttributeWatcher:
         self._roots = {"model": context.module, **_list_loss_objects(job.given_loss), **_list_data_objects(job.data)}
         self._shared = _find_shared(job, context)
         self._has_teams = job.topology.processes > 1
-        self._for_validation = AttributeFollower(job, context)  # whose loss may be a copy on a device
-        self._last: dict[str, _Value] | None = None
+        self._for_validation = AttributeFollower(job, context)  # validation may use a copy of the loss on a device
+        self._last: dict[str, _Value] | None = None  # the values after the previous hooks
         self._volatile: set[str] = set()  # what changes without a hook, such as a cache or a counter of calls
         self._logs: set[str] = set()  # the loggers and caches that have been warned of
         self._unsent: tuple[str, ...] = ()  # the starts of the paths in loggers that workers lack
@@ -142,13 +150,17 @@ class AttributeWatcher:
             assign_setting(owner, key, old, json.loads(_json_of(text)))
         self.changes |= changes
         self._for_validation.adopt(dict(self.changes))
-        self._last = None
+        self._last = None  # or the restored values would count as volatile
 
     @contextmanager
     def watch(self) -> Iterator[None]:
-        """Add what the body changes to `changes`. Raises TrainingError for what workers cannot follow."""
+        """A context around hooks, which adds what they change to `changes`.
+
+        Raises:
+            TrainingError: If the workers cannot follow a change.
+        """
         before = _list_values(self._roots)
-        if self._last is not None:
+        if self._last is not None:  # no hook has run since, so training or validation has made these changes
             self._volatile.update(path for path, value in before.items() if value.differs_from(self._last.get(path)))
         with record_calls() as called, record_assignments() as assigned:
             yield
@@ -159,6 +171,8 @@ class AttributeWatcher:
                 continue
             root = _root_of(path)
             if not new.differs_from(old):
+                # To assign rank 0's present value is a change too, since a worker's steps may have moved its own. If a
+                # module has run, its `forward` may have made the assignment, unless a hook has set that path before.
                 is_assigned = new.is_plain and (id(new.member.owner), new.member.key) in assigned
                 is_by_hook = not called or path in self.changes
                 if is_assigned and is_by_hook and not self._find_obstacle(root, can_send=True):
@@ -169,6 +183,8 @@ class AttributeWatcher:
             is_cache |= f".{HOOK}" in path and not new.is_plain  # such as a list of activations
             is_volatile = not self._volatile.isdisjoint((path, path.rpartition(".")[0]))
             if (is_cache or is_volatile) and (called or root in _DATA_ROOTS or path not in self._last):
+                # Such a change is not sent. It gets a warning if the value looks like a setting all the same: a private
+                # number that only hooks change, or a value that an earlier hook has set.
                 was_set = new.is_plain and old is not None and old.member.value is not None
                 if was_set and not is_volatile and root not in (*_DATA_ROOTS, *self._shared):
                     self._refuse(path, "name it without the leading _", log=str(new.member.key))
@@ -177,11 +193,12 @@ class AttributeWatcher:
                 self._volatile.add(path)
             elif obstacle := self._find_obstacle(root, new.can_replace(old)):
                 self._refuse(path, obstacle, new.member.writer or _find_records(path, before))
-            elif new.can_replace(old):
+            elif new.can_replace(old):  # otherwise the object is shared, and the workers have the change already
                 self._send(path, new.state)
         self._for_validation.adopt(dict(self.changes))
 
     def _send(self, path: str, text: str) -> None:
+        """Put a value's JSON into `changes`, with a higher serial number if the same JSON is there already."""
         last, _, serial = self.changes.get(path, "").partition("\n")
         self.changes[path] = f"{text}\n{int(serial or 0) + 1}" if text == last else text
 
@@ -200,16 +217,24 @@ class AttributeWatcher:
         return "only numbers, strings and short lists of them reach the workers: set a value of these types"
 
     def _refuse(self, path: str, obstacle: str, log: str) -> None:
-        """Raise TrainingError, or warn once if `log` names a logger or a cache that the change belongs to."""
+        """Raise TrainingError for a change that workers cannot follow, or warn if it is one of a logger or a cache.
+
+        Args:
+            path: What has changed.
+            obstacle: Why workers cannot follow, and the fix.
+            log: The name of the logger or cache that the change belongs to, which is warned of once; else empty.
+        """
         if not log:
             raise _refusal(path, obstacle)
         if log not in self._logs:
             LOG.warning("a callback has changed '%s' on rank 0 alone. If training depends on it: %s", path, obstacle)
         self._logs.add(log)
+        # Workers lack the object at `path`, so they could not follow a later change within it either.
         self._unsent = tuple({*self._unsent, f"{path}."})
 
 
 def _json_of(change: str) -> str:
+    """An entry of `AttributeWatcher.changes` without its serial number."""
     return change.partition("\n")[0]
 
 
@@ -222,6 +247,7 @@ def _refusal(path: str, reason: str) -> TrainingError:
 
 
 def _find(roots: Mapping[str, Any], path: str) -> tuple[Any, Any, Any]:
+    """The owner, the key and the value of the setting at `path`. Raises TrainingError if this rank lacks the owner."""
     try:
         return find_setting(roots, path)
     except KeyError:
@@ -229,7 +255,11 @@ def _find(roots: Mapping[str, Any], path: str) -> tuple[Any, Any, Any]:
 
 
 def _find_records(path: str, before: Mapping[str, _Value]) -> str:
-    """The path of the list of dicts that a change has added to, if an object keeps it as a logger does; else empty."""
+    """The path of a logger's list of records, if the change at `path` has added one; else empty.
+
+    A logger that writes to no file is known only by this habit: it appends dicts to a list. A list of a module or of
+    another callable does not count, since its `forward` or `__call__` may read the list.
+    """
     if old := before.get(path) or before.get(path.rpartition(".")[0]):
         _, owner, _, rows, _ = old.member
         has_grown = isinstance(rows, list) and rows and f"{old.member.path}.{len(rows) - 1}" not in before
@@ -246,7 +276,7 @@ def _list_removed(before: Mapping[str, _Value], after: Mapping[str, _Value]) -> 
         parent = after.get(path.removesuffix(f".{member.key}"))
         is_setting = before[path].is_plain or callable(member.value)
         if is_setting and parent and not parent.is_plain and member.key not in list_settings(path, parent.member.value):
-            removed[path] = _Value(member, object())
+            removed[path] = _Value(member, object())  # a state that differs from any other, and cannot be sent
     return removed
 
 
@@ -256,6 +286,7 @@ def _list_values(roots: Mapping[str, Any]) -> dict[str, _Value]:
 
 
 def _list_watched(path: str, value: Any) -> dict[Any, Any]:
+    """The members of the object at `path` whose changes matter to the workers."""
     members = list_settings(path, value)
     if isinstance(value, Callback):  # a step may read a factor there; all else is the callback's own
         return {name: item for name, item in members.items() if is_plain(item)}
@@ -270,9 +301,10 @@ def _summarize(value: Any) -> Any:
             return None
     if is_plain(value):
         return json.dumps(value, default=to_python_number)
+    # torch counts a tensor's writes in place, so its data need not be read. An inference tensor has no such counter.
     if isinstance(value, Tensor) and not value.is_inference():
         return tensor_version(value)
-    if isinstance(value, np.ndarray):
+    if isinstance(value, np.ndarray):  # which has no counter either, so evenly spaced elements stand for all
         return value.flat[:: max(1, value.size // MOST_ELEMENTS)].tobytes()
     if isinstance(value, (list, dict)) and count_items(value) > MOST_ELEMENTS:
         items = list(islice(iterate_items(value), _MOST_NUMBERS))

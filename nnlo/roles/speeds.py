@@ -10,14 +10,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-#: A worker's time is the median of so many, so that one stall or one short batch does not count.
+#: A worker's time is the median of this many recent times, so that one stall or one short batch does not count.
 _RECENT_TIMES = 3
-#: No time counts as shorter than this, in seconds.
+#: The shortest time that counts, in seconds. A time of 0 would have no logarithm.
 _SHORTEST_TIME = 1e-9
 #: Times vary at least by this fraction from batch to batch, as far as the test for unequal workers is concerned.
 _LEAST_NOISE = 0.1
-#: A worker's deviation counts as far as it exceeds the noise times this, and has to add up to the noise times that.
+#: A worker's deviation from the mean is evidence only as far as it exceeds this multiple of the noise.
 _TOLERANCE = 1.5
+#: Workers are unequal once a worker's evidence adds up to this multiple of the noise.
 _THRESHOLD = 7.0
 #: The norm of this order estimates the longest of several times that vary by 10 %.
 _NORM_ORDER = 18
@@ -25,12 +26,12 @@ _NORM_ORDER = 18
 _CANDIDATES = 48
 #: A step has at most so many updates more than there are workers: fewer and larger steps would cost accuracy.
 _MOST_EXTRA_UPDATES = 4
-#: The critical batch size is taken to be that of an update of each worker, and at least that of so many.
+#: The critical batch size, in updates, is taken to be the number of workers, but at least this number.
 _LEAST_CRITICAL_UPDATES = 16
 
 
 class Patience(NamedTuple):
-    """For how many steps and seconds a worker has to differ from the others before that is believed."""
+    """For how many steps and seconds a worker has to differ from the others before the difference is believed."""
 
     steps: int
     seconds: float
@@ -40,7 +41,8 @@ class SpeedMonitor:
     """Keeps the workers' times, and finds out whether they differ by more than chance explains.
 
     The test is Page's CUSUM, in both directions, on the logarithm of a worker's time relative to the mean of its step.
-    The noise is estimated from how these change from step to step.
+    The noise is estimated from how these deviations change from step to step, which a lasting difference of speed
+    does not affect.
 
     Args:
         patience: How long a difference has to last.
@@ -75,13 +77,14 @@ class SpeedMonitor:
         self._times[worker].append(max(seconds, _SHORTEST_TIME))
 
     def estimate(self, workers: Collection[int]) -> dict[int, float]:
-        """The seconds per batch of these workers; one that has not been measured counts as typical."""
+        """The seconds per batch of each worker. A worker that has not been measured gets the median of the others."""
         known = {worker: statistics.median_high(self._times[worker]) for worker in workers if self._times[worker]}
         typical = statistics.median(known.values()) if known else _SHORTEST_TIME
         return {worker: known.get(worker, typical) for worker in workers}
 
     def compare(self, workers: Collection[int]) -> bool:
         """Compare the last times of the workers that have taken part in a step; returns `are_unequal`."""
+        # Relative to the step's mean, so that a load which slows all workers alike is no difference.
         logs = {worker: math.log(self._times[worker][-1]) for worker in workers}
         mean = statistics.fmean(logs.values())
         before = self._deviations
@@ -94,21 +97,24 @@ class SpeedMonitor:
         return self.are_unequal
 
     def _add_evidence(self, deviations: Mapping[int, float], step_seconds: float) -> None:
+        """Add a step's deviations to each worker's evidence of being slower (sign 1) and of being faster (sign -1)."""
         noise = self.noise
         for worker, deviation in deviations.items():
             for sign in (1, -1):
                 total, seconds = self._evidence.pop((worker, sign), (0.0, 0.0))
                 excess = (sign * deviation / noise - _TOLERANCE) / _THRESHOLD
+                # One step counts only up to a cap, so that a single stall cannot reach the threshold, which is 1.
                 total += min(excess, 1 / self._patience.steps)
                 seconds += step_seconds
                 if total >= 1 and excess > 0 and seconds >= self._patience.seconds:
                     self.are_unequal = True
+                # Evidence that has fallen to 0 is forgotten with its seconds. The cap lets it fade soon after a stall.
                 if total > 0:
                     self._evidence[worker, sign] = (min(total, 1.0), seconds)
 
 
 class StepPlan(NamedTuple):
-    """How long a step is expected to take, and the updates that each worker computes in it; 0 if it cannot keep up."""
+    """How long a step is expected to take, and each worker's number of updates in it: 0 for one too slow."""
 
     seconds: float
     shares: dict[int, int]
@@ -120,6 +126,9 @@ def plan_step(times: Mapping[int, float], keeps_size: bool = False) -> StepPlan:
     A step of K updates gains K / (K + C) of what one with infinitely many would, where C updates make the critical
     batch size (McCandlish et al. 2018, arXiv 1812.06162).
 
+    A short step leaves out the slow workers, and in a long step the fast workers compute several updates. Each length
+    between the fastest and the slowest worker's time is rated by its gain per second.
+
     Args:
         times: The seconds that each worker needs for an update.
         keeps_size: Whether a step is to have about as many updates as there are workers, and no more. At a fixed rate,
@@ -128,16 +137,25 @@ def plan_step(times: Mapping[int, float], keeps_size: bool = False) -> StepPlan:
     seconds = np.array(list(times.values()))
     shortest = seconds.min()
     relative = seconds / shortest
+    # All candidates are rated at once: `shares` has a row for each length and a column for each worker. The margin
+    # keeps rounding from taking an update that fits exactly, such as the slowest worker's in the longest step.
     lengths = np.geomspace(1, relative.max(), _CANDIDATES) * (1 + 1e-6)
     shares = np.floor(lengths[:, None] / relative)
+
+    # Every worker that keeps up has its first update. Further ones are cut in proportion, to fit the step's limit.
     extra = np.maximum(shares - 1, 0)
     shares -= extra
     most_updates = len(times) if keeps_size else len(times) + _MOST_EXTRA_UPDATES
     room = most_updates - shares.sum(axis=1, keepdims=True)
     shares += np.floor(extra * room / np.maximum(room, extra.sum(axis=1, keepdims=True)).clip(min=1))
+
+    # A step ends with its last worker, and the more workers are busy until the end, the later that is by chance. So a
+    # norm stands for the maximum. It is taken of fractions of the length, whose high powers cannot overflow.
     durations = lengths * np.linalg.norm(shares * relative / lengths[:, None], _NORM_ORDER, axis=1)
     updates = shares.sum(axis=1)
     best = np.argmax(updates / (updates + max(len(times), _LEAST_CRITICAL_UPDATES)) / durations)
+
+    # A step without the slow workers has fewer updates. To keep its size, the others compute their shares again.
     repeats = most_updates // updates[best] if keeps_size else 1
     by_worker = dict(zip(times, map(int, repeats * shares[best]), strict=True))
     return StepPlan(float(repeats * durations[best] * shortest), by_worker)

@@ -1,4 +1,8 @@
-"""Warns of likely mistakes in how a script uses the batches of its prepared loaders."""
+"""Warns of likely mistakes in how a script uses the batches of its prepared loaders.
+
+nnlo sees a script's calls, but not what it does with their results, and a right program may make the same calls as a
+wrong one. So these checks only warn, and none of them changes what is computed.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ class BatchWarnings:
     """Watches the script's fetches, backward passes and collective calls, and warns of misused loaders.
 
     Attributes:
+        has_checkpoints: Whether the run saves checkpoints, which depend on the position in each loader.
         has_read: Whether this worker has read a loader to its end since the last collective call, without training.
         has_gathered_outputs: Whether a gather has joined rows with gradients since the last loss.
         measured: The keys of the loaders whose `len` the script has taken before their sharding was known.
@@ -26,21 +31,25 @@ class BatchWarnings:
         self._driver = driver
         self._iterators = state.iterators
         self.has_checkpoints = has_checkpoints
-        self._given: set[str] = set()
+        self._given: set[str] = set()  # the warnings that have been logged
         self._guesses: dict[str, str] = {}  # the warning for each loader whose prefetch depth is a guess
-        self._resumed: set[str] = set()
-        self._ended: list[LoaderIterator] | None = None  # at the first loss without a batch
+        self._resumed: set[str] = set()  # the keys of the loaders that have resumed a pass from a checkpoint
+        self._ended: list[LoaderIterator] | None = None  # the training passes at the first loss without a batch
         self.has_read = False
         self.has_gathered_outputs = False
         self.measured: set[str] = set()
 
     def warn(self, text: str, everywhere: bool = False) -> None:
-        """Log a warning once, on the first worker only, or on whichever worker calls this if `everywhere` is set."""
+        """Log a warning once. Only the first worker logs it, since all workers run the same script.
+
+        Set `everywhere` for a mistake that the first worker may not see: then every worker that calls this logs it.
+        """
         if text not in self._given and self._driver.group and (everywhere or self._driver.worker.rank == 0):
             self._given.add(text)
             LOG.warning(text)
 
     def warn_of_waiting_checkpoint(self) -> None:
+        """Warn that no checkpoint can be saved within this epoch, since the script could not resume from there."""
         self.warn(
             "in this pass, a checkpoint waits for the end of the epoch, also on a preemption, since a resumed loop "
             "might repeat steps: if an epoch has n steps, write `for _ in range(run.step, (epoch + 1) * n)` on all "
@@ -48,8 +57,10 @@ class BatchWarnings:
         )
 
     def check_new_pass(self, iterator: LoaderIterator) -> None:
+        """Warn, when a pass over a loader begins, if its shards differ in length or its order repeats an old one."""
         source = iterator.source
         sampler = source.kept_sampler
+        # Under torchrun, the sampler would pad the shards to one length, on which the script's collectives may rely.
         if sampler is not None and sampler.total_size > len(sampler.dataset):  # type: ignore[arg-type]
             self.warn(
                 "the shards of a validation loader differ in length, since nnlo leaves out the samples that its "
@@ -57,6 +68,7 @@ class BatchWarnings:
                 "that loader unprepared; if it is for training, give run.prepare() train=True"
             )
         number = iterator.seeds.number
+        # Outside `run.epochs`, a script counts its epochs itself, and a resumed script begins to count from 0 again.
         if source.key in self._resumed and iterator.epoch is None and source.read_epoch() in range(number):
             self._resumed.remove(source.key)
             self.warn(
@@ -65,7 +77,9 @@ class BatchWarnings:
             )
 
     def check_resumed_pass(self, iterator: LoaderIterator, saved: Tree) -> None:
+        """Warn if a pass that resumes from `saved`, its state in a checkpoint, may repeat or miss samples."""
         self._resumed.add(iterator.source.key)
+        # With other workers, none has a saved position of its own, and nnlo cannot divide such a loader's rest anew.
         if iterator.source.sharding.has_own_batches and saved["own"] is None:
             self.warn("restore: a loader that shards itself starts its pass over, since the workers differ")
         if iterator.epoch is not None and not saved["spans_epochs"]:
@@ -74,6 +88,7 @@ class BatchWarnings:
                 "enumerate(), islice() and sums of your own start over. An inner loop over range(n) takes all n steps "
                 "again, unless it is range(run.step, (epoch + 1) * n)"
             )
+        # A position is an index, so it means other samples if the script has shuffled the dataset in place.
         for name in find_differences(saved.get("contents", {}), iterator.list_steady_contents())[:1]:
             self.warn(
                 f"restore: {name} is not as it was at the checkpoint, so this pass may repeat some samples and "
@@ -81,7 +96,10 @@ class BatchWarnings:
             )
 
     def note_guess(self, iterator: LoaderIterator) -> None:
-        """Prepare a warning that the loader's prefetch depth was guessed. `check_guess` issues it if that matters."""
+        """Prepare a warning that the loader's prefetch depth was guessed; `check_guess` logs it.
+
+        The warning waits because a wrong guess is harmless until something depends on which batch a loss belongs to.
+        """
         if len(iterator.queue.waiting) > 1:
             self._guesses[iterator.source.key] = (
                 f"the loop has fetched {len(iterator.queue.waiting)} batches before its first run.backward(), and nnlo "
@@ -98,6 +116,7 @@ class BatchWarnings:
     def check_training(self, iterator: LoaderIterator) -> None:
         """Warn, when training on `iterator` begins, if a guessed prefetch depth matters or `len(loader)` was wrong."""
         source = iterator.source
+        # The depth decides the position that a checkpoint stores, and by which batch's size a loss is weighted.
         if self.has_checkpoints or not iterator.shard.has_equal_batches:
             self.check_guess(iterator)
         if source.key in self.measured and source.sharding.kind is Sharding.BY_GROUP:
@@ -122,6 +141,7 @@ class BatchWarnings:
         """Warn if the training batches that `Run.split` gets have fewer samples than there are workers."""
         size = self._iterators.drawn_size
         workers = self._driver.worker.world_size
+        # A single short batch proves nothing, so wait until a full one has to have been among them.
         if size < workers and self._iterators.drawn.fetched == FIRST_BATCHES:
             self.warn(
                 f"run.split(): a batch of {size} is too small for {workers} workers, so some have nothing to do: raise "
@@ -133,7 +153,8 @@ class BatchWarnings:
 
         `has_weight` says whether the script has passed `samples` or `batch` to `Run.backward`.
         """
-        is_global = self.has_gathered_outputs  # so that the loss is the same on all workers, whatever their weights
+        # A loss of gathered outputs is the same on all workers, so their weights do not matter.
+        is_global = self.has_gathered_outputs
         self.has_gathered_outputs = False
         shares = [batch.share for batch in batches.new.values()]
         if not (has_weight or is_global) and any(abs(share - shares[0]) > 1e-9 for share in shares):
@@ -142,6 +163,8 @@ class BatchWarnings:
                 "first loader's batch: give each loss its own run.backward(loss, batch=batch)",
                 everywhere=True,
             )
+
+        # The rest is about losses that belong to no fetched batch, from the second such loss in a row.
         if self._iterators.of_last_loss:
             self._ended = None
             return
@@ -152,6 +175,7 @@ class BatchWarnings:
             return
         for iterator in self._ended:
             is_kept = iterator.state is (IteratorState.REPEATED if iterator.is_trained else IteratorState.EXHAUSTED)
+            # Kept batches do harm only if a checkpoint needs their position, or the loss a weight by their sizes.
             matters = (iterator.is_trained and self.has_checkpoints) or not (has_weight or iterator.queue.shares == {1})
             if is_kept and matters:
                 self.warn(
@@ -171,8 +195,12 @@ class BatchWarnings:
             )
 
     def compare_reading(self, have_all_read: bool) -> None:
+        """Warn if this worker has read a prepared loader to its end and another worker has not.
+
+        Call this at a collective call, where the workers have told each other their `has_read`.
+        """
         if self.has_read and not have_all_read:
-            self._iterators.unjoined = None
+            self._iterators.unjoined = None  # `check_joined` would warn of the same pass again
             self.warn(
                 "a worker has gone through a prepared loader and another has not, so it has seen only its shard of the "
                 "data: evaluate on all workers with run.mean(), or use a loader that is not prepared",

@@ -162,6 +162,7 @@ class ScriptStates:
         stride = int((job.get("order") or "1").removeprefix(DATASET_ORDER))
         spans = [span[1:] for own in left.values() for span in own if span[0] == epoch]
         is_within_epoch = "random" not in self._first["computing"]["loop"]
+        # That format has no count of the script's steps. Only in its mode allreduce was every round one step.
         step = (
             restored.checkpoint.manifest["rounds"]
             if job["mode"] == "allreduce"
