@@ -42,6 +42,7 @@ nav:
   - Start: index.md
   - Tutorial: tutorial.md
   - Coming from NNLO: coming-from-nnlo.md
+  - Upgrading: upgrading.md
   - Bring your code:
       - Train with fit: howto/pytorch.md
       - Keep a custom training loop: howto/loop.md
