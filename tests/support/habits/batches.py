@@ -115,6 +115,7 @@ class DataFromTheModel(_WithoutLoader):
 class _TwoLoaders(Script):
     replaces = ("fetching", "weight", "length")
     needs = ("loader", "known order")
+    warnings = ("sample_sizes sorts the batches of only one of the loaders",)
 
     def before_training(self):
         points = Points(self.case.other_samples, seed=2)

@@ -68,6 +68,7 @@ class MicroBatchesOfCopies(MicroBatches):
 class MicroBatchesOfTwoLoaders(MicroBatches):
     replaces = ("whole part", "fetching", "weight", "length", "mean loss")
     needs = ("loader", "known order")
+    warnings = ("sample_sizes sorts the batches of only one of the loaders",)
     must_split = True
 
     def before_training(self):
