@@ -16,7 +16,7 @@ from nnlo.check.randomness import find_batch_draws, list_reading_scopes
 from nnlo.check.record import DrawKind, Event, GatherCall, LayerCall, LossCall, ObservedStep, Place, Record, Source
 
 _COLLATE_WHOLE = "give collate_whole=True (--collate-whole)"
-_MASK_PADDING = f"mask the padding in the model, or {_COLLATE_WHOLE}"
+_MASK_PADDING = f"mask the padding in the model, and give a mean over tokens its samples=; or {_COLLATE_WHOLE}"
 _IN_PADDING = "in the batch, where each part is padded by itself"
 _GATHER_ROWS = "compute that from nnlo.gather() of the rows"
 #: A pipeline of transforms may have dozens of generators.

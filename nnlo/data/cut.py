@@ -62,7 +62,7 @@ class SampleSizes:
         if len(self.values) != samples:
             raise OptionsError(
                 f"--sample-sizes has {len(self.values)} numbers, and the training data have {samples} samples: give "
-                "one for each sample; for a Subset, that is [sizes[i] for i in subset.indices]"
+                "one for each sample of the dataset; if that is a Subset, give [sizes[i] for i in subset.indices]"
             )
 
     def argsort(self, keys: Any) -> Rows:
@@ -192,24 +192,27 @@ def cut_parts(
     return [slice(bounds[part.start], bounds[part.stop]) for part in parts]
 
 
-def estimate_size_gain(sizes: SampleSizes, batches: Iterable[Any], shares: Shares, micro_batch: int | None) -> float:
-    """The speed of cuts by size relative to equal parts, by the padded sizes in the first `batches` of indices."""
-    equal = balanced = 0.0
+def estimate_size_gain(sizes: SampleSizes, batches: Iterable[Any], shares: Shares, micro_batch: int | None) -> str:
+    """Say how fast cuts by size are relative to equal parts, judging by the first `batches` of indices."""
+    equal, balanced = np.zeros((2, 2))
     for keys in islice(batches, _TRIED_BATCHES):
         ascending = sizes.of_batch(keys).ascending
         parts = cut_batch(len(keys), shares, sizes.least_part)
-        equal += _find_step_cost(sizes.values[keys].tolist(), parts, shares, micro_batch)
-        balanced += _find_step_cost(ascending, balance(parts, ascending, shares, sizes.least_part), shares, micro_batch)
-    return equal / balanced
+        equal += _find_step_costs(sizes.values[keys].tolist(), parts, shares, micro_batch)
+        balanced += _find_step_costs(
+            ascending, balance(parts, ascending, shares, sizes.least_part), shares, micro_batch
+        )
+    padded, summed = equal / balanced
+    return f"expected {padded:.2f} times as fast if each part is padded by itself, and {summed:.2f} without padding"
 
 
-def _find_step_cost(sizes: Sequence[float], parts: list[slice], shares: Shares, micro_batch: int | None) -> float:
-    """The cost of the dearest part, each of whose micro-batches is padded by itself."""
+def _find_step_costs(sizes: Sequence[float], parts: list[slice], shares: Shares, micro_batch: int | None) -> Any:
+    """The cost of the dearest part if each of its micro-batches is padded by itself, and if its sizes add up."""
     costs = []
     for rows, share in zip(parts, shares, strict=True):
-        padded = [sizes[rows][micro] for micro in cut_micro_batches(len(sizes[rows]), micro_batch or len(sizes))]
-        costs.append(sum(len(samples) * max(samples) for samples in padded) / share)
-    return max(costs)
+        groups = [sizes[rows][micro] for micro in cut_micro_batches(len(sizes[rows]), micro_batch or len(sizes))]
+        costs.append([sum(len(group) * max(group) for group in groups) / share, sum(sizes[rows]) / share])
+    return np.max(costs, axis=0)
 
 
 def warn_of_uneven_parts(full: int, shares: Shares, fixed_size: int) -> None:

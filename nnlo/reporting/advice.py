@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 from nnlo.data.cut import LEAST_PART
@@ -21,11 +20,10 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     batch = data.generated_size or job.data.batch_size
     if job.loop and not job.loop.has_dataset:
         batch = job.loop.batch_size
-    if data.size_gain is not None:
-        parts = "sorted" if workers == 1 else f"cut into {workers} parts"
-        if math.isnan(data.size_gain):
-            return f"each global batch is {parts} by size"
-        return f"global batch {batch}, {parts} by size: expected {data.size_gain:.2f} times as fast as equal parts"
+    if data.size_gain and workers == 1 and not job.config.ranks.micro_batch:
+        return "each batch is sorted by size"
+    if data.size_gain:
+        return f"each global batch is cut by size: {data.size_gain}"
     if workers == 1 or job.data.is_full_batch or not batch:
         return ""
     if job.splits_batches and batch // workers < LEAST_PART:

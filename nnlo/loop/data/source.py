@@ -224,16 +224,15 @@ class LoaderSource:
             if self.sharding.has_own_batches or (all(starts) and not np.allclose(starts, starts[0])):
                 self.sharding.kind = Sharding.BY_GROUP
 
-    def estimate_size_gain(self, seed: int) -> float | None:
-        """Return the gain from `sizes` in the first pass; NaN if only the user's sampler knows; None without sizes."""
+    def estimate_size_gain(self, seed: int) -> str:
+        """Say what `sizes` gain in the first pass; empty without sizes."""
         if self.sizes is None or self.options.splitter is None:
-            return None
+            return ""
         is_known = find_rows(self.loader) is not None
         batches = self.orders.draw(seed, 0).batches if is_known else self.orders.preview(seed, self.first_generator)
-        if batches is None:
-            return math.nan
-        shares = self.options.splitter.schedule.current
-        return estimate_size_gain(self.sizes, batches, shares, self.options.micro_batch)
+        if not batches:  # asking a sampler of the user's could change its order
+            return "the gain depends on your sampler"
+        return estimate_size_gain(self.sizes, batches, self.options.splitter.schedule.current, self.options.micro_batch)
 
     # Random numbers.
 

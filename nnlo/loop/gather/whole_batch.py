@@ -189,7 +189,8 @@ class BatchGatherer:
             return "pad the whole batch before run.split(), instead of each part after it"
         if splitter.collates_whole:
             return "pad in collate_fn, instead of each part in the loop or the model, and keep the samples first"
-        return "if collate_fn pads each part by itself, give nnlo.init() collate_whole=True"
+        for_tokens = "for a mean over tokens, drop the gather, and give run.backward() their number as samples="
+        return f"if collate_fn pads each part by itself, give nnlo.init() collate_whole=True; or, {for_tokens}"
 
     # The backward pass.
 

@@ -145,7 +145,7 @@ class LoopRoles(OwnLoop):
         plan = TrainingDataPlan(
             max(1, samples), (UNBOUNDED,), 1, None, no_loader, BatchRange(no_loader), locator=locator
         )
-        return replace(plan, size_gain=first.estimate_size_gain(job.seeds.training) if first else None)
+        return replace(plan, size_gain=first.estimate_size_gain(job.seeds.training) if first else "")
 
     def assume_changes(self, module: nn.Module) -> StateChanges:
         """Return the state that training presumably changes: what the model declares, and its persistent buffers.

@@ -12,8 +12,8 @@ from nnlo.tensors.gather.rows import Parts
 
 _CURES = {
     Obstacle.SHAPES: (
-        "if a collate_fn pads them, give --collate-whole (collate_whole=True); if they belong to single samples, put "
-        "them in an nnlo.PerSample"
+        "if a collate_fn pads them, give --collate-whole (collate_whole=True), or write a step that returns a mean "
+        "over tokens with their number as 'samples'; if they belong to single samples, put them in an nnlo.PerSample"
     ),
     Obstacle.SIZE: "give --gather-loss (gather_loss=True) to join them all the same",
 }

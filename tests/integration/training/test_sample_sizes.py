@@ -170,9 +170,11 @@ def test_batchnorm_gets_two_samples():
 
 
 def test_the_first_line_has_the_expected_gain(capsys):
-    # Each half of a batch has a sample of size 5: equal parts cost 5 * 5, and the cut by size max(8 * 1, 2 * 5).
+    # Each half of a batch has a sample of size 5. Padded, equal parts cost 5 * 5, and the cut by size 2 * 5.
+    # Without padding, they cost 5 + 4 and 5 + 5.
     fit(DataLoader(TensorDataset(X, Y), 10), 2, sample_sizes=[5, 1, 1, 1, 1] * 8, verbose=True)
-    assert "cut into 2 parts by size: expected 2.50 times as fast" in "".join(capsys.readouterr()).splitlines()[0]
+    first_line = "".join(capsys.readouterr()).splitlines()[0]
+    assert "expected 2.50 times as fast if each part is padded by itself, and 0.90 without padding" in first_line
 
 
 REFUSED = [
