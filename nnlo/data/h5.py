@@ -247,9 +247,6 @@ class H5Data(Data):
             try:
                 selections = self._select(file, handle)
                 layout = describe_layout(handle, selections)
-                if self.whole_files:
-                    for names in layout.names.values():
-                        names["is_transformed"] = True
                 if len(selections) == 1:
                     contents = describe_contents(file, handle, self._labels)
                     layout.missing_labels.extend([self.labels_name, contents, self._labels.name_flag])

@@ -10,7 +10,7 @@ from functools import cached_property
 
 import numpy as np
 
-from nnlo.data.arrays.names import DataNames, find_difference
+from nnlo.data.arrays.names import DataNames
 from nnlo.data.stamps import FileStamps
 from nnlo.errors import DataError
 
@@ -115,9 +115,6 @@ class Schema:
                     f"{file}: '{name}' holds {', '.join(members)}, while in {self.file} it holds {', '.join(known)} "
                     "(--feature-columns and --label-columns pick by name)"
                 )
-        difference = find_difference(layout.names, self.names, file, self.named_file)
-        if difference and difference.is_conflict:
-            raise DataError(difference.finding)
         if _without_real_types(form) != _without_real_types(self.form):
             where = f" in {layout.datasets}" if layout.datasets else ""
             raise DataError(f"{file}: samples of form {form}{where}, while {self.file} has {self.form}")

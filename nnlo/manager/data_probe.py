@@ -120,9 +120,9 @@ async def count_files(
     layouts = [summary.layout for summary in summaries]
     if warns and transport.rank == 0 and (repeated := describe_repeated_source(files, layouts)):
         LOG.warning("%s: list only one of them (%s)", repeated, flag)
-    if data.schema:  # which has refused any conflict
+    if warns and transport.rank == 0 and data.schema:
         named = [(file, each.layout.names) for file, each in zip(files, summaries, strict=True) if each.samples]
-        check_names(named, data.schema.names, data.schema.named_file, warns and transport.rank == 0)
+        check_names(named, data.schema.names, data.schema.named_file)
     return SampleIndex.of(files, [summary.samples for summary in summaries])
 
 

@@ -86,7 +86,7 @@ def _validate(job: Job, val_data: ValidationDataPlan, module: nn.Module) -> dict
     """Loss and metrics of the module over all validation data."""
     trained = get_trained_names(module) or find_names(job.data)
     reorder_columns(job.val_data, trained)
-    check_names([("val_data", find_names(job.val_data, val_data.sample))], trained, "the training data", warns=True)
+    check_names([("val_data", find_names(job.val_data, val_data.sample))], trained, "the training data")
     dtype = parameter_dtype(module)
     batch = val_data.make_loader(dtype).read(0, 0)
     if batch is not None:

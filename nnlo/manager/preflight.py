@@ -98,8 +98,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         job = job if validates else replace(job, validate_every=None)
         train_data, val_data = await _plan_data(transport, job, validates)
         names = find_names(job.data, train_data.sample)
-        val_names = [("val_data", find_names(job.val_data, val_data.sample))] if val_data else []
-        await run_on_all(transport, partial(check_names, val_names, names, "the training data", transport.rank == 0))
+        if val_data and transport.rank == 0:
+            check_names([("val_data", find_names(job.val_data, val_data.sample))], names, "the training data")
     with report_if_slow("building the model, and moving it to its device"):
         module = await borrow_model(transport, job, loan)
         adopt_names(module, names, warns=transport.rank == 0)

@@ -61,7 +61,7 @@ def with_provenance(job: Job, context: RankContext, data: DataFingerprint) -> Ra
 def adopt_names(module: nn.Module, names: DataNames, warns: bool) -> None:
     """Note the names of the data that a model is about to be trained on; `warns` if it has learnt another order."""
     difference = find_difference(names, get_trained_names(module), "train_data", "the model's earlier training")
-    if warns and difference and difference.is_conflict:
+    if warns and difference and difference.is_reordered:
         LOG.warning("%s", difference.message)
     set_trained_names(module, names)
 

@@ -112,7 +112,7 @@ class Predictor:
     async def _predict(self, transport: Transport) -> AsyncIterator[list[tuple[Chunk, Outputs]]]:
         """Yield the chunks of each round, in which every rank computes one, with their outputs."""
         trained = (await all_gather_object(transport, get_trained_names(self.model) if transport.rank == 0 else {}))[0]
-        await run_on_all(transport, partial(self._match_names, trained, warns=transport.rank == 0))
+        self._match_names(trained, warns=transport.rank == 0)
         device = (await assign_devices(transport, self.devices, range(transport.size))).devices[transport.rank]
         if transport.size > 1:
             set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
@@ -141,19 +141,17 @@ class Predictor:
             LOG.warning("left out of the predictions, for lack of a row for each sample along axis 0: %s", names)
 
     def _match_names(self, trained: DataNames, warns: bool) -> None:
-        """Give tables the order of the training's columns or, if that is unknown, of the first file's.
-
-        Raises:
-            DataError: If the inputs have the same names in an order that cannot be corrected.
-        """
+        """Give tables the order of the training's columns or, if that is unknown, of the first file's."""
         first = self.sources[0]
         known = trained or first.names
         for source in self.sources:
             source.reorder_columns(known)
+        if not warns:
+            return
         named = [(getattr(source, "file", "data"), source.names) for source in self.sources]
-        check_names(named, known, "the training data" if trained else named[0][0], warns)
+        check_names(named, known, "the training data" if trained else named[0][0])
         columns = first.names.get(FIRST_INPUT, {}).get("columns")
-        if warns and columns and first.picked_columns and list(first.picked_columns) != columns:
+        if columns and first.picked_columns and list(first.picked_columns) != columns:
             LOG.warning("--feature-columns are read in the order of the training: give %s", ",".join(columns))
 
     def _place_model(self, device: torch.device, loan: ExitStack) -> None:

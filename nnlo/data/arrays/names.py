@@ -12,7 +12,6 @@ from typing import Any, NamedTuple, TypeAlias, TypedDict
 
 import numpy as np
 
-from nnlo.errors import DataError
 from nnlo.logs import warn_once_in_search
 
 #: The most names or values that a message lists.
@@ -43,8 +42,6 @@ class ArrayNames(TypedDict, total=False):
     dimensions: list[str]
     #: The coordinate of each dimension that has one, except for that of the samples.
     coordinates: dict[str, Coordinate]
-    #: Whether code of the user's changes the array after it is read, and so may correct its order.
-    is_transformed: bool
 
 
 #: The names of each array of a sample, under its key in a dict, the name of its column, or else its position.
@@ -57,19 +54,12 @@ class Difference(NamedTuple):
     """A difference between the names of two sets of data.
 
     Attributes:
-        finding: Gives both versions.
-        advice: Says what to do.
-        is_conflict: Whether the same names are in another order, so that reading by position is certainly wrong.
-            Other names may well stand for the same things.
+        message: Gives both versions, and says what to do.
+        is_reordered: Whether the same names are in another order. Other names may well stand for the same things.
     """
 
-    finding: str
-    advice: str
-    is_conflict: bool
-
-    @property
-    def message(self) -> str:
-        return f"{self.finding}: {self.advice}"
+    message: str
+    is_reordered: bool
 
 
 def name_dimensions(dimensions: Sequence[str], coordinates: Mapping[str, Any]) -> ArrayNames:
@@ -140,39 +130,34 @@ def find_difference(names: DataNames, known: DataNames, subject: str, source: st
         source: What the message calls the other data.
 
     Returns:
-        The first conflict, or else the first other difference; None if there is no difference.
+        The first other order, or else the first other difference; None if there is no difference.
     """
     differences = []
     for key, own in names.items():
-        other = known.get(key, {})
-        is_transformed = own.get("is_transformed") or other.get("is_transformed")
-        for what, own_text, other_text, fix, is_reordered in _compare(own, other):
-            is_conflict = is_reordered and not is_transformed
-            advice = fix if is_conflict else f"they are matched by position: if that is wrong, {fix}"
+        for what, own_text, other_text, fix, is_reordered in _compare(own, known.get(key, {})):
             finding = f"{subject}: the {what} are {own_text}, but {other_text} in {source}"
-            differences.append(Difference(finding, advice, is_conflict))
-    return max(differences, key=lambda difference: difference.is_conflict, default=None)
+            message = f"{finding}: they are matched by position: if that is wrong, {fix}"
+            differences.append(Difference(message, is_reordered))
+    return _choose_gravest(differences)
 
 
-def check_names(sets: Iterable[tuple[str, DataNames]], known: DataNames, source: str, warns: bool) -> None:
-    """Compare sets of data with the data that they should match.
+def check_names(sets: Iterable[tuple[str, DataNames]], known: DataNames, source: str) -> None:
+    """Warn if sets of data differ from the data that they should match.
+
+    No difference is refused: a pointwise model does not depend on the order, and the user's code may correct it.
 
     Args:
         sets: What messages call each set, such as its file, and its names.
         known: The names to compare with.
         source: What messages call the data that `known` is from.
-        warns: Whether to warn of the first difference that is no conflict.
-
-    Raises:
-        DataError: For the first conflict.
     """
     found = (find_difference(names, known, subject, source) for subject, names in sets)
-    differences = [difference for difference in found if difference]
-    for difference in differences:
-        if difference.is_conflict:
-            raise DataError(difference.message)
-    if differences and warns:
-        warn_once_in_search(differences[0].message)
+    if difference := _choose_gravest(filter(None, found)):
+        warn_once_in_search(difference.message)
+
+
+def _choose_gravest(differences: Iterable[Difference]) -> Difference | None:
+    return max(differences, key=lambda difference: difference.is_reordered, default=None)
 
 
 def _compare(own: ArrayNames, other: ArrayNames) -> Iterator[tuple[str, str, str, str, bool]]:

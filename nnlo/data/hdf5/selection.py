@@ -380,7 +380,7 @@ def _read_names(selections: Sequence[ArraySelection]) -> DataNames:
     by_position: list[ArrayNames] = []
     by_column: DataNames = {}
     for selection in selections:
-        stored = [_name_array(array, selection.spec) for array in selection.arrays]
+        stored = [_name_array(array) for array in selection.arrays]
         if selection.spec.columns:
             by_position.append({"columns": list(selection.spec.columns)})
             by_column |= zip(selection.spec.columns, stored, strict=True)
@@ -390,14 +390,12 @@ def _read_names(selections: Sequence[ArraySelection]) -> DataNames:
     return {key: each for key, each in names.items() if each}
 
 
-def _name_array(array: StoredArray, spec: ArraySpec) -> ArrayNames:
+def _name_array(array: StoredArray) -> ArrayNames:
     names = read_dimensions(array.dataset, array.axis)
     if array.key is None and (columns := block_columns(array.dataset)):
         names["columns"] = columns
     if array.dtype.names:
         names["fields"] = list(array.dtype.names)
-    if names and spec.adaptor:
-        names["is_transformed"] = True
     return names
 
 

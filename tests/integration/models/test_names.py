@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import h5py
@@ -14,7 +15,6 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.drivers import TrainingDriver
-from nnlo.errors import DataError
 from nnlo.logs import WARNED_ONCE
 from tests.support.hdf5 import write
 from tests.support.jobs import Built
@@ -126,10 +126,10 @@ def test_a_function_gets_the_fields_in_the_order_of_the_training():
     check_predictions()
 
 
-def run_driver(flags, code=0):
+def run_driver(flags):
     with pytest.raises(SystemExit) as end:
         TrainingDriver.main(["--model", "net.py", "--trial-name", "t", *flags.split()])
-    assert end.value.code == code
+    assert end.value.code == 0
 
 
 def check_predictions():
@@ -149,7 +149,7 @@ def test_stored_weights_know_their_columns(weights, capfd):
     run_driver(f"--predict b.h5 --feature-columns phi,pt,eta {weights}")
     check_predictions()
     assert "are read in the order of the training: give pt,eta,phi" in capfd.readouterr().err
-    run_driver("--evaluate net_t_weights.pt --val-data b.h5 --feature-columns phi,pt,eta", code=2)
+    run_driver("--evaluate net_t_weights.pt --val-data b.h5 --feature-columns phi,pt,eta")
     assert "(phi, pt, eta), but (pt, eta, phi) in the training data" in capfd.readouterr().err
 
 
@@ -179,19 +179,21 @@ def make_grid_model():
     ],
 )
 @pytest.mark.parametrize("use", ["validation", "training", "open file", "prediction"])
-def test_dimensions_and_coordinates_in_another_order_are_refused(use, changes, orders):
+def test_dimensions_and_coordinates_in_another_order_get_a_warning(use, changes, orders, caplog):
     model = make_grid_model()
     first = write_grids("a.nc")
     other = write_grids("b.nc", **changes)
     if use == "prediction":
         nnlo.fit(model, first, **OPTIONS)
-    with h5py.File(other) as file, pytest.raises(DataError, match=orders):
+    with h5py.File(other) as file:
         if use == "prediction":
             nnlo.predict(model, other)
         elif use == "training":
             nnlo.fit(model, [first, other], **OPTIONS)
         else:
             nnlo.fit(model, first, other if use == "validation" else (file["features"], Y), **OPTIONS)
+    [warning] = list_warnings(caplog)
+    assert re.search(orders, warning)
 
 
 @pytest.mark.parametrize(
