@@ -94,6 +94,16 @@ def _list_function_variables(function: FunctionType) -> dict[str, Any]:
     return variables
 
 
+def describe_code(value: Any) -> str:
+    """A text that changes with the code of a function, its constants or its defaults; empty for other values."""
+    function = value.__func__ if isinstance(value, MethodType) else value
+    if not isinstance(function, FunctionType):
+        return ""
+    code = function.__code__
+    constants = [*code.co_consts, *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    return repr([code.co_code, code.co_names, *filter(is_plain, constants)])
+
+
 @lru_cache(maxsize=4096)
 def _list_names(code: CodeType) -> list[str]:
     inner = [constant for constant in code.co_consts if isinstance(constant, CodeType)]  # such as comprehensions

@@ -7,13 +7,17 @@ before the training: an entry that the training has left alone is a setting.
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
 from torch import Tensor
 from torch.optim import lr_scheduler
 
+from nnlo.model.inspect.settings import describe_code, is_plain, list_settings
+from nnlo.model.inspect.walker import walk
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.provenance import spell_value
@@ -36,6 +40,8 @@ _LARGEST_TENSOR = 1000
 _TOLERANCE = 1e-6
 #: A step beyond the milestones of most schedules, which a function that loops over its steps still reaches quickly.
 _DISTANT_STEP = 10**6
+#: The most objects that are visited for the variables of a scheduler's functions.
+_MOST_MEMBERS = 10_000
 
 
 class Change(NamedTuple):
@@ -109,11 +115,19 @@ class SavedScheduler:
             return Change(self.name or "another scheduler", name)
         settings = self.find_other_settings(scheduler, start)
         if any(not (has_other_rate and path.endswith("base_lrs")) for path in settings):
-            return describe_settings(name, settings)
+            change = describe_settings(name, settings)
+            if self.start is not None or has_other_rate:
+                return change
+            warn(
+                f"{change.new} goes on as {change.old}, since a checkpoint of version 0.6.0 or earlier does not tell "
+                "whether the training has changed these settings: for a new schedule, begin a new run from its weights"
+            )
+            return None
         if self.start is not None and self.start["parts"] != start["parts"]:
             return Change(f"{name} of {', '.join(self.start['parts'])}", f"{name} of {', '.join(start['parts'])}")
+        is_edited = self.start is not None and self.start.get("functions", start["functions"]) != start["functions"]
         with RngState():
-            if _has_other_function(scheduler, self.state, is_sole_writer, warn):
+            if _has_other_function(scheduler, self.state, is_edited, is_sole_writer, warn):
                 return Change(f"one function in {name}", "another")
         return None
 
@@ -131,6 +145,7 @@ def describe_start(scheduler: Any, state: Tree, **stepping: object) -> Tree:
     return {
         "name": type(scheduler).__name__,
         "parts": [type(part).__name__ for part in _list_parts(scheduler)],
+        "functions": _digest_functions(scheduler),
         "position": read_position(state),
         "state": _spell_state(state),
         "settings": _spell_state(in_groups | stepping),
@@ -227,15 +242,24 @@ def _as_plain(value: Any) -> Any:
     return value
 
 
-def _has_other_function(scheduler: Any, state: Tree, is_sole_writer: bool, warn: Warn) -> bool:
+def _digest_functions(scheduler: Any) -> int:
+    """A checksum of the functions of a `LambdaLR` or `MultiplicativeLR`: their code, and the values that they read."""
+    functions = [getattr(part, "lr_lambdas", ()) for part in _list_parts(scheduler) or [scheduler]]
+    members = islice(walk({"functions": functions}, list_settings), _MOST_MEMBERS)
+    texts = [repr(member.value) if is_plain(member.value) else describe_code(member.value) for member in members]
+    return zlib.crc32(repr(texts).encode())
+
+
+def _has_other_function(scheduler: Any, state: Tree, is_edited: bool, is_sole_writer: bool, warn: Warn) -> bool:
     """Whether the function of a `LambdaLR` or `MultiplicativeLR` is another; no state has it, but only its last rates.
 
-    Other rates prove nothing if the function does not go by the step, or if other code may have changed the rate that
-    it multiplies. Then there is a warning instead.
+    Other rates prove nothing unless the function `is_edited`, since the training may have changed a variable that it
+    reads. Nor do they if it does not go by the step, or if other code may have changed the rate that it multiplies.
+    Then there is a warning instead.
     """
     if parts := _list_parts(scheduler):
-        states = zip(parts, state["_schedulers"], strict=False)
-        return any(_has_other_function(part, own, False, warn) for part, own in states if not _multiplies(part))
+        states = [pair for pair in zip(parts, state["_schedulers"], strict=False) if not _multiplies(pair[0])]
+        return any(_has_other_function(part, own, is_edited, False, warn) for part, own in states)
     is_lambda = _acts_as(scheduler, lr_scheduler.LambdaLR)
     if not (is_lambda or _multiplies(scheduler)) or "lr_lambdas" not in state:
         return False
@@ -250,7 +274,7 @@ def _has_other_function(scheduler: Any, state: Tree, is_sole_writer: bool, warn:
             return False
         if math.isclose(base * factor, rate, rel_tol=_TOLERANCE):
             continue
-        if _goes_by_step(function, step) if is_lambda else is_sole_writer:
+        if is_edited and (_goes_by_step(function, step) if is_lambda else is_sole_writer):
             return True
         warn(
             f"the function of {type(scheduler).__name__} gives the learning rate {base * factor:.3g} for step {step}, "

@@ -64,9 +64,20 @@ def test_each_scheduler_resumes_unchanged_and_with_a_longer_horizon(
     first = Script(name, 4)
     assert_same(train(first, tmp_path / "resumed"), train(first, tmp_path / "whole"))
     assert read_changes(caplog) == []
+    if is_released:
+        return
     second = Script(name, 6)
     assert_close(train(second, tmp_path / "resumed"), train_plainly(first, second))
     assert len(read_changes(caplog)) == (name not in WITHOUT_HORIZON)
+
+
+@pytest.mark.parametrize("interface", ["fit", "loop"])
+def test_a_released_checkpoint_keeps_its_settings_with_a_warning(interface, tmp_path, caplog, monkeypatch):
+    store_as_release(monkeypatch)
+    first = Script(COSINE, 2, horizon=4)
+    INTERFACES[interface](first, tmp_path)
+    assert_close(INTERFACES[interface](Script(COSINE, 4, horizon=8), tmp_path), train_plainly(first, Script(COSINE, 4)))
+    assert caplog.text.count("CosineAnnealingLR(T_max=8) goes on as CosineAnnealingLR(T_max=4)") == 1
 
 
 CHANGES = {
@@ -231,9 +242,46 @@ def change_by_hand(run, scheduler, epoch):
         lambda run, optimizer: lr_scheduler.LambdaLR(optimizer, lambda _: run.state.get("factor", 1)),
     ],
 )
-def test_what_a_loop_changes_by_hand_is_no_change_of_the_script(make_scheduler, tmp_path):
+@pytest.mark.parametrize("is_released", [False, True])
+def test_what_a_loop_changes_by_hand_is_no_change_of_the_script(make_scheduler, is_released, tmp_path, monkeypatch):
+    if is_released:
+        store_as_release(monkeypatch)
     rates = [list_loop_rates(tmp_path / "resumed", epochs, make_scheduler, change_by_hand) for epochs in (3, 5)]
     assert rates[0] + rates[1] == list_loop_rates(tmp_path / "whole", 5, make_scheduler, change_by_hand)
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_function_may_read_a_variable_that_the_loop_changes(is_released, tmp_path, monkeypatch):
+    if is_released:
+        store_as_release(monkeypatch)
+
+    def train(epochs):
+        scale = 1.0
+
+        def make_scheduler(run, optimizer):
+            return lr_scheduler.LambdaLR(optimizer, lambda step: scale * 0.5**step)
+
+        def lower(*_):
+            nonlocal scale
+            scale = 0.1
+
+        return list_loop_rates(tmp_path, epochs, make_scheduler, lower)
+
+    assert train(3) + train(4) == pytest.approx([0.1, 0.05, 0.0025, 0.00125])
+
+
+@pytest.mark.parametrize(
+    "functions",
+    [
+        (lambda step: 1 - step / 3, lambda step: 1 - step / 5),
+        [lambda step, length=length: 1 - step / length for length in (3, 5)],
+    ],
+)
+def test_an_edited_function_holds_from_the_saved_step(functions, tmp_path):
+    for epochs, function in zip((3, 5), functions, strict=True):
+        make_scheduler = partial(lambda own, _, optimizer: lr_scheduler.LambdaLR(optimizer, own), function)
+        rates = list_loop_rates(tmp_path, epochs, make_scheduler, lambda *_: None)
+    assert rates == pytest.approx([0.04, 0.02])
 
 
 class Floored(lr_scheduler.LambdaLR):
