@@ -51,6 +51,7 @@ class ModelSource(ModelSpec):
             draw=getattr(build, "draw", None),
             get_groups=getattr(module, "param_groups", None),
             predict_step=getattr(module, "predict_step", None),
+            variables=vars(module),
             **functions,
         )
         if (own_name := self.call(getattr(module, "get_name", None))) is not None:

@@ -36,6 +36,7 @@ class ModelSpec:
         metrics: The model's own metrics, in any form that `Algo` takes.
         draw: Draws the trained model's samples; see `ModelBuilder.draw_samples`.
         predict_step: `(model, features)` returns what --predict writes, in place of a call of the model.
+        variables: The global variables of the model file; None without a file.
 
     Raises:
         OptionsError: If a hook is not a function.
@@ -62,6 +63,7 @@ class ModelSpec:
     predict_step: Callable[..., Any] | None = None
     get_optimizer: Callable[..., Any] | None = None
     get_scheduler: Callable[..., Any] | None = None
+    variables: Mapping[str, Any] | None = None
 
     def __post_init__(self) -> None:
         for name in (*HOOKS, "predict_step", "get_datasets"):

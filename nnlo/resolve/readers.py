@@ -6,6 +6,7 @@ import copy
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
 from typing import Any, NamedTuple
 
 from nnlo.data import Data, H5Data, names_files
@@ -18,6 +19,7 @@ from nnlo.errors import DataError, NnloError
 from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
 from nnlo.logs import LOG, warn_once
 from nnlo.manager.setup.held_generators import HeldStates, find_generators
+from nnlo.model.inspect.walker import is_users
 from nnlo.model.spec import ModelSpec
 from nnlo.options import flag_of, split_paths
 from nnlo.runtime.launcher import launched_rank
@@ -52,7 +54,9 @@ class DataPart(NamedTuple):
         return cls(files=given) if names_files(given) else cls(source=given)
 
 
-def find_datasets(data: DataArguments, source: ModelSpec, seed: int, splits: bool) -> tuple[DataPart, DataPart] | None:
+def find_datasets(
+    data: DataArguments, source: ModelSpec, seed: int, splits: bool, evaluates: bool
+) -> tuple[DataPart, DataPart] | None:
     """The training and the validation data of get_datasets(), with the files for a `Data` that reads files.
 
     Args:
@@ -60,6 +64,7 @@ def find_datasets(data: DataArguments, source: ModelSpec, seed: int, splits: boo
         source: The model.
         seed: The seed of the run.
         splits: Whether a part of the training data is for validation.
+        evaluates: Whether there is only an evaluation, for which the training's `Data` needs no files of its own.
 
     Returns:
         None without get_datasets(), or if the options name training data that replace its data.
@@ -69,7 +74,7 @@ def find_datasets(data: DataArguments, source: ModelSpec, seed: int, splits: boo
     seed_construction(seed, SeedPurpose.SPLIT)  # so that all ranks agree on a random split
     train, val = source.datasets if data.train_data is None else try_datasets(source, "--train-data")
     train_files = data.train_data or _find_own_files(train, source, source.get_train)
-    if not reads_files(train, train_files or data.val_data):
+    if not reads_files(train, train_files or (data.val_data if evaluates else None)):
         if data.train_data is not None:
             return None
         val_files = data.val_data or _find_own_files(val, source, source.get_val)
@@ -108,6 +113,10 @@ def try_datasets(source: ModelSpec, flag: str) -> tuple[Any, Any]:
     """
     if source.get_datasets is None or source.is_ready_made or source.get_features or source.get_labels:
         return None, None
+    if not _may_return_data(source):  # the function may take long, and load more than fits into memory
+        if launched_rank() == 0:
+            LOG.info("%s does not call get_datasets(), since the model file has no nnlo.Data at its top level", flag)
+        return None, None
     try:
         return source.datasets
     except NnloError as error:
@@ -115,6 +124,22 @@ def try_datasets(source: ModelSpec, flag: str) -> tuple[Any, Any]:
         if launched_rank() == 0:
             warn_once(f"get_datasets() fails, so {flag} is read without a nnlo.Data that it may return: {error}")
         return None, None
+
+
+def _may_return_data(source: ModelSpec) -> bool:
+    """Whether a subclass of `Data` has been defined outside nnlo, or the model file can reach one of nnlo's own."""
+    if source.variables is None or _has_users_subclass(Data):
+        return True
+    for value in source.variables.values():
+        if isinstance(value, ModuleType) and value.__name__.partition(".")[0] == "nnlo":
+            return True
+        if issubclass(value if isinstance(value, type) else type(value), Data):
+            return True
+    return False
+
+
+def _has_users_subclass(cls: type) -> bool:
+    return any(is_users(child.__module__) or _has_users_subclass(child) for child in cls.__subclasses__())
 
 
 def reads_files(given: Any, files: FileList) -> bool:

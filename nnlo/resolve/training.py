@@ -268,7 +268,8 @@ class ResolvedConfig:
         splits = build_options(DataLoadingArguments, user_options).train_split is not None
         data = build_options(DataArguments, user_options)
         dataset_defaults: Values = {}
-        if datasets := find_datasets(data, source, build_options(TrainingArguments, user_options).seed, splits):
+        seed = build_options(TrainingArguments, user_options).seed
+        if datasets := find_datasets(data, source, seed, splits, evaluates):
             train, val = datasets
         else:
             train_list, val_list, dataset_defaults = _find_data_lists(data, source, splits, evaluates)

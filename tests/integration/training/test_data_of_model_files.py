@@ -1,6 +1,8 @@
 """A `Data` subclass from a model file reads the files of the drivers, and the log names what flags replace."""
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import h5py
@@ -180,6 +182,32 @@ def test_the_log_names_what_a_flag_replaces(more, flags, line, capsys):
     lines = [text for text in "".join(capsys.readouterr()).splitlines() if " replaces " in text]
     assert len(lines) == 1
     assert lines[0].endswith(f"{line} of model file 'net.py'")
+
+
+@pytest.mark.slow
+def test_a_model_file_without_a_data_does_not_load_its_datasets_for_other_files():
+    """In a process of its own, in which no subclass of `Data` exists."""
+    Path("net.py").write_text(
+        "import torch\nget_model = lambda: torch.nn.Linear(4, 1)\nget_datasets = lambda: open('loaded', 'w')\n"
+    )
+    flags = ["--model", "net.py", "--train-data", "scaled.h5", "--loss", "mse", "--epochs", "1"]
+    subprocess.run([sys.executable, "-m", "nnlo.drivers.TrainingDriver", *flags], check=True, timeout=100)
+    assert not Path("loaded").exists()
+
+
+def test_validation_files_do_not_advance_a_generator():
+    counted = """
+class Counted(nnlo.Data):
+    passes = []
+    def generate_data(self):
+        self.passes.append(None)
+        yield torch.full((8, 4), len(self.passes) / 10), torch.ones(8, 1)
+"""
+    write_model("Counted(8), None", counted)
+    train("--overwrite")
+    alone = torch.load("net_t_weights.pt")
+    train("--overwrite --val-data scaled.h5")
+    torch.testing.assert_close(torch.load("net_t_weights.pt"), alone)
 
 
 def test_a_generator_without_files_warns_of_a_batch_size():
