@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import copy
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -94,7 +94,7 @@ def preserve_state(module: nn.Module, records_writes: bool = False) -> Iterator[
     gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
     watched = [tensor for tensor in saved.values() if records_writes or tensor.values is tensor.memory]
     try:
-        recording = _WriteRecorder(watched) if watched else nullcontext()
+        recording = WriteRecorder(watched) if watched else nullcontext()
         with _eager_mode(), recording:
             yield saved
     finally:
@@ -123,12 +123,20 @@ def initialize_lazy_modules(module: nn.Module, probe: Callable[[], object]) -> N
         owner.training = training
 
 
-class _WriteRecorder(TorchFunctionMode):
+class Guarded(Protocol):
+    """A tensor that is to be copied before it is written."""
+
+    memory: Tensor
+
+    def before_write(self) -> None: ...
+
+
+class WriteRecorder(TorchFunctionMode):
     """Tells saved tensors of the in-place operations that are about to write to them, even through `.data`."""
 
-    def __init__(self, saved: Sequence[_SavedTensor]) -> None:
+    def __init__(self, saved: Sequence[Guarded]) -> None:
         super().__init__()
-        self._by_storage: dict[int, list[_SavedTensor]] = {}
+        self._by_storage: dict[int, list[Guarded]] = {}
         for tensor in saved:
             if _address(tensor.memory):
                 self._by_storage.setdefault(tensor.memory.untyped_storage().data_ptr(), []).append(tensor)

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from nnlo.model.inspect.state import DECLARATION, LARGE, list_declared, read_version
+from nnlo.model.inspect.state import DECLARATION, LARGE, WriteRecorder, list_declared, read_version
 from nnlo.model.inspect.walker import SCALARS
 from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, saved_name, view_bytes
-from nnlo.torch_compat import non_persistent_buffers, own_parameters
+from nnlo.torch_compat import COMPILED_MODULE, non_persistent_buffers, own_parameters
 
 #: Of a tensor that has no copy, so many elements along each axis are compared, to notice a write through `.data`.
 _PROBED = 16
@@ -22,6 +22,13 @@ _SPARE_BYTES = 8 << 20
 
 def list_buffer_names(model: nn.Module) -> set[str]:
     return {name for name, _ in model.named_buffers()}
+
+
+def _can_record(model: nn.Module) -> bool:
+    """Under a `WriteRecorder`, a model would be compiled once more, and attention in eval mode leave its fast path."""
+    if hasattr(model, COMPILED_MODULE):
+        return False
+    return all(layer.training for layer in model.modules() if isinstance(layer, nn.MultiheadAttention))
 
 
 def _have_same_bits(first: Tensor, second: Tensor) -> bool:
@@ -116,6 +123,9 @@ class _Watched:
             view = self.memory[tuple(slice(None, None, 1 + size // _PROBED) for size in self.memory.shape)]
             self._probe = (view, view.clone())
 
+    def before_write(self) -> None:
+        self.copy()
+
     def copy(self) -> None:
         """Copy the values, and the layer's plain attributes, which may say whether a cache is filled."""
         if self.before is None:
@@ -155,9 +165,9 @@ class ModelState:
     For a batch, call `begin`, run the step within `running`, call `note` after each micro-batch, and `apply` after the
     last backward pass. A tensor that no micro-batch changes is never written.
 
-    To undo a change takes a copy from before it, and torch does not announce writes. So `begin` copies the tensors
-    that are likely to change or cheap to copy. If the step writes to another, that is noticed afterwards, and
-    undone from then on; a second change in that batch gets a warning.
+    To undo a change takes a copy from before it. So `begin` copies the tensors that are likely to change or cheap to
+    copy, and a `WriteRecorder` copies others before they are written. A write that no recorder has seen is noticed
+    afterwards, and undone from then on; a second change in that batch gets a warning.
 
     Args:
         list_models: Returns the models.
@@ -179,6 +189,7 @@ class ModelState:
         self._changing = changing
         self._known: set[tuple[nn.Module, str]] = set()  # the places that earlier batches have changed
         self._watched: list[_Watched] = []
+        self._records = False
         self._checks = False
         self._samples = 0
 
@@ -191,9 +202,16 @@ class ModelState:
         """Start a batch. With `checks`, the host may wait for a GPU to compare values."""
         self._checks = checks
         self._samples = 0
-        self._watched = list({one.current: one for model in self._list_models() for one in self._watch(model)}.values())
+        models = self._list_models()
+        self._watched = list({one.current: one for model in models for one in self._watch(model)}.values())
+        uncopied = [watched for watched in self._watched if watched.before is None]
+        # Recording slows each call of torch, which a constant table among the buffers is not worth in every batch.
+        is_due = any(checks or watched.is_frozen_parameter for watched in uncopied)
+        self._records = is_due and all(map(_can_record, models))
+        if self._records:
+            return
         self._copy_on_trial()
-        for watched in self._watched:
+        for watched in uncopied:
             if watched.before is None and self._may_compare(watched) and self._is_suspect(watched):
                 watched.keep_probe()
 
@@ -239,7 +257,8 @@ class ModelState:
                 watched.restore()
             watched.mark()
         try:
-            yield
+            with WriteRecorder(self._watched) if self._records else nullcontext():
+                yield
         finally:
             for watched in [one for one in self._watched if one.before is not None or one.is_touched]:
                 if watched.keeps_form:
