@@ -386,14 +386,14 @@ class FlatModel:
         for buffer, view in self._pair_float_buffers():
             buffer.data = view
 
-    def allow_resizing(self, declared: Container[str]) -> None:
+    def allow_resizing(self, growing: Container[str]) -> None:
         """Give the float buffers memory of their own, which `resize_` can extend; use them only in `lend_buffers`.
 
-        That takes two copies in each step. So large buffers stay views unless they are `declared` to change, and so do
+        That takes two copies in each step. So large buffers stay views unless they may be `growing`, and so do
         the statistics of normalisation layers, which keep their shapes.
         """
         for index, (owner, name, view) in enumerate(self._float_buffers):
-            may_grow = view.numel() < _MOST_RESIZABLE or self.layout.buffers[index].name in declared
+            may_grow = view.numel() < _MOST_RESIZABLE or self.layout.buffers[index].name in growing
             if may_grow and not hasattr(owner, "num_batches_tracked"):
                 own = view.clone()
                 self._float_buffers[index] = (owner, name, own)

@@ -1,7 +1,9 @@
 """When importing nnlo sets the address at which torch.distributed meets."""
 
 import os
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,9 +14,11 @@ MPICH = {"PMI_SIZE": "3", "MPI_LOCALNRANKS": "3"}
 OPEN_MPI = {"OMPI_COMM_WORLD_SIZE": "3", "OMPI_COMM_WORLD_LOCAL_SIZE": "3"}
 
 
-def offer(monkeypatch, variables, launcher=77, accelerate="installed"):
+def offer(monkeypatch, variables, launcher=77, accelerate="installed", script="import transformers"):
     """The variables that are added to these."""
     monkeypatch.setattr(os, "environ", dict(variables))
+    monkeypatch.setattr(sys, "orig_argv", ["python", "-c", script])
+    monkeypatch.setattr(torch_address, "sys", SimpleNamespace(modules={}))
     monkeypatch.setattr(torch_address, "find_spec", lambda _: accelerate)
     monkeypatch.setattr(mpi_library, "find_launcher_processes", lambda: {launcher: Path("mpirun")} if launcher else {})
     torch_address.offer_torch_address()
@@ -41,8 +45,9 @@ def test_the_users_port_stays(monkeypatch):
         (MPICH | {"MPI_LOCALNRANKS": "2"}, {}),
         (MPICH, {"launcher": None}),
         (MPICH, {"accelerate": None}),
+        (MPICH, {"script": "import torch"}),
     ],
-    ids=["one process", "the user's address", "two hosts", "a hidden launcher", "no accelerate"],
+    ids=["one process", "the user's address", "two hosts", "a hidden launcher", "no accelerate", "another script"],
 )
 def test_other_jobs_get_no_variable(monkeypatch, variables, circumstances):
     assert offer(monkeypatch, variables, **circumstances) == {}

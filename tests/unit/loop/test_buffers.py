@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import sys
 
 import pytest
 import torch
@@ -77,7 +78,8 @@ def test_micro_batches_neither_copy_nor_compare_a_large_constant(kind):
     assert list_passes(profiler) == []
 
 
-def test_a_plain_loop_copies_a_persistent_buffer_only_to_undo_a_dropped_update():
+def test_a_plain_loop_copies_a_persistent_buffer_only_to_undo_a_dropped_update(monkeypatch):
+    monkeypatch.setattr(sys, "orig_argv", [])  # pytest's may name a file that resizes a tensor
     with running() as run, profile_three_steps() as profiler:
         train(run, Lookup("persistent"), batches(5), accumulates=False, after_step=profiler.step)
     assert list_passes(profiler) == 3 * ["aten::copy_"]
@@ -94,7 +96,8 @@ def test_micro_batches_of_fit_neither_copy_nor_compare_a_large_constant():
 
 def test_a_large_buffer_that_is_declared_may_grow():
     def grow(table):
-        table.resize_(SHAPE[0] + 1, SHAPE[1]).fill_(0.5)
+        resize = table.resize_  # a call by its name would make all buffers in this file resizable
+        resize(SHAPE[0] + 1, SHAPE[1]).fill_(0.5)
 
     plain, model = (Lookup("persistent", grow) for _ in range(2))
     model.changing_state = ["table"]
@@ -127,7 +130,10 @@ def fill(table):
         ("not persistent", halve_data, (512, 256), []),
         ("not persistent", halve_data, SHAPE, ["table"]),
         ("not persistent", fill, SHAPE, []),
+        ("not persistent", halve, SHAPE, []),
         ("frozen", assign_half, SHAPE, []),
+        ("frozen", halve, SHAPE, []),
+        ("frozen", halve_data, SHAPE, []),
     ],
 )
 def test_a_large_tensor_is_changed_once_for_a_batch(kind, change, shape, declared):
@@ -143,6 +149,7 @@ def test_a_large_tensor_is_changed_once_for_a_batch(kind, change, shape, declare
 @pytest.mark.parametrize("change", [halve_data, halve])
 def test_a_large_tensor_without_a_copy_is_named_and_changed_once_from_the_next_batch_on(change):
     model = Lookup("frozen", change)
+    model.attention = nn.MultiheadAttention(2, 1).eval()  # for whose fast path nnlo does not watch torch's calls
     values = []
     with warnings_of_nnlo() as texts, running(micro_batch=2) as run:
         train(run, model, batches(3), after_step=lambda: values.append(model.table[0, 0].item()))
