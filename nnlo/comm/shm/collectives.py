@@ -199,9 +199,7 @@ class ShmParts(ShmCollective, SharedParts):
 
     def __init__(self, group: GroupMemory, number: int, nbytes: int, write: Callable[[Bytes], None]) -> None:
         super().__init__(group, number)
-        # The group keeps memory of each size that it has lent, so there are only four sizes between powers of two.
-        step = 1 << max(0, nbytes.bit_length() - 3)
-        self._room = group.borrow(number, torch.uint8, (-(-nbytes // step) * step,))
+        self._room = group.borrow(number, torch.uint8, (nbytes,))
         self._own = self._room.numpy()
         write(self._own)
 

@@ -42,6 +42,8 @@ NUMBER_BITS = 32
 NUMBER_MASK = (1 << NUMBER_BITS) - 1
 #: An allreduce in which each rank would have to read at most this many bytes of others is done without slices.
 SHORT = 1 << 19
+#: From this size on, a shared part takes the memory of the longest part so far.
+_LONG_PART_BYTES = 1 << 20
 
 
 class _GroupInbox:
@@ -73,6 +75,7 @@ class SharedGroup(SharedCollectives):
         self._name = collective_name(name, host.rank)
         self._links = [host.link(peer) for peer in peers if peer != host.rank]
         self._started = 0
+        self._longest_room = 0
         self._pending: dict[int, ShmCollective] = {}
         self._published: defaultdict[int, dict[tuple[int, int], Bytes]] = defaultdict(dict)
         self._finished_by = [0] * self.size
@@ -98,7 +101,12 @@ class SharedGroup(SharedCollectives):
         return self._begin(ShmMean(self, self._started, memory, samples))
 
     def share(self, nbytes: int, write: Callable[[Bytes], None]) -> SharedParts:
-        return self._begin(ShmParts(self, self._started, nbytes, write))
+        # Lent memory is kept for each size. So there are four sizes between powers of two, and long parts share one.
+        step = 1 << max(0, nbytes.bit_length() - 3)
+        room = -(-nbytes // step) * step
+        if room >= _LONG_PART_BYTES:
+            room = self._longest_room = max(room, self._longest_room)
+        return self._begin(ShmParts(self, self._started, room, write))
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         return self._begin(ShmAllGather(self, self._started, local, table))

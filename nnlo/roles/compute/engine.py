@@ -328,6 +328,7 @@ class GradientEngine:
             if self._staging:  # the time of the kernels that are queued is this worker's own
                 part = part.on_host()
             joiner.samples = batch.samples
+            joiner.parts = None  # frees the rows of the last batch before the new ones arrive
             joiner.parts = await self._wait(partial(self.calls.gather, part, weight, joiner.most_bytes))
             self._loss = await self._run(partial(self._run_step, x, y, sums, batch.samples), 0)
         weight = self._settle(sums, batch.samples)

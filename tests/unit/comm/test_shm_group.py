@@ -146,3 +146,13 @@ def test_parts_of_any_lengths_take_one_message(groups: list[SharedGroup]) -> Non
             parts = [part[: 100 * sender + 1].tolist() for sender, part in enumerate(sources[rank].parts)]
             assert parts == [[10 * turn + sender] * (100 * sender + 1) for sender in RANKS]
             sources[rank] = share(rank, turn + 1)
+
+
+def test_shorter_parts_reuse_the_memory_of_a_long_one(groups: list[SharedGroup]) -> None:
+    addresses = set()
+    for mebibytes in (8, 8, 8, 7, 6, 5, 4, 3, 2):
+        sources = [group.share(mebibytes << 20, lambda memory: None) for group in groups]
+        for group in groups:
+            hear(group)
+        addresses.add(sources[0].parts[0].ctypes.data)
+    assert len(addresses) == 2
