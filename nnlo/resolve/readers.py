@@ -138,7 +138,7 @@ def _may_return_data(source: ModelSpec) -> bool:
     return False
 
 
-def _has_users_subclass(cls: type) -> bool:
+def _has_users_subclass(cls: type[Data]) -> bool:
     return any(is_users(child.__module__) or _has_users_subclass(child) for child in cls.__subclasses__())
 
 
