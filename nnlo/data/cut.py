@@ -112,6 +112,9 @@ def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> l
     return [slice(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
 
 
+_cut_batch = lru_cache(maxsize=16)(cut_batch)
+
+
 def balance(parts: list[slice], sizes: Sequence[float], shares: Shares, least: int) -> list[slice]:
     """Move the bounds between the parts of a sorted batch so that the dearest part is as cheap as it can be.
 
@@ -126,13 +129,13 @@ def balance(parts: list[slice], sizes: Sequence[float], shares: Shares, least: i
     """
     if len(sizes) < least * len(shares):
         return parts
-    size_array = np.array(sizes)
+    size_array = np.fromiter(sizes, float, len(sizes))
     speeds = np.array(shares)
     best = np.array([0, *(rows.stop for rows in parts)])
     high = (np.diff(best) * size_array[best[1:] - 1] / speeds).max()
-    limit = low = max(math.fsum(sizes) / sum(shares), least * sizes[-1] / shares[-1])
+    limit = low = max(size_array.cumsum()[-1] / speeds.sum(), least * sizes[-1] / shares[-1])
     while high > low * _ROUNDING:
-        bounds = np.array(_fill_parts(sizes, shares, least, float(limit) * _ROUNDING))
+        bounds = _fill_parts(sizes, limit * _ROUNDING * speeds, least)
         sample_costs = size_array[bounds[1:] - 1] / speeds
         costs = np.diff(bounds) * sample_costs
         if costs.max() < high:
@@ -141,24 +144,25 @@ def balance(parts: list[slice], sizes: Sequence[float], shares: Shares, least: i
         if high > limit * _ROUNDING:  # the limit has to rise until a part fits into it, or takes a further sample
             candidates = np.concatenate([costs, costs + sample_costs])
             low = candidates[candidates > limit].min()
-        limit = (low + high) / 2
+        limit = min((low + high) / 2, 1.2 * low)  # the least cost is usually near the lower end
     return [slice(start, stop) for start, stop in pairwise(best.tolist())]
 
 
-def _fill_parts(sizes: Sequence[float], shares: Shares, least: int, limit: float) -> list[int]:
-    """The bounds of the parts if each worker, from the last down, takes all that it can for a cost of `limit`.
+def _fill_parts(sizes: Sequence[float], budgets: NDArray[np.float64], least: int) -> Rows:
+    """The bounds of the parts if each worker, from the last down, takes all the samples that its budget allows.
 
     Each takes `least` samples in any case, and leaves as many for each worker before it. The first takes the rest.
     """
     stop = len(sizes)
     bounds = [stop]
-    for worker in range(len(shares) - 1, 0, -1):
-        count = int(limit * shares[worker] / sizes[stop - 1])
-        stop -= count if count > least else least  # the calls of max() would double the time of a cut
-        if stop < worker * least:
-            stop = worker * least
+    for budget in budgets[:0:-1].tolist():
+        count = math.floor(budget / sizes[stop - 1])
+        stop -= count if count > least else least  # calls of max() would double the time of a cut
+        if stop < 0:
+            stop = 0
         bounds.append(stop)
-    return [0, *reversed(bounds)]
+    ascending = np.fromiter([0, *reversed(bounds)], np.int64)
+    return np.maximum(ascending, least * np.arange(len(ascending)))
 
 
 @lru_cache(maxsize=64)  # loaders ask several times for each batch
@@ -179,7 +183,7 @@ def cut_parts(
     """
     if fixed_size is None:
         least = min(choose_least_part(full, len(shares)), sizes.least_part if sizes else LEAST_PART)
-        parts = cut_batch(samples, shares, least)
+        parts = _cut_batch(samples, shares, least)
         return balance(parts, sizes.ascending, shares, least) if sizes else parts
     bounds = [0, *(rows.stop for rows in cut_micro_batches(samples, fixed_size))]
     count = len(bounds) - 1
