@@ -64,6 +64,7 @@ class BatchLayout:
             return _map_children(place, part, cut)
 
         part = cut(_TOP, batch)
+        cut = None  # type: ignore[assignment]  # it refers to itself, and so would keep the batch until a collection
         if samples > 1 and _PER_SAMPLE in lengths.values():
             self.lengths |= lengths
         return part

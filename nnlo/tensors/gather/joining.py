@@ -151,24 +151,11 @@ class Joining:
         for place, items in lists.items():
             if len(items) == len(order):
                 lists[place] = [items[number] for number in order]
-        return self._replace(value, lists, lambda tensor: next(rows) if tensor.dim() else tensor)
+        return _replace(value, lists, lambda tensor: next(rows) if tensor.dim() else tensor)
 
     def drop_items(self, value: Any) -> Any:
         """The structure of a part's `value`, with empty lists in the places of those that hold samples."""
-        return self._replace(value, {place: [] for place in self._lists}, lambda tensor: tensor)
-
-    def _replace(self, value: Any, lists: dict[Place, list[Any]], function: Callable[[Tensor], Tensor]) -> Any:
-        """`value` with these `lists`, and with `function` applied to the tensors outside them."""
-
-        def replace(place: Place, part: Any) -> Any:
-            if place in lists:
-                return type(part)(lists[place])
-            if isinstance(part, Tensor):
-                return function(part)
-            places = ((*place, number) for number in count())
-            return map_leaves(part, lambda child: child is not part, lambda child: replace(next(places), child))
-
-        return replace((), value) if lists else map_tensors(value, function)
+        return _replace(value, {place: [] for place in self._lists}, lambda tensor: tensor)
 
     def _unpack(self, columns: Sequence[Tensor]) -> dict[Place, list[Any]]:
         """The items of all samples, for each list that holds samples."""
@@ -191,6 +178,17 @@ class Joining:
         return {
             place: [item for outline in self._outlines for item in read_items(outline, place)] for place in self._lists
         }
+
+
+def _replace(value: Any, lists: dict[Place, list[Any]], function: Callable[[Tensor], Tensor], place: Place = ()) -> Any:
+    """`value`, which lies at `place`, with these `lists`, and with `function` applied to the tensors outside them."""
+    # A nested function that calls itself would be a cycle, which keeps the batch until the garbage collector runs.
+    if not lists or isinstance(value, Tensor):
+        return map_tensors(value, function)
+    if place in lists:
+        return type(value)(lists[place])
+    places = ((*place, number) for number in count())
+    return map_leaves(value, lambda item: item is not value, lambda item: _replace(item, lists, function, next(places)))
 
 
 class Joined(NamedTuple):

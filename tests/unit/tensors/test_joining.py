@@ -1,6 +1,8 @@
 """Joining the parts of a batch gives the batch back, whatever its structure."""
 
+import gc
 import random
+import weakref
 from itertools import accumulate, pairwise
 
 import pytest
@@ -107,3 +109,16 @@ def test_a_declared_list_is_cut_by_its_items():
     images = PerSample(rows(2, 2))
     part = BatchLayout().take({"images": images}, slice(1, 2), 2)
     assert_same_batch(part, {"images": PerSample([images[1]])})
+
+
+@pytest.mark.parametrize("names", [None, PerSample(["a", "b"])])
+def test_a_batch_that_is_joined_and_cut_is_freed_without_the_garbage_collector(names):
+    gc.disable()
+    try:
+        batches, _ = join([{"x": torch.ones(2, 3), "names": names}] * 2, [2, 2])
+        rows = weakref.ref(batches[0]["x"])
+        BatchLayout().take(batches[0], slice(2), 4)
+        del batches
+        assert rows() is None
+    finally:
+        gc.enable()
