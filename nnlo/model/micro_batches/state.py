@@ -61,7 +61,8 @@ class _Watched:
         self.is_late = False
         self.mean: Tensor | None = None
         self._probe: tuple[Tensor, Tensor] | None = None  # a view of some elements, and a copy of them
-        self._attributes: dict[str, Any] = {}
+        # The layer's plain attributes may say whether a cache is filled, and change before the tensor is copied.
+        self._attributes = {key: value for key, value in vars(self._owner).items() if type(value) in SCALARS}
         self.mark()
 
     @property
@@ -127,10 +128,8 @@ class _Watched:
         self.copy()
 
     def copy(self) -> None:
-        """Copy the values, and the layer's plain attributes, which may say whether a cache is filled."""
         if self.before is None:
             self.before = self.memory.clone()
-            self._attributes = {name: value for name, value in vars(self._owner).items() if type(value) in SCALARS}
 
     def restore(self) -> None:
         assert self.before is not None

@@ -204,3 +204,23 @@ def test_a_frozen_transformer_keeps_its_fast_path_in_micro_batches():
     with running(micro_batch=2) as run:
         train(run, model, loader)
     assert_close(model.state_dict(), plain.state_dict())
+
+
+@pytest.mark.parametrize("kind", ["not persistent", "frozen"])
+@pytest.mark.parametrize("change", [halve, assign_half])
+def test_a_flag_is_undone_with_the_large_tensor_that_it_guards(kind, change):
+    def build():
+        def change_once(table):
+            if not model.is_ready:
+                model.is_ready = True
+                change(table)
+
+        model = Lookup(kind, change_once)
+        model.is_ready = False
+        return model
+
+    plain, model = build(), build()
+    train(Alone(), plain, batches(), accumulates=False)
+    with running(micro_batch=2) as run:
+        train(run, model, batches())
+    assert_close([model.table, model.head.weight], [plain.table, plain.head.weight])
