@@ -30,7 +30,7 @@ def offer_torch_address() -> None:
     is_on_one_host = any(os.environ.get(name) == str(size) for name in _LOCAL_SIZES)
     if size == 1 or not is_on_one_host or "MASTER_ADDR" in os.environ or find_spec("accelerate") is None:
         return
-    if not any(name in sys.modules or is_mentioned(name) for name in _PACKAGES):
+    if not any(name in sys.modules or is_mentioned(rf"(from |import [\w., ]*)\b{name}\b") for name in _PACKAGES):
         return
     from nnlo.runtime.mpi_library import find_launcher_processes  # only now, since it imports psutil
 

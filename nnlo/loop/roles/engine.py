@@ -387,6 +387,6 @@ class _NoStep:
 def _list_growing(model: nn.Module) -> set[str]:
     """Return the tensors that `resize_` may enlarge: all if the user's code names that method, else the declared."""
     modules = {cls.__module__ for layer in model.modules() for cls in type(layer).__mro__}
-    if is_mentioned("resize_(", filter(is_users, modules)):
+    if is_mentioned(r"resize_(as_)?\(", filter(is_users, modules)):
         return set(named_tensors(model))
     return list_declared(model)

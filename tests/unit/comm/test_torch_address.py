@@ -45,9 +45,14 @@ def test_the_users_port_stays(monkeypatch):
         (MPICH | {"MPI_LOCALNRANKS": "2"}, {}),
         (MPICH, {"launcher": None}),
         (MPICH, {"accelerate": None}),
-        (MPICH, {"script": "import torch"}),
+        (MPICH, {"script": "import torch  # to accelerate transformers"}),
     ],
     ids=["one process", "the user's address", "two hosts", "a hidden launcher", "no accelerate", "another script"],
 )
 def test_other_jobs_get_no_variable(monkeypatch, variables, circumstances):
     assert offer(monkeypatch, variables, **circumstances) == {}
+
+
+@pytest.mark.parametrize("script", ["from accelerate.utils import tqdm", "import nnlo, transformers as hf"])
+def test_any_form_of_import_counts(monkeypatch, script):
+    assert "MASTER_ADDR" in offer(monkeypatch, MPICH, script=script)
