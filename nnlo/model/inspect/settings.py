@@ -95,13 +95,13 @@ def _list_function_variables(function: FunctionType) -> dict[str, Any]:
 
 
 def describe_code(value: Any) -> str:
-    """A text that changes with the code of a function, its constants or its defaults; empty for other values."""
+    """A text with the code of a function, its names, its constants and its defaults; empty for other values."""
     function = value.__func__ if isinstance(value, MethodType) else value
     if not isinstance(function, FunctionType):
         return ""
     code = function.__code__
     constants = [*code.co_consts, *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-    return repr([code.co_code, code.co_names, *filter(is_plain, constants)])
+    return repr([code.co_code, _list_names(code), code.co_freevars, code.co_varnames, *filter(is_plain, constants)])
 
 
 @lru_cache(maxsize=4096)

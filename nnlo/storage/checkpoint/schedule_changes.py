@@ -10,6 +10,7 @@ import math
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
@@ -245,9 +246,11 @@ def _as_plain(value: Any) -> Any:
 def _digest_functions(scheduler: Any) -> int:
     """A checksum of the functions of a `LambdaLR` or `MultiplicativeLR`: their code, and the values that they read."""
     functions = [getattr(part, "lr_lambdas", ()) for part in _list_parts(scheduler) or [scheduler]]
-    members = islice(walk({"functions": functions}, list_settings), _MOST_MEMBERS)
-    texts = [repr(member.value) if is_plain(member.value) else describe_code(member.value) for member in members]
-    return zlib.crc32(repr(texts).encode())
+    members = list(islice(walk({"functions": functions}, list_settings), _MOST_MEMBERS))
+    code = "".join(describe_code(member.value) for member in members)
+    # Entries that no function names do not count, such as `resume` among the arguments of a script.
+    read = [one for one in members if repr(one.key) in code or type(one.key) is int or type(one.owner) is partial]
+    return zlib.crc32(repr([code, *(one.value for one in read if is_plain(one.value))]).encode())
 
 
 def _has_other_function(scheduler: Any, state: Tree, is_edited: bool, is_sole_writer: bool, warn: Warn) -> bool:

@@ -270,6 +270,19 @@ def test_a_function_may_read_a_variable_that_the_loop_changes(is_released, tmp_p
     assert train(3) + train(4) == pytest.approx([0.1, 0.05, 0.0025, 0.00125])
 
 
+def test_only_the_arguments_that_a_function_reads_tell_whether_it_is_edited(tmp_path):
+    def train(epochs, decay):
+        arguments = {"epochs": epochs, "decay": decay, "scale": 1.0}
+
+        def make_scheduler(run, optimizer):
+            return lr_scheduler.LambdaLR(optimizer, lambda step: arguments["scale"] * arguments["decay"] ** step)
+
+        return list_loop_rates(tmp_path, epochs, make_scheduler, lambda *_: arguments.update(scale=0.1))
+
+    assert train(3, 0.5) + train(4, 0.5) == pytest.approx([0.1, 0.05, 0.0025, 0.00125])
+    assert train(5, 0.9) == pytest.approx([0.1 * 0.9**4])
+
+
 @pytest.mark.parametrize(
     "functions",
     [
