@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 
 from nnlo.compatibility import SMALL_BATCH, refuse
 from nnlo.data.arrays.rows import Rows
@@ -88,7 +89,7 @@ def reorder(keys: Any, rows: Rows | None) -> Any:
     """The keys of a batch in the order of `rows`, which `SampleSizes.argsort` returns; unchanged for None."""
     if rows is None:
         return keys
-    return keys[rows] if isinstance(keys, np.ndarray) else [keys[row] for row in rows]
+    return keys[rows] if isinstance(keys, np.ndarray | Tensor) else [keys[row] for row in rows]
 
 
 def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> list[slice]:
@@ -134,7 +135,7 @@ def balance(parts: list[slice], sizes: Sequence[float], shares: Shares, least: i
     best = np.array([0, *(rows.stop for rows in parts)])
     high = (np.diff(best) * size_array[best[1:] - 1] / speeds).max()
     limit = low = max(size_array.cumsum()[-1] / speeds.sum(), least * sizes[-1] / shares[-1])
-    while high > low * _ROUNDING:
+    while high > low * _ROUNDING**4:  # a closer limit, with its margin, could admit the best cut again and again
         bounds = _fill_parts(sizes, limit * _ROUNDING * speeds, least)
         sample_costs = size_array[bounds[1:] - 1] / speeds
         costs = np.diff(bounds) * sample_costs
@@ -214,8 +215,9 @@ def _find_step_costs(sizes: Sequence[float], parts: list[slice], shares: Shares,
     """The cost of the dearest part if each of its micro-batches is padded by itself, and if its sizes add up."""
     costs = []
     for rows, share in zip(parts, shares, strict=True):
-        groups = [sizes[rows][micro] for micro in cut_micro_batches(len(sizes[rows]), micro_batch or len(sizes))]
-        costs.append([sum(len(group) * max(group) for group in groups) / share, sum(sizes[rows]) / share])
+        part = sizes[rows]
+        groups = [part[micro] for micro in cut_micro_batches(len(part), micro_batch or len(sizes))]
+        costs.append([sum(len(group) * max(group) for group in groups) / share, sum(part) / share])
     return np.max(costs, axis=0)
 
 

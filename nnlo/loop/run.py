@@ -19,7 +19,7 @@ from nnlo.algos import MODES, Algorithm, Pattern
 from nnlo.algos.allreduce import Allreduce
 from nnlo.comm import choose_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
-from nnlo.compatibility import DISTRIBUTED_LOSS, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
+from nnlo.compatibility import DISTRIBUTED_LOSS, FIT_OPTION, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.loop.collectives import Collectives
@@ -124,6 +124,8 @@ def init(
         >>> run.finish()
     """
     given = {name: value for name, value in options.items() if value is not None}
+    if "sample_sizes" in given:  # whose array the check of the types would take for a wrong name of a dataset
+        refuse(FIT_OPTION, option="sample_sizes", fix="give it to run.prepare(), with the loader")
     values = training_options().checked({"mode": "allreduce"} | given)
     values["mode"] = MODES.canonical(values["mode"])
     check_options(values)

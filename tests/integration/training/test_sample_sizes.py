@@ -14,6 +14,7 @@ import nnlo
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import buffer
+from nnlo.data.cut import balance, cut_batch
 from nnlo.errors import NnloError, OptionsError
 from tests.support.driving import prepare_folder, refusal, run_driver
 from tests.support.loops import plain_sgd, running, take_step, warnings_of_nnlo
@@ -235,3 +236,20 @@ def test_a_search_gives_sample_sizes_to_a_build_that_has_this_parameter():
 
     nnlo.search(build, {"width": [1, 2]}, (X, Y), (X, Y), sample_sizes=[10, 5], trials=1, epochs=1, verbose=False)
     assert seen[-1] == [10, 5]
+
+
+def test_the_cut_ends_for_sizes_that_hardly_differ():
+    parts = balance(cut_batch(6, (1,) * 4, 1), [1e9 + more for more in (0, 1, 1, 2, 4, 5)], (1,) * 4, 1)
+    assert sorted(rows.stop - rows.start for rows in parts) == [1, 1, 2, 2]
+
+
+def test_a_loop_sorts_keys_that_are_tensors():
+    with running(split_batches=True, batch=20) as run:
+        loader = DataLoader(TensorDataset(X, Y), None, sampler=torch.arange(40).split(20))
+        sizes = [x[:, 1].tolist() for x, _ in run.prepare(loader, sample_sizes=SIZES)]
+    assert sizes == [sorted(SIZES[:20]), sorted(SIZES[20:])]
+
+
+def test_init_says_where_the_sizes_belong():
+    with pytest.raises(OptionsError, match=r"give it to run\.prepare"):
+        nnlo.init(split_batches=True, sample_sizes=SIZES)
