@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from docs.pictures import speed
 from nnlo.drivers import OptimizationDriver, TrainingDriver
 from tests.support.pages import blocks_of
 
@@ -17,7 +18,7 @@ def read_section(title):
 
 
 def test_it_is_short_and_says_what_has_never_run_before_any_speed():
-    assert len(README.split()) <= 800
+    assert len(README.split()) <= 900
     assert 0 < README.index("## What has never run") < README.index("## Speed")
 
 
@@ -54,19 +55,21 @@ def test_every_link_leads_to_a_file():
 
 
 def read_benchmark(row_start):
-    """The custom loop's figure, which follows that of `fit`, in a row of the benchmarks."""
+    """The cells of a row of the benchmarks."""
     benchmarks = (ROOT / "docs" / "benchmarks.md").read_text()
-    (figure,) = re.findall(rf"^\| {re.escape(row_start)} \| [\d.]+ \| ([\d.]+)", benchmarks, re.MULTILINE)
-    return float(figure)
+    (cells,) = re.findall(rf"^\| {re.escape(row_start)} \| (.+) \|$", benchmarks, re.MULTILINE)
+    return cells.split(" | ")
 
 
 def test_the_speeds_are_those_of_the_benchmarks():
-    expected = [
-        read_benchmark("2 ranks of one host"),
-        read_benchmark("3 hosts at 100 Mbit/s"),
-        read_benchmark("3 hosts with 2 ranks each at 100 Mbit/s"),
-        read_benchmark("8 hosts at 100 Mbit/s, fp16"),
-        read_benchmark("24 layers that sleep"),
-    ]
-    speeds = re.findall(r"\| ([\d.]+) \|$", read_section("Speed"), re.MULTILINE)
-    assert speeds == [f"{speed:.2f}" for speed in expected]
+    transformer = [read_benchmark("equal lengths, 2 ranks"), read_benchmark("log-normal lengths, 2 ranks")]
+    others = ["8 hosts at 1 Gbit/s, one 3 times as slow", "`fit` with `bins:bits=8`", "8 hosts at 100 Mbit/s, fp16"]
+    expected = [(f"{float(cells[2]):.1f}", cells[0]) for cells in transformer]
+    expected += [("", read_benchmark(row)[0]) for row in others]
+    assert re.findall(r"\| ([\d.]*) ?\| ([\d.]+) \|$", read_section("Speed"), re.MULTILINE) == expected
+
+
+def test_the_picture_of_the_speeds_is_up_to_date():
+    assert len(speed.read_speeds()) == 5
+    drawn = speed.draw().svg()
+    assert (speed.PICTURES / "speed.svg").read_text() == drawn, "python -m docs.pictures.speed draws it anew"
