@@ -75,8 +75,7 @@ class SampleSizes:
 
     def _look_up(self, keys: Any) -> NDArray[np.float64]:
         try:
-            sizes: NDArray[np.float64] = self.values[np.asarray(keys)]
-            return sizes.reshape(len(keys))
+            return np.reshape(self.values[np.asarray(keys)], len(keys))
         except (IndexError, TypeError, ValueError):
             raise DataError(
                 f"--sample-sizes needs batches that are lists of indices, and the sampler yields {keys!r:.60}: drop "
@@ -274,13 +273,11 @@ class BatchCut:
         shares: The shares of all workers.
         fixed_size: The size of fixed micro-batches; None without them.
 
-    Attributes:
-        sizes: The sizes by which loaders sort each batch before they take their rows; None if they do not sort.
-
     Raises:
         OptionsError: As `cut_parts` does.
     """
 
+    #: The sizes by which loaders sort each batch before they take their rows; None if they do not sort.
     sizes: SampleSizes | None = None
 
     def __init__(self, batch_size: int, worker: int, shares: Shares, fixed_size: int | None = None) -> None:

@@ -22,7 +22,7 @@ from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Arrays, Data, are_empty_labels, as_list, count_batch, count_rows, split_batch
 from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
-from nnlo.data.cut import ALL_ROWS, BatchCut, SampleSizes
+from nnlo.data.cut import ALL_ROWS, BatchCut
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.order_digest import OrderDigest
 from nnlo.data.index import SampleIndex, SpanTable
@@ -90,10 +90,6 @@ class BatchLoader(ABC):
 
     def _own_rows(self, epoch: int, k: int, samples: int, keys: Any = None) -> slice:
         return self.cut.rows(epoch, k, samples, keys) if self.cut else ALL_ROWS
-
-    @property
-    def _sizes(self) -> SampleSizes | None:
-        return self.cut.sizes if self.cut else None
 
     def _worker_context(self, epoch: int, k: int) -> AbstractContextManager[object]:
         """The context in which the user's code makes batch k of an epoch."""
@@ -171,12 +167,12 @@ class IndexedLoader(BatchLoader):
 
     def _locate(self, epoch: int, k: int) -> tuple[list[WindowSlice], int]:
         """Where the windows have this worker's rows of a batch, and the first of these rows."""
-        if self._sizes is None:
+        if self.cut is None or self.cut.sizes is None:
             rows = self._own_rows(epoch, k, self.batch_size(k))
             return self._order.batch_pieces(epoch, k, rows), rows.start
         keys = self.list_keys(epoch, k)
         rows = self._own_rows(epoch, k, len(keys), keys)
-        return pick_rows(self._order.batch_pieces(epoch, k), self._sizes.argsort(keys)[rows]), rows.start
+        return pick_rows(self._order.batch_pieces(epoch, k), self.cut.sizes.argsort(keys)[rows]), rows.start
 
     def list_keys(self, epoch: int, k: int) -> Any:
         """The numbers of the samples of batch k, as they are counted in the index."""
@@ -227,7 +223,7 @@ class IndexedLoader(BatchLoader):
             self._buffer.preload((window for span in upcoming for window in self._windows_of(span)), keep)
 
     def _windows_of(self, span: BatchSpan) -> Iterable[int]:
-        rows = ALL_ROWS if self._sizes else self._own_rows(span.epoch, span.first, self._order.batch)
+        rows = ALL_ROWS if self.cut and self.cut.sizes else self._own_rows(span.epoch, span.first, self._order.batch)
         return self._order.windows_of(span, rows)
 
     def _gather(self, piece: WindowSlice) -> tuple[Tensors, Tensors]:

@@ -158,7 +158,7 @@ class DatasetLoader(BatchLoader):
         position = self._position(epoch, k)
         rows = self.order.rows(epoch, position)
         own = self._own_rows(epoch, k, len(rows), rows)
-        sorting = self._sizes.argsort(rows) if self._sizes else None
+        sorting = self.cut.sizes.argsort(rows) if self.cut and self.cut.sizes else None
         if self.reading is None:
             return reorder(rows, sorting)[own]
         reading = self.reading
