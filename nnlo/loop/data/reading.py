@@ -258,7 +258,7 @@ class BatchReader:
         if self.reading and order and isinstance(order.batches[metadata.number], list | np.ndarray):
             seed = order.batch_seed(metadata.number)
             keys = order.batches[metadata.number]
-            sorting = order.sizes and order.sizes.argsort(keys)
+            sorting = order.sizes.argsort(keys) if order.sizes else None
             part = PartKeys(keys, metadata.rows or ALL_ROWS, self.reading, seed, sorting)
             return self.watch.follow(part) if self.watch else part
         keys = metadata.keys

@@ -108,7 +108,7 @@ class SplitShard(MapShard):
 
     def _describe(self, order: PassOrder, number: int, splitter: Splitter) -> BatchMetadata:
         keys = order.batches[number]
-        sizes = order.sizes and order.sizes.of_batch(keys)
+        sizes = order.sizes.of_batch(keys) if order.sizes else None
         part = splitter.describe_part(count_keys(keys), self._full, self.worker, sizes)
         return part._replace(number=number, order=order)
 
@@ -145,9 +145,9 @@ class SplitShard(MapShard):
 
     @property
     def has_equal_counts(self) -> bool:
-        sizes = self._order.sizes
         for keys in self._order.batches[-1:]:
-            parts = self._splitter.cut(count_keys(keys), self._full, self.worker, sizes and sizes.of_batch(keys))
+            sizes = self._order.sizes.of_batch(keys) if self._order.sizes else None
+            parts = self._splitter.cut(count_keys(keys), self._full, self.worker, sizes)
             return all(rows.stop > rows.start for rows in parts)
         return True
 
