@@ -160,7 +160,7 @@ class CheckJob:
             self._code = 0 if self._comm.rank else code
             _interrupt_script()
         except Exception:
-            traceback.print_exc()
+            traceback.print_exc(file=sys.__stderr__)
         end_children()
         abort_with_code(code)
 

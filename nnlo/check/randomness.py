@@ -67,7 +67,8 @@ def find_doubt(scopes: Sequence[Scope]) -> str | None:
         unequal = [
             line
             for line, draws in alone.draws.items()
-            if draws[0].source is not Source.SCRIPT
+            if draws  # empty for an operator whose result does not show its draws, such as attention
+            and draws[0].source is not Source.SCRIPT
             and any(len(rank.draws.get(line, ())) != len(draws) for rank in ranks)
         ]
         if lines := find_lines([scope], DrawKind.UNALIGNED) or unequal:

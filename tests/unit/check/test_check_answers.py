@@ -10,6 +10,7 @@ import torch
 
 from nnlo.check.arrays import sketch, summarise
 from nnlo.check.command import parse
+from nnlo.check.randomness import find_doubt
 from nnlo.check.record import (
     Draw,
     DrawKind,
@@ -329,3 +330,7 @@ def test_a_draw_that_has_left_the_ranks_at_different_batches_is_the_cause():
 
     alone = record(randomness=drawn(DrawKind.ALIKE))
     assert "same_random" in answer(two_steps(alone, alone), rank).text
+
+
+def test_a_line_without_a_recorded_draw_raises_no_doubt():
+    assert find_doubt([[Randomness({"attention.py, line 3": []})] * 3]) is None
