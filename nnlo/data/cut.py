@@ -84,10 +84,8 @@ class SampleSizes:
             ) from None
 
 
-def reorder(keys: Any, rows: Rows | None) -> Any:
-    """The keys of a batch in the order of `rows`, which `SampleSizes.argsort` returns; unchanged for None."""
-    if rows is None:
-        return keys
+def reorder(keys: Any, rows: Rows) -> Any:
+    """These `rows` of a batch's keys, in their order, as `SampleSizes.argsort` returns it."""
     return keys[rows] if isinstance(keys, np.ndarray | Tensor) else [keys[row] for row in rows]
 
 

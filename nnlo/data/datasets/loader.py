@@ -160,7 +160,7 @@ class DatasetLoader(BatchLoader):
         own = self._own_rows(epoch, k, len(rows), rows)
         sorting = self.cut.sizes.argsort(rows) if self.cut and self.cut.sizes else None
         if self.reading is None:
-            return reorder(rows, sorting)[own]
+            return rows[own] if sorting is None else reorder(rows, sorting[own])
         reading = self.reading
         if reading.compares and (epoch or position):  # the first batch is enough for a warning
             reading = replace(reading, compares=False)

@@ -101,7 +101,7 @@ class PartKeys(list[Any]):
     """
 
     def __init__(self, keys: Any, rows: slice, reading: Reading, seed: int, sorting: Rows | None = None) -> None:
-        own = reorder(keys, sorting)[rows]
+        own = keys[rows] if sorting is None else reorder(keys, sorting[rows])
         super().__init__(own.tolist() if isinstance(own, np.ndarray) else own)
         self._drawn_rows = range(len(keys))[rows] if sorting is None else sorting[rows].tolist()
         self.reading = reading

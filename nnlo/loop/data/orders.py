@@ -47,8 +47,7 @@ class PassOrder:
     """The sample indices of each batch in one pass. `seed` and the pass's `number` seed the dataset's random draws.
 
     `noise` varies these draws between evaluations that have the same order. If a sampler is too long to be listed,
-    `batches` holds only the first batches, and `later` yields further lists. With `sizes`, the samples of each batch
-    are sorted by them when the batch is read.
+    `batches` holds only the first batches, and `later` yields further lists. A batch is read sorted by any `sizes`.
     """
 
     batches: Sequence[Any]
