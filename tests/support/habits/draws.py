@@ -59,6 +59,8 @@ class NoiseOfEachSample(Script):
     def train_on(self, batch):
         number = self.progress.batches
         noise = self.drawn.noise[number] if self.is_plain else self.draw_noise(batch[0])
+        if self.is_plain and self.case.sample_sizes:  # the workers have drawn for the sorted rows
+            noise = noise[torch.tensor(self.case.sample_sizes)[batch[2]].argsort(stable=True).argsort()]
         super().train_on((batch[0] + 0.1 * noise, *batch[1:]))
         self.drawn.noise[number] = noise[: len(self.rows[-1])]
 
