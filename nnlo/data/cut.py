@@ -113,7 +113,7 @@ def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> l
 _cut_batch = lru_cache(maxsize=16)(cut_batch)
 
 
-def balance(parts: list[slice], sizes: Sequence[float], shares: Shares, least: int) -> list[slice]:
+def balance_parts(parts: list[slice], sizes: Sequence[float], shares: Shares, least: int) -> list[slice]:
     """Move the bounds between the parts of a sorted batch so that the dearest part is as cheap as it can be.
 
     A part costs its number of samples times its largest size, divided by its worker's share. The least cost is found
@@ -182,7 +182,7 @@ def cut_parts(
     if fixed_size is None:
         least = min(choose_least_part(full, len(shares)), sizes.least_part if sizes else LEAST_PART)
         parts = _cut_batch(samples, shares, least)
-        return balance(parts, sizes.ascending, shares, least) if sizes else parts
+        return balance_parts(parts, sizes.ascending, shares, least) if sizes else parts
     bounds = [0, *(rows.stop for rows in cut_micro_batches(samples, fixed_size))]
     count = len(bounds) - 1
     if count <= len(shares):
@@ -190,7 +190,7 @@ def cut_parts(
     else:  # cut from the end, so that rounding up falls to the worker with the last micro-batch, which may be short
         parts = [slice(count - part.stop, count - part.start) for part in reversed(cut_batch(count, shares[::-1], 1))]
     if sizes:
-        parts = balance(parts, [sizes.ascending[stop - 1] for stop in bounds[1:]], shares, least=1)
+        parts = balance_parts(parts, [sizes.ascending[stop - 1] for stop in bounds[1:]], shares, least=1)
     return [slice(bounds[part.start], bounds[part.stop]) for part in parts]
 
 
@@ -202,7 +202,7 @@ def estimate_size_gain(sizes: SampleSizes, batches: Iterable[Any], shares: Share
         parts = cut_batch(len(keys), shares, sizes.least_part)
         equal += _find_step_costs(sizes.values[keys].tolist(), parts, shares, micro_batch)
         balanced += _find_step_costs(
-            ascending, balance(parts, ascending, shares, sizes.least_part), shares, micro_batch
+            ascending, balance_parts(parts, ascending, shares, sizes.least_part), shares, micro_batch
         )
     padded, summed = equal / balanced
     return f"expected {padded:.2f} times as fast if each part is padded by itself, and {summed:.2f} without padding"

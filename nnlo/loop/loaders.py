@@ -35,7 +35,7 @@ from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.engine import Activity
-from nnlo.manager.setup.batch_cut import fit_to_model
+from nnlo.manager.setup.batch_cut import with_least_part
 from nnlo.resolve.keywords import name_keywords_in_errors
 from nnlo.resolve.training import training_options
 from nnlo.runtime.worker_info import WorkerInfo
@@ -296,7 +296,7 @@ class Fetcher:
         info = WorkerInfo(*worker, number if epoch is None else epoch, first_step)
         dtype = parameter_dtype(nn.ModuleList(self._state.objects.list_trained()))
         if source.sizes:  # the script may prepare its models after the loader
-            source.sizes = fit_to_model(source.sizes, nn.ModuleList(self._state.objects.modules))
+            source.sizes = with_least_part(source.sizes, nn.ModuleList(self._state.objects.modules))
         iterator.shard = source.open_shard(iterator.seeds, info, dtype, may_seed=not iterator.is_threaded)
         if iterator.is_threaded and source.trains and self.splitter and self.splitter.schedule.is_automatic:
             self._warnings.warn("batch_shares='auto' has no effect on a loader that a thread reads: list the shares")

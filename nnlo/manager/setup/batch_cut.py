@@ -84,7 +84,7 @@ async def prepare_sizes(transport: Transport, job: Job, context: RankContext) ->
         whole = await count_files(transport, data, job.train_files, "--train-data", warns=False)
         sizes = await run_on_all(transport, partial(_find_file_sizes, given, data, whole, plan.index))
         await _require_same(transport, sizes)
-    plan.cut.sizes = sizes = fit_to_model(sizes, context.module)
+    plan.cut.sizes = sizes = with_least_part(sizes, context.module)
     loader = plan.make_loader(context.layout.input_dtype)
     assert isinstance(loader, DatasetLoader | IndexedLoader)
     batches = (loader.list_keys(0, k) for k in range(plan.batches))
@@ -98,7 +98,7 @@ async def _require_same(transport: Transport, sizes: SampleSizes | str | None) -
         await run_on_all(transport, partial(refuse, OTHER_SIZES))
 
 
-def fit_to_model(sizes: SampleSizes, module: nn.Module) -> SampleSizes:
+def with_least_part(sizes: SampleSizes, module: nn.Module) -> SampleSizes:
     """The sizes with the least part that the model can train on: BatchNorm refuses a single sample."""
     return replace(sizes, least_part=LEAST_PART if list_norms(module, includes_plain=True) else 1)
 
