@@ -8,7 +8,7 @@
 # make lint         runs ruff and mypy, the latter also on the calls of fit, init, predict and search in the manual
 # make check        does test, lint and test-slow, which every change must pass
 # make docs         builds the documentation into site/; open site/index.html
-# make options      updates docs/reference and nnlo/signatures after a change of an option, or of nnlo/compatibility.py
+# make options      updates docs/reference and nnlo/signatures after a change of an option, or of nnlo/combinations.py
 #
 # Each target creates .venv and installs what it needs, again only after a change of the metadata. For a new .venv:
 #   PYTHON=python3.12           selects the interpreter

@@ -39,7 +39,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import nnlo
 from nnlo.comm import world_comm
-from nnlo.data.cut import SampleSizes, cut_parts
+from nnlo.data.cut import SampleSizes, cut_global_batch
 from nnlo.runtime.memory import keep_freed_memory
 
 WIDTH = 128
@@ -189,7 +189,7 @@ def time_cut(samples: int = 4096, workers: int = 512, batches: int = 100) -> flo
     for keys in np.arange(batches * samples).reshape(batches, samples):
         start = time.perf_counter()
         sizes.argsort(keys)
-        cut_parts(samples, (1,) * workers, samples, None, sizes.of_batch(keys))
+        cut_global_batch(samples, (1,) * workers, samples, None, sizes.of_batch(keys))
         seconds.append(time.perf_counter() - start)
     return statistics.median(seconds)
 

@@ -27,7 +27,7 @@ from typing import Any, Protocol, Self, TypeVar
 
 import numpy as np
 
-from nnlo.compatibility import Facts, check_rules, describe_option
+from nnlo.combinations import Facts, check_rules, describe_option
 from nnlo.errors import OptionsError
 from nnlo.registry import closest_names
 from nnlo.text.decoding import expand_path
@@ -151,10 +151,10 @@ class Options:
         self.check()
 
     def check(self) -> None:
-        """Checks that `nnlo.compatibility` cannot express; subclasses override it and raise `OptionsError`."""
+        """Checks that `nnlo.combinations` cannot express; subclasses override it and raise `OptionsError`."""
 
     def facts(self) -> Facts:
-        """These options as terms of `nnlo.compatibility`."""
+        """These options as terms of `nnlo.combinations`."""
         facts: Facts = {}
         for field in fields_of(type(self)):
             facts |= describe_option(field.name, getattr(self, field.name), default_of(field))

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from nnlo.combinations import TRIAL_SEARCH, refuse
 from nnlo.comm import choose_comm
-from nnlo.compatibility import TRIAL_SEARCH, refuse
 from nnlo.loop.run import separate_runs
 from nnlo.optimize.function.run import run_function_search
 from nnlo.optimize.python.config import search_options

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from nnlo.compatibility import Facts, describe_option
+from nnlo.combinations import Facts, describe_option
 from nnlo.errors import OptionsError
 from nnlo.optim import OPTIMIZERS, FlatOptimizer, OptimizerSpec
 from nnlo.optim.spec import GivenOptimizer, optimizer_name

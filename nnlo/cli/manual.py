@@ -19,7 +19,7 @@ from typing import Any
 
 from nnlo.algos import MODES
 from nnlo.cli.command import Command, format_default
-from nnlo.compatibility import RULES, Rule, split_terms
+from nnlo.combinations import RULES, Rule, split_terms
 from nnlo.options import default_of, flag_of
 from nnlo.training.config.core import option_names
 

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nnlo.compatibility import SMALL_BATCH, refuse
+from nnlo.combinations import SMALL_BATCH, refuse
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.datasets.micro_batches import cut_micro_batches
 from nnlo.data.sample_weights import as_numbers
@@ -89,7 +89,7 @@ def reorder(keys: Any, rows: Rows) -> Any:
     return keys[rows] if isinstance(keys, np.ndarray | Tensor) else [keys[row] for row in rows]
 
 
-def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> list[slice]:
+def divide_rows(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> list[slice]:
     """The rows of each worker: consecutive parts of the batch, in proportion to the workers' shares.
 
     Args:
@@ -110,7 +110,7 @@ def cut_batch(samples: int, shares: Sequence[int], least: int = LEAST_PART) -> l
     return [slice(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
 
 
-_cut_batch = lru_cache(maxsize=16)(cut_batch)
+_divide_rows_cached = lru_cache(maxsize=16)(divide_rows)
 
 
 def balance_parts(parts: list[slice], sizes: Sequence[float], shares: Shares, least: int) -> list[slice]:
@@ -120,7 +120,7 @@ def balance_parts(parts: list[slice], sizes: Sequence[float], shares: Shares, le
     by a bisection whose ends move to costs that parts can have, so it is exact after about ten rounds.
 
     Args:
-        parts: A result of `cut_batch`. They stay as they are if no cut is cheaper, or if a worker has no sample.
+        parts: A result of `divide_rows`. They stay as they are if no cut is cheaper, or if a worker has no sample.
         sizes: The size of each sample: above 0, and in ascending order.
         shares: The shares of all workers.
         least: The smallest part.
@@ -164,7 +164,7 @@ def _fill_parts(sizes: Sequence[float], budgets: NDArray[np.float64], least: int
 
 
 @lru_cache(maxsize=64)  # loaders ask several times for each batch
-def cut_parts(
+def cut_global_batch(
     samples: int, shares: Shares, full: int, fixed_size: int | None, sizes: BatchSizes | None = None
 ) -> list[slice]:
     """The rows of each worker in a global batch. The caller must not change the list.
@@ -181,14 +181,14 @@ def cut_parts(
     """
     if fixed_size is None:
         least = min(choose_least_part(full, len(shares)), sizes.least_part if sizes else LEAST_PART)
-        parts = _cut_batch(samples, shares, least)
+        parts = _divide_rows_cached(samples, shares, least)
         return balance_parts(parts, sizes.ascending, shares, least) if sizes else parts
     bounds = [0, *(rows.stop for rows in cut_micro_batches(samples, fixed_size))]
     count = len(bounds) - 1
     if count <= len(shares):
-        parts = cut_batch(count, shares, least=1)
+        parts = divide_rows(count, shares, least=1)
     else:  # cut from the end, so that rounding up falls to the worker with the last micro-batch, which may be short
-        parts = [slice(count - part.stop, count - part.start) for part in reversed(cut_batch(count, shares[::-1], 1))]
+        parts = [slice(count - part.stop, count - part.start) for part in reversed(divide_rows(count, shares[::-1], 1))]
     if sizes:
         parts = balance_parts(parts, [sizes.ascending[stop - 1] for stop in bounds[1:]], shares, least=1)
     return [slice(bounds[part.start], bounds[part.stop]) for part in parts]
@@ -199,7 +199,7 @@ def estimate_size_gain(sizes: SampleSizes, batches: Iterable[Any], shares: Share
     equal, balanced = np.zeros((2, 2))
     for keys in islice(batches, _TRIED_BATCHES):
         ascending = sizes.of_batch(keys).ascending
-        parts = cut_batch(len(keys), shares, sizes.least_part)
+        parts = divide_rows(len(keys), shares, sizes.least_part)
         equal += _find_step_costs(sizes.values[keys].tolist(), parts, shares, micro_batch)
         balanced += _find_step_costs(
             ascending, balance_parts(parts, ascending, shares, sizes.least_part), shares, micro_batch
@@ -220,7 +220,7 @@ def _find_step_costs(sizes: Sequence[float], parts: list[slice], shares: Shares,
 
 def warn_of_uneven_parts(full: int, shares: Shares, fixed_size: int) -> None:
     """Say once what it costs if the fixed micro-batches of a full batch do not divide among the workers."""
-    parts = cut_parts(full, shares, full, fixed_size)
+    parts = cut_global_batch(full, shares, full, fixed_size)
     longest = max((rows.stop - rows.start) / share for rows, share in zip(parts, shares, strict=True))
     if percent := round(100 * (longest * sum(shares) / full - 1)):
         count = len(cut_micro_batches(full, fixed_size))
@@ -231,7 +231,7 @@ def warn_of_uneven_parts(full: int, shares: Shares, fixed_size: int) -> None:
         )
 
 
-def cut_batches(sizes: Sequence[int], workers: int, least: float) -> list[tuple[int, slice]]:
+def spread_over_workers(sizes: Sequence[int], workers: int, least: float) -> list[tuple[int, slice]]:
     """Cut batches of these sizes into one part for each worker, as far as parts keep `least` samples.
 
     Returns:
@@ -243,18 +243,18 @@ def cut_batches(sizes: Sequence[int], workers: int, least: float) -> list[tuple[
         if sizes[largest] // (counts[largest] + 1) < least:
             break
         counts[largest] += 1
-    return [(index, rows) for index, size in enumerate(sizes) for rows in cut_batch(size, [1] * counts[index], 1)]
+    return [(index, rows) for index, size in enumerate(sizes) for rows in divide_rows(size, [1] * counts[index], 1)]
 
 
-def cut_probe(samples: int, shares: Shares) -> slice:
+def choose_probe_rows(samples: int, shares: Shares) -> slice:
     """The rows on which all ranks try the model: the part with the smallest share, which fits every worker's memory."""
-    parts = cut_batch(samples, shares)
+    parts = divide_rows(samples, shares)
     busy = (worker for worker, rows in enumerate(parts) if rows.stop > rows.start)
     return parts[min(busy, key=lambda worker: shares[worker], default=0)]
 
 
 def choose_least_part(batch_size: int, workers: int) -> int:
-    """The fewest samples in a part, for `cut_batch`: 1 if full batches have parts of one sample.
+    """The fewest samples in a part, for `divide_rows`: 1 if full batches have parts of one sample.
 
     Raises:
         OptionsError: If a full batch has fewer samples than there are workers.
@@ -274,7 +274,7 @@ class BatchCut:
         fixed_size: The size of fixed micro-batches; None without them.
 
     Raises:
-        OptionsError: As `cut_parts` does.
+        OptionsError: As `cut_global_batch` does.
     """
 
     #: The sizes by which loaders sort each batch before they take their rows; None if they do not sort.
@@ -289,7 +289,7 @@ class BatchCut:
         """Cut for another group of workers. Parts that were read ahead have to be read again."""
         self._worker = worker
         self._changes = [((0, 0), shares)]
-        cut_parts(self._batch_size, shares, self._batch_size, self._fixed_size)  # refuses too small a batch
+        cut_global_batch(self._batch_size, shares, self._batch_size, self._fixed_size)  # refuses too small a batch
 
     def change(self, epoch: int, k: int, shares: Shares) -> None:
         """Cut by other shares from batch k of an epoch on. No worker may have begun to read these batches."""
@@ -302,7 +302,7 @@ class BatchCut:
     def rows(self, epoch: int, k: int, samples: int, keys: Any = None) -> slice:
         """This worker's rows of batch k of an epoch, which has `samples` samples; `sizes` needs their indices."""
         sizes = self.sizes.of_batch(keys) if self.sizes else None
-        rows = cut_parts(samples, self.shares(epoch, k), self._batch_size, self._fixed_size, sizes)[self._worker]
+        rows = cut_global_batch(samples, self.shares(epoch, k), self._batch_size, self._fixed_size, sizes)[self._worker]
         if Observer.current:
             Observer.current.see_cut((epoch, k), rows, samples)
         return rows

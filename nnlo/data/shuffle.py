@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.data.base import Span
-from nnlo.data.cut import ALL_ROWS, cut_batch
+from nnlo.data.cut import ALL_ROWS, divide_rows
 from nnlo.data.index import slice_spans
 from nnlo.data.scheduler import BatchSpan, even_share, interleave_shares
 
@@ -309,7 +309,7 @@ class StreamedShuffle(StratifiedShuffle):
     def __init__(self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool) -> None:
         super().__init__(edges, batch, buffer, seed, redraws)
         self._full_batches = self.batches - (self.samples % batch > 0)
-        self._stream_rows = cut_batch(batch, [1] * min(batch, self.streams), least=1)
+        self._stream_rows = divide_rows(batch, [1] * min(batch, self.streams), least=1)
 
     def _positions(self, k: int) -> list[Span]:
         if k >= self._full_batches:

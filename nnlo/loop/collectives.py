@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from nnlo.combinations import MEETING_IN_STEP, NO_SPLIT, UNEVEN_MEETING, refuse
 from nnlo.comm.agreement import try_call
-from nnlo.compatibility import MEETING_IN_STEP, NO_SPLIT, UNEVEN_MEETING, refuse
 from nnlo.data.datasets.layout import BatchLayout, describe_batch
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.logs import announce

@@ -9,7 +9,7 @@ from weakref import WeakSet
 
 import numpy as np
 
-from nnlo.compatibility import ENDED, RANGE_RESUME, refuse
+from nnlo.combinations import ENDED, RANGE_RESUME, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.generators import STEPS

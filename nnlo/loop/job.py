@@ -12,8 +12,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from nnlo.combinations import NO_MODEL, refuse
 from nnlo.comm.base import World
-from nnlo.compatibility import NO_MODEL, refuse
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.sources import as_data
 from nnlo.loop.data.contents import describe_contents

@@ -17,8 +17,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from nnlo.combinations import OTHER_SIZES, OTHER_SPLIT, OWN_SHARDS, UNSPLIT_LOADER, UNSPLIT_LOSS, refuse
 from nnlo.comm.torch_group import count_group_ranks
-from nnlo.compatibility import OTHER_SIZES, OTHER_SPLIT, OWN_SHARDS, UNSPLIT_LOADER, UNSPLIT_LOSS, refuse
 from nnlo.data.cut import SampleSizes
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 from nnlo.errors import OptionsError

@@ -12,7 +12,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from nnlo.compatibility import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
+from nnlo.combinations import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState

@@ -8,7 +8,7 @@ import torch
 from torch.optim import Optimizer
 
 from nnlo.algos import MODES, Algorithm, Pattern
-from nnlo.compatibility import FIT_OPTION, LOOP_ACCUMULATION, OWN_STEPS, refuse
+from nnlo.combinations import FIT_OPTION, LOOP_ACCUMULATION, OWN_STEPS, refuse
 from nnlo.data.cut import ShareSchedule
 from nnlo.data.partition import DataSplit
 from nnlo.loop.data.shards import WorkerRank

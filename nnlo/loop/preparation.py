@@ -12,9 +12,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
-from nnlo import compatibility as terms
+from nnlo import combinations as terms
 from nnlo.adapter import is_keras
-from nnlo.compatibility import check_rules, refuse
+from nnlo.combinations import check_rules, refuse
 from nnlo.data.cut import SampleSizes
 from nnlo.data.loader import mix_seed
 from nnlo.errors import OptionsError

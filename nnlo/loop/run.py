@@ -17,9 +17,9 @@ from torch import Tensor, nn
 
 from nnlo.algos import MODES, Algorithm, Pattern
 from nnlo.algos.allreduce import Allreduce
+from nnlo.combinations import DISTRIBUTED_LOSS, FIT_OPTION, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
 from nnlo.comm import choose_comm
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
-from nnlo.compatibility import DISTRIBUTED_LOSS, FIT_OPTION, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging
 from nnlo.loop.collectives import Collectives

@@ -12,8 +12,8 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from nnlo.combinations import ENDED_GROUP, refuse
 from nnlo.comm.torch_group import count_group_ranks
-from nnlo.compatibility import ENDED_GROUP, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.distributed.models import unwrap
 from nnlo.model.weight_files import load_weights

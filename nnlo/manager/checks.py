@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from nnlo.algos import ServerAlgorithm
+from nnlo.combinations import TRIAL_COMM, check_rules, refuse
 from nnlo.comm.base import World
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
-from nnlo.compatibility import TRIAL_COMM, check_rules, refuse
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList

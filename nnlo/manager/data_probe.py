@@ -21,7 +21,7 @@ from nnlo.comm.virtual.local import LocalTransport
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.arrays.names import check_names
 from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
-from nnlo.data.cut import Shares, cut_probe
+from nnlo.data.cut import Shares, choose_probe_rows
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.reading import Collations, PartKeys, Reading, has_getitems
@@ -208,7 +208,7 @@ def read_first_rows(
 
 def _read_first_part(data: DatasetData, keys: Any, shares: Shares, reading: Reading | None) -> tuple[Any, int]:
     """A micro-batch or a part of the batch with these keys, and its size. One without any sample is passed over."""
-    part = cut_probe(len(keys), shares)
+    part = choose_probe_rows(len(keys), shares)
     if reading is None or not reading.has_own_collation:
         return data.read_batch(keys[part], 0), len(keys[part])
     whole = slice(0, len(keys))
@@ -246,7 +246,7 @@ def cut_first_batch(
 
 def cut_sample(whole: ProbeBatch, samples: int, shares: Shares, layout: BatchLayout) -> ProbeBatch:
     """A worker's part of a batch. Raises OptionsError unless the batch can be cut as one of `samples` samples."""
-    part = take_samples(Batch(whole.x, whole.y, samples), cut_probe(samples, shares), layout)
+    part = take_samples(Batch(whole.x, whole.y, samples), choose_probe_rows(samples, shares), layout)
     return replace(whole, x=part.x, y=part.y, batch=whole.batch and part)
 
 

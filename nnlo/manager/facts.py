@@ -1,15 +1,15 @@
-"""What the rules of `nnlo.compatibility` need to know of a run, beyond its options."""
+"""What the rules of `nnlo.combinations` need to know of a run, beyond its options."""
 
 from __future__ import annotations
 
-from nnlo import compatibility as terms
+from nnlo import combinations as terms
 from nnlo.adapter import adapter_of
 from nnlo.algos.allreduce import Allreduce
 from nnlo.algos.downpour import Downpour
+from nnlo.combinations import Facts, check_rules
 from nnlo.comm.base import World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.compatibility import Facts, check_rules
 from nnlo.data.arrays.dataset import ArrayDataset
 from nnlo.data.base import Data
 from nnlo.data.datasets.batches import PyDatasetData

@@ -14,10 +14,10 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from nnlo.combinations import SCHEDULER
 from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import has_virtual_clock
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.compatibility import SCHEDULER
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, materialize

@@ -12,10 +12,10 @@ from torch import nn
 
 from nnlo.adapter import adapter_of
 from nnlo.algos import Pattern
+from nnlo.combinations import GPU, GROUPS, SHARED_MEMORY, TORCH_OPTIMIZER
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.virtual.local import LocalTransport
-from nnlo.compatibility import GPU, GROUPS, SHARED_MEMORY, TORCH_OPTIMIZER
 from nnlo.data.arrays.names import check_names
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.sources import find_names

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.adapter import adapter_of, as_optimizer_function, as_torch_module
-from nnlo.compatibility import SHARDED_FIT, refuse
+from nnlo.combinations import SHARDED_FIT, refuse
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from nnlo.compatibility import TRIAL_CHECKPOINT, TRIAL_GPUS, refuse
+from nnlo.combinations import TRIAL_CHECKPOINT, TRIAL_GPUS, refuse
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.training.config.devices import AUTO
 

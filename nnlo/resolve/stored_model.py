@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.compatibility import WHOLE_WEIGHTS, refuse
+from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG

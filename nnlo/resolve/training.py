@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 from nnlo.adapter import adapter_of, is_keras
 from nnlo.algos import MODES, SHARED
 from nnlo.algos.downpour import ASYNCHRONOUS_OPTIONS, DownpourOptions
-from nnlo.compatibility import FILES, TRAINING_FILES
+from nnlo.combinations import FILES, TRAINING_FILES
 from nnlo.compress import CODECS
 from nnlo.compress.base import Scope
 from nnlo.data import Data, H5Data

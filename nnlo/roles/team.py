@@ -11,7 +11,7 @@ from torch import Tensor
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import CollectiveTransport, Transport, Waitable
 from nnlo.comm.torch_group import TensorCollectives, TorchGroup, create_torch_group, find_obstacle
-from nnlo.data.cut import LEAST_PART, cut_batch
+from nnlo.data.cut import LEAST_PART, divide_rows
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.tensors.placement import HOST
 from nnlo.topology import Node, Role
@@ -43,7 +43,7 @@ class Team:
         Fewer ranks share a short batch if parts of one row, which BatchNorm refuses, would come out otherwise.
         """
         least = LEAST_PART if samples < self._batch_size else 0
-        return cut_batch(samples, [1] * self.transport.size, least)[self.transport.rank]
+        return divide_rows(samples, [1] * self.transport.size, least)[self.transport.rank]
 
     async def broadcast(self, tensors: Sequence[Tensor]) -> None:
         """Replace each tensor by the leader's."""

@@ -10,10 +10,10 @@ from typing import Any
 
 from torch.optim import SGD
 
-from nnlo import compatibility as terms
+from nnlo import combinations as terms
 from nnlo.algos import MODES, Algorithm, Mode, Pattern, ServerAlgorithm
 from nnlo.algos.worker_optimizer import WorkerOptimizerOptions
-from nnlo.compatibility import Facts, check_rules, describe_option
+from nnlo.combinations import Facts, check_rules, describe_option
 from nnlo.errors import OptionsError
 from nnlo.logs import RunWarnings
 from nnlo.model import ModelBuilder, get_amp, get_loss, get_metrics
@@ -151,7 +151,7 @@ class Algo:
             raise OptionsError(f"--mode {self.mode} has no setting '{min(options)}': it has {_join_flags(names)}")
 
     def facts(self) -> Facts:
-        """The mode and its settings as terms of `nnlo.compatibility`."""
+        """The mode and its settings as terms of `nnlo.combinations`."""
         mode = MODES[self.mode]
         conflict = None
         if isinstance(self.algorithm, ServerAlgorithm):

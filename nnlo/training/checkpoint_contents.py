@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.algos import Pattern
-from nnlo.compatibility import OWN_ORDER
+from nnlo.combinations import OWN_ORDER
 from nnlo.compress import CodecSpec
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.errors import DataError, OptionsError

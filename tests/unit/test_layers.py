@@ -18,7 +18,7 @@ LAYERS = (
     (
         "errors",
         "io_errors",
-        "compatibility",
+        "combinations",
         "options",
         "registry",
         "version",

@@ -23,8 +23,11 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRand
 GatherStates = Callable[[Tensor], list[Tensor]]
 
 
-def find_generator(loader: DataLoader[Any]) -> Generator | None:
-    """The generator from which a sampler of torch's draws the loader's order; None if there is no such generator."""
+def find_torch_sampler_generator(loader: DataLoader[Any]) -> Generator | None:
+    """The generator from which a sampler of torch's draws the loader's order; None if there is no such generator.
+
+    Only torch's own classes count, since the caller repeats the draws on a copy of the sampler (`with_generator`).
+    """
     sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     if type(sampler) is BatchSampler:
         sampler = sampler.sampler

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.compatibility import NO_ROWS, TWO_READINGS, refuse
+from nnlo.combinations import NO_ROWS, TWO_READINGS, refuse
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.tensors.gather.parts import PerSample

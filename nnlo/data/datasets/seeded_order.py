@@ -49,8 +49,11 @@ class _PlainPasses:
         return batches
 
 
-def find_generator(data: Data | None) -> torch.Generator | None:
-    """The `generator` of the sampler in the user's DataLoader; None if there is none."""
+def find_any_sampler_generator(data: Data | None) -> torch.Generator | None:
+    """The `generator` of the sampler in the user's DataLoader, or of one that it wraps; None if there is none.
+
+    A sampler of any class counts, since the caller runs the user's own sampler.
+    """
     if not isinstance(data, DatasetData) or data.loader is None:
         return None
     sampler: Any = data.loader.sampler if data.loader.batch_sampler is None else data.loader.batch_sampler
@@ -63,13 +66,13 @@ def find_generator(data: Data | None) -> torch.Generator | None:
 
 def with_seeded_order(data: Data, val_data: Data | None) -> Data:
     """A copy of the training data in the order that their `generator` gives; without a generator, `data` itself."""
-    generator = find_generator(data)
+    generator = find_any_sampler_generator(data)
     if generator is None:
         return data
     assert isinstance(data, DatasetData) and data.loader is not None
     loader: Any = data.loader
     val_loader = val_data.loader if isinstance(val_data, DatasetData) else None
-    if val_loader is not None and generator not in (val_loader.generator, find_generator(val_data)):
+    if val_loader is not None and generator not in (val_loader.generator, find_any_sampler_generator(val_data)):
         val_loader = None
     if data.sampler:
         batches = data.sampler.source

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from nnlo.compatibility import OWN_ITERATOR, refuse
+from nnlo.combinations import OWN_ITERATOR, refuse
 from nnlo.data.cut import ALL_ROWS, reorder
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.reading import PartKeys, Reading

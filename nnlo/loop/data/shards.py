@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from nnlo.data.cut import cut_batches
+from nnlo.data.cut import spread_over_workers
 from nnlo.data.datasets.reading import Collations
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.loader import mix_seed
@@ -212,7 +212,7 @@ class RoundRobinShard(MapShard):
         full_steps = len(self._pool) // workers
         last = self._pool[full_steps * workers :]
         sizes = list(map(self._count, last))
-        parts = cut_batches(sizes, workers, least)
+        parts = spread_over_workers(sizes, workers, least)
         if self.position > full_steps or len(parts) == len(last):
             return
         self._busy_workers = max(self._busy_workers, len(parts))

@@ -13,10 +13,10 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
 
+from nnlo.combinations import OWN_SHARDS, UNKNOWN_SIZE, refuse
 from nnlo.comm.torch_group import count_group_ranks
-from nnlo.compatibility import OWN_SHARDS, UNKNOWN_SIZE, refuse
 from nnlo.data.cut import LEAST_PART, SampleSizes, estimate_size_gain
-from nnlo.data.datasets.generators import GatherStates, GeneratorPass, SharedGenerator, find_generator
+from nnlo.data.datasets.generators import GatherStates, GeneratorPass, SharedGenerator, find_torch_sampler_generator
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
 from nnlo.data.datasets.reading import Reading, has_getitems
 from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards, set_sampler_epoch
@@ -238,7 +238,7 @@ class LoaderSource:
 
     def share_generator(self, others: Iterable[LoaderSource], gather: GatherStates) -> None:
         """Adopt the loader's `torch.Generator`, which `others` may share. If it shuffles, agree on its state."""
-        ordering = find_generator(self.loader)
+        ordering = find_torch_sampler_generator(self.loader)
         original = ordering or (None if self.orders.has_users_sampler else self.loader.generator)
         if self.options.split and self.key == FIRST:  # each worker shuffles its own part
             self.orders.loader_generator = None

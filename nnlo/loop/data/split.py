@@ -7,7 +7,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from nnlo.data.cut import ALL_ROWS, LEAST_PART, BatchSizes, Shares, ShareSchedule, cut_parts, warn_of_uneven_parts
+from nnlo.data.cut import (
+    ALL_ROWS,
+    LEAST_PART,
+    BatchSizes,
+    Shares,
+    ShareSchedule,
+    cut_global_batch,
+    warn_of_uneven_parts,
+)
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
 from nnlo.data.datasets.micro_batches import cut_micro_batches
@@ -72,7 +80,7 @@ class Splitter:
         shares = self.schedule.current
         if len(shares) != worker.world_size:  # a pass and the training may learn of a lost worker at different times
             shares = (1,) * worker.world_size
-        return cut_parts(samples, shares, full, self.fixed_size, sizes)
+        return cut_global_batch(samples, shares, full, self.fixed_size, sizes)
 
     def describe_part(
         self, samples: int, full: int, worker: WorkerRank, sizes: BatchSizes | None = None

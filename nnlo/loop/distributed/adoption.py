@@ -16,9 +16,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from nnlo import compatibility as terms
+from nnlo import combinations as terms
+from nnlo.combinations import refuse
 from nnlo.comm.torch_group import count_group_ranks
-from nnlo.compatibility import refuse
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import Padding
 from nnlo.loop.distributed.models import find_roots

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from nnlo.combinations import LOCAL_FOLDER, refuse
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.compatibility import LOCAL_FOLDER, refuse
 from nnlo.logs import warn_once
 from nnlo.loop.objects import LoopObjects
 from nnlo.storage.checkpoint.serialize import Tree

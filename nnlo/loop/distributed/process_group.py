@@ -16,6 +16,7 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
+from nnlo.combinations import BAD_BACKEND, NO_GROUP, OTHER_BACKEND, OTHER_GROUP, refuse
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.torch_group import (
@@ -26,7 +27,6 @@ from nnlo.comm.torch_group import (
     find_obstacle,
     on_loopback,
 )
-from nnlo.compatibility import BAD_BACKEND, NO_GROUP, OTHER_BACKEND, OTHER_GROUP, refuse
 from nnlo.errors import OptionsError
 
 #: Time for gloo's threads to free their last tensors. If they do that while Python exits, the process aborts.

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from nnlo.compatibility import MEETING_IN_STEP, refuse
+from nnlo.combinations import MEETING_IN_STEP, refuse
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.gather.device_rows import RowTable

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from operator import add
 
 from nnlo.algos import Pattern
-from nnlo.compatibility import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
+from nnlo.combinations import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.logs import LOG
 from nnlo.loop.data.shards import WorkerRank, list_pool

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from nnlo.compatibility import CONSTANT_LOSS, LATE_PARAMETERS, OWN_BACKWARD, STEP_IN_BACKWARD, UNSYNCED_STEP, refuse
+from nnlo.combinations import CONSTANT_LOSS, LATE_PARAMETERS, OWN_BACKWARD, STEP_IN_BACKWARD, UNSYNCED_STEP, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.data.iterators import LossBatches
 from nnlo.loop.handover import MicroStep

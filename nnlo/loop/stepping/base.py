@@ -17,7 +17,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from nnlo.compatibility import ENDED, OWN_BACKWARD, UNPREPARED_STEP, refuse
+from nnlo.combinations import ENDED, OWN_BACKWARD, UNPREPARED_STEP, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import LossBatches

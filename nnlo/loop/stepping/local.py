@@ -10,8 +10,8 @@ from typing import Any, ClassVar
 from torch import Tensor
 from torch.optim import Optimizer
 
-from nnlo import compatibility as terms
-from nnlo.compatibility import refuse
+from nnlo import combinations as terms
+from nnlo.combinations import refuse
 from nnlo.loop.data.iterators import LossBatches
 from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.objects import list_parameters

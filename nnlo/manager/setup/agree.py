@@ -8,9 +8,9 @@ from functools import partial
 
 from torch import nn
 
+from nnlo.combinations import LOSES_MUTATION, MUTATION
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.compatibility import LOSES_MUTATION, MUTATION
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts

@@ -11,9 +11,9 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import nn
 
+from nnlo.combinations import OTHER_SIZES, SHARE_COUNT, refuse
 from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
-from nnlo.compatibility import OTHER_SIZES, SHARE_COUNT, refuse
 from nnlo.data.base import Data
 from nnlo.data.cut import LEAST_PART, SampleSizes, estimate_size_gain
 from nnlo.data.datasets.loader import PREFETCH_FACTOR, DatasetLoader

@@ -12,9 +12,9 @@ from itertools import chain, islice
 
 import numpy as np
 
+from nnlo.combinations import OWN_SHARDS, refuse
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.compatibility import OWN_SHARDS, refuse
 from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples
 from nnlo.data.datasets.batches import PyDatasetData

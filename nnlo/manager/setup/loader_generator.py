@@ -12,7 +12,7 @@ import torch
 
 from nnlo.comm.agreement import run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.datasets.seeded_order import find_generator
+from nnlo.data.datasets.seeded_order import find_any_sampler_generator
 from nnlo.training.job import Job
 
 
@@ -27,7 +27,7 @@ async def align_generators(
         earlier: The stored settings of the run to resume, if any. Its initial generator state takes precedence.
         cleanup: Rewinds the generator after a trial, so that a search does not depend on the order of its trials.
     """
-    generator = find_generator(job.data)
+    generator = find_any_sampler_generator(job.data)
     if generator is None or not job.splits_batches or job.loop:
         return job
     own_state = generator.get_state()

@@ -14,9 +14,9 @@ from functools import partial
 
 from torch import nn
 
+from nnlo.combinations import AVERAGING, SUMMED_LOSS
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.compatibility import AVERAGING, SUMMED_LOSS
 from nnlo.data.base import DEFAULT_MICRO_BATCH, Data
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.plan import TrainingDataPlan

@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 
 from nnlo.algos.allreduce import Allreduce
-from nnlo.compatibility import UNSYNCED_NORMS, refuse
+from nnlo.combinations import UNSYNCED_NORMS, refuse
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, warn_once_in_search
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing

@@ -14,9 +14,9 @@ from torch.nn.parameter import UninitializedBuffer, is_lazy
 from torch.overrides import TorchFunctionMode
 
 from nnlo.adapter import adapter_of, as_torch_module
+from nnlo.combinations import SHARDED_FIT, refuse
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.compatibility import SHARDED_FIT, refuse
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import read_first_batch

@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from nnlo.adapter import adapter_of
-from nnlo.compatibility import SCHEDULER
+from nnlo.combinations import SCHEDULER
 from nnlo.errors import OptionsError
 from nnlo.manager.facts import check_facts
 from nnlo.optim import OptimizerSpec

@@ -9,7 +9,7 @@ from torch import nn
 
 from nnlo.adapter import adapter_of
 from nnlo.algos.allreduce import Allreduce, AllreduceOptions
-from nnlo.compatibility import MANUAL
+from nnlo.combinations import MANUAL
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from nnlo.combinations import FUNCTION_OPTION, FUNCTION_ULFM, FUNCTION_VIRTUAL, refuse
 from nnlo.comm.base import World
 from nnlo.comm.shutdown import ULFM_VARIABLE
-from nnlo.compatibility import FUNCTION_OPTION, FUNCTION_ULFM, FUNCTION_VIRTUAL, refuse
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.optimize.arguments import SearchArguments, check_searcher_options

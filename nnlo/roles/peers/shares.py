@@ -11,7 +11,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from nnlo.data.cut import LEAST_PART, Shares, cut_batch
+from nnlo.data.cut import LEAST_PART, Shares, divide_rows
 from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.speeds import Patience, SpeedMonitor
 
@@ -140,7 +140,7 @@ class SharePolicy:
 
 
 def _list_sizes(batch_size: int, shares: Shares) -> list[int]:
-    return [rows.stop - rows.start for rows in cut_batch(batch_size, shares, least=1)]
+    return [rows.stop - rows.start for rows in divide_rows(batch_size, shares, least=1)]
 
 
 def _distance(samples: Sequence[int], shares: Shares) -> float:

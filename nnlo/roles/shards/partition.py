@@ -8,8 +8,8 @@ from dataclasses import replace
 import torch
 from torch import nn
 
-from nnlo import compatibility as terms
-from nnlo.compatibility import Facts, check_rules
+from nnlo import combinations as terms
+from nnlo.combinations import Facts, check_rules
 from nnlo.compress.base import Scope, SliceableCodec
 from nnlo.errors import OptionsError
 from nnlo.model.local_state import LocalState
@@ -55,7 +55,7 @@ def _needs_shapes(job: Job) -> bool:
 
 
 def _describe_slicing(job: Job, context: RankContext) -> Facts:
-    """What the model, the codecs and the optimizer need, as terms of `nnlo.compatibility`."""
+    """What the model, the codecs and the optimizer need, as terms of `nnlo.combinations`."""
     layout = context.layout
     update_codec = job.server.wire(layout)
     reply_codec = job.server.reply_wire(layout)

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.dlpack import from_dlpack
 
 from nnlo.adapter import adapter_of
-from nnlo.compatibility import WHOLE_WEIGHTS, refuse
+from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import describe_error
 from nnlo.logs import LOG, warn_once
 from nnlo.model.weight_files import PROVENANCE_KEY

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from nnlo.adapter import is_keras, keras_adapter
-from nnlo.compatibility import FOLDER, SHUFFLE, Facts, check_rules
+from nnlo.combinations import FOLDER, SHUFFLE, Facts, check_rules
 from nnlo.data.cut import SampleSizes
 from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
@@ -81,7 +81,7 @@ class RunConfig:
         is_trial: Whether the run is a trial of a search.
         delay: A function from a rank's number to the extra seconds for its next batch.
         arguments: Further entries for the arguments that the history records.
-        facts: What is known of the run, for the rules of `nnlo.compatibility`.
+        facts: What is known of the run, for the rules of `nnlo.combinations`.
         default_flags: The options whose values are not the user's choice, but that of a model or a data set.
     """
 

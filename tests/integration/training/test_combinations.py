@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from nnlo import compatibility
+from nnlo import combinations
 from nnlo.algos import MODES
 from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
@@ -50,9 +50,9 @@ def test_every_option_has_a_test_of_its_effect():
 
 def test_the_terms_of_the_table_are_options_or_situations():
     flags = {flag for action in command().parser._actions for flag in action.option_strings} | {"--n-fold"}
-    situations = {value for name, value in vars(compatibility).items() if name.isupper() and isinstance(value, str)}
-    for rule in chain(*compatibility.RULES.values()):
-        for term in chain(*map(compatibility.split_terms, (rule.subjects, rule.beside, rule.without))):
+    situations = {value for name, value in vars(combinations).items() if name.isupper() and isinstance(value, str)}
+    for rule in chain(*combinations.RULES.values()):
+        for term in chain(*map(combinations.split_terms, (rule.subjects, rule.beside, rule.without))):
             assert term in situations or term.split()[0] in flags, term
 
 

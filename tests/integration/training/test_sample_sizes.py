@@ -14,7 +14,7 @@ import nnlo
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import buffer
-from nnlo.data.cut import balance_parts, cut_batch
+from nnlo.data.cut import balance_parts, divide_rows
 from nnlo.errors import NnloError, OptionsError
 from tests.support.driving import prepare_folder, refusal, run_driver
 from tests.support.loops import plain_sgd, running, take_step, warnings_of_nnlo
@@ -239,7 +239,7 @@ def test_a_search_gives_sample_sizes_to_a_build_that_has_this_parameter():
 
 
 def test_the_cut_ends_for_sizes_that_hardly_differ():
-    parts = balance_parts(cut_batch(6, (1,) * 4, 1), [1e9 + more for more in (0, 1, 1, 2, 4, 5)], (1,) * 4, 1)
+    parts = balance_parts(divide_rows(6, (1,) * 4, 1), [1e9 + more for more in (0, 1, 1, 2, 4, 5)], (1,) * 4, 1)
     assert sorted(rows.stop - rows.start for rows in parts) == [1, 1, 2, 2]
 
 

@@ -6,7 +6,7 @@ from itertools import combinations, pairwise
 
 import pytest
 
-from nnlo.data.cut import SampleSizes, choose_least_part, cut_batch, cut_parts
+from nnlo.data.cut import SampleSizes, choose_least_part, cut_global_batch, divide_rows
 from nnlo.errors import OptionsError
 
 
@@ -27,7 +27,7 @@ def sizes_of(parts):
     ],
 )
 def test_parts_follow_the_shares(samples, shares, sizes):
-    assert sizes_of(cut_batch(samples, shares)) == sizes
+    assert sizes_of(divide_rows(samples, shares)) == sizes
 
 
 def test_parts_cover_the_batch_and_keep_their_least_size():
@@ -36,14 +36,14 @@ def test_parts_cover_the_batch_and_keep_their_least_size():
         rows = range(rng.randint(2, 40))
         shares = [rng.randint(1, 9) for _ in range(rng.randint(1, 8))]
         least = rng.randint(1, 2)
-        parts = cut_batch(len(rows), shares, least)
+        parts = divide_rows(len(rows), shares, least)
         assert [row for part in parts for row in rows[part]] == list(rows)
         assert sum(size >= least for size in sizes_of(parts)) == min(len(shares), len(rows) // least)
         assert all(size == 0 or size >= least for size in sizes_of(parts))
 
 
 def test_without_a_least_part_rounding_decides():
-    assert sizes_of(cut_batch(2, [1] * 4, 0)) == [1, 0, 1, 0]
+    assert sizes_of(divide_rows(2, [1] * 4, 0)) == [1, 0, 1, 0]
 
 
 def test_the_least_part_is_one_only_if_full_batches_need_it():
@@ -65,7 +65,7 @@ def test_no_cut_of_a_sorted_batch_is_cheaper(least):
         samples = rng.randint(least * len(shares), 12)
         values = [round(rng.lognormvariate(1, 1), rng.choice([0, 5])) for _ in range(samples)]
         sizes = replace(SampleSizes.of(values), least_part=least).of_batch(range(samples))
-        parts = cut_parts(samples, shares, 12, None, sizes)
+        parts = cut_global_batch(samples, shares, 12, None, sizes)
         cuts = ([0, *inner, samples] for inner in combinations(range(1, samples), len(shares) - 1))
         allowed = [bounds for bounds in cuts if all(stop - start >= least for start, stop in pairwise(bounds))]
         found = [0, *(rows.stop for rows in parts)]
@@ -77,9 +77,9 @@ def test_no_cut_of_a_sorted_batch_is_cheaper(least):
 @pytest.mark.parametrize("size", [0, 3])
 def test_equal_sizes_keep_the_usual_cut(size):
     sizes = SampleSizes.of([size] * 20).of_batch(range(20))
-    assert cut_parts(20, (1,) * 9, 20, None, sizes) == cut_batch(20, (1,) * 9)
+    assert cut_global_batch(20, (1,) * 9, 20, None, sizes) == divide_rows(20, (1,) * 9)
 
 
 def test_workers_take_whole_fixed_micro_batches_by_size():
     sizes = SampleSizes.of([1] * 10 + [9, 9]).of_batch(range(12))
-    assert sizes_of(cut_parts(12, (1, 1), 12, 2, sizes)) == [10, 2]
+    assert sizes_of(cut_global_batch(12, (1, 1), 12, 2, sizes)) == [10, 2]

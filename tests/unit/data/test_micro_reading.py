@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from nnlo.data.cut import BatchCut, cut_parts, warn_of_uneven_parts
+from nnlo.data.cut import BatchCut, cut_global_batch, warn_of_uneven_parts
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder
 from nnlo.data.datasets.micro_batches import cut_micro_batches, take_micro_batches
@@ -47,14 +47,14 @@ def read_epoch(loader, shares, size=MICRO_BATCH, is_fixed=True, epoch=0):
 @pytest.mark.parametrize("size", [4, 1, 3, 50])
 def test_workers_take_whole_micro_batches_in_order(shares, size):
     for samples in range(1, 30):
-        parts = cut_parts(samples, shares, 2, size)
+        parts = cut_global_batch(samples, shares, 2, size)
         own = [range(samples)[part][rows] for part in parts for rows in cut_micro_batches(part.stop - part.start, size)]
         assert own == [range(samples)[rows] for rows in cut_micro_batches(samples, size)]
 
 
 def test_micro_batches_follow_the_shares():
-    assert cut_parts(32, (3, 1), 32, 4) == [slice(0, 24), slice(24, 32)]
-    assert cut_parts(14, (1, 1, 1), 14, 4) == [slice(0, 4), slice(4, 8), slice(8, 14)]
+    assert cut_global_batch(32, (3, 1), 32, 4) == [slice(0, 24), slice(24, 32)]
+    assert cut_global_batch(14, (1, 1, 1), 14, 4) == [slice(0, 4), slice(4, 8), slice(8, 14)]
 
 
 def test_the_log_says_what_an_uneven_cut_costs():

@@ -5,7 +5,7 @@ from itertools import groupby
 
 import pytest
 
-from nnlo.data.cut import ShareSchedule, cut_batch
+from nnlo.data.cut import ShareSchedule, divide_rows
 from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.stats import RoundStats
 
@@ -17,7 +17,7 @@ def simulate(seconds, workers=4, batch=120, noise=0.0, rounds=300):
     schedule = ShareSchedule(policy.shares)
     cuts = []
     for step in range(rounds):
-        sizes = [rows.stop - rows.start for rows in cut_batch(batch, schedule.current, least=1)]
+        sizes = [rows.stop - rows.start for rows in divide_rows(batch, schedule.current, least=1)]
         cuts.append(sizes)
         stats = []
         for worker, size in enumerate(sizes):
