@@ -20,6 +20,7 @@ from nnlo.model import ModelPytorch
 from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import read_provenance, set_trained_names
 from nnlo.options import build_options
+from nnlo.released.digests import had_digest
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.store import SHARDED_FORMAT, SavedCheckpoint, find_latest_checkpoint
@@ -33,7 +34,6 @@ from nnlo.storage.provenance import (
     read_literals,
 )
 from nnlo.tensors.default_device import redirect_default_device
-from nnlo.tensors.earlier_digests import had_digest
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import named_tensors, saved_name
 from nnlo.text.redaction import is_redacted, to_snake_case

@@ -48,8 +48,13 @@ LAYERS = (
 STRANGERS = {"comm", "data", "model"}
 """Parts of one layer that do not import one another either."""
 
-ALIASES = {"nnlo.training.loggers": "reporting"}
-"""Released import paths that only pass on the names of another part, and count as that part."""
+ALIASES = {
+    "nnlo.training.loggers": "reporting",
+    "nnlo.released.__init__": "errors",
+    "nnlo.released.digests": "tensors",
+    "nnlo.released.batch_groups": "loop",
+}
+"""What counts as another part: an import path that passes on its names, and its code for earlier releases."""
 
 LEVEL = {part: level for level, parts in enumerate(LAYERS) for part in parts}
 ADAPTER_MODULE = "nnlo.adapter"

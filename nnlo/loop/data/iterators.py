@@ -17,13 +17,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from nnlo.errors import OptionsError
 from nnlo.loop.data.contents import Contents, describe_contents, find_differences
-from nnlo.loop.data.groups import Grouping
 from nnlo.loop.data.padding import PaddingTracker
 from nnlo.loop.data.queue import ANY_DEPTH, BatchQueue, FetchedBatch
 from nnlo.loop.data.reading import BatchMetadata
 from nnlo.loop.data.shards import Shard
 from nnlo.loop.data.source import LoaderSource, PassSeeds
 from nnlo.observer import Observer
+from nnlo.released.batch_groups import Grouping
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import list_arrays
 from nnlo.torch_compat import outside_compiler

@@ -5,8 +5,8 @@
    and drops all older batches. Further backward passes belong to the same batch, until the next fetch.
 3. A second fetch without a `run.backward` in between skips that batch.
 4. Once the pass has ended, each step takes the oldest batch that is left.
-5. In a loop that fetches groups of batches (`nnlo.loop.data.groups`), a `run.backward` takes the oldest batch or the
-   whole group, and only the first fetch of the next group skips batches.
+5. In a loop that fetches groups of batches (`nnlo.released.batch_groups`), a `run.backward` takes the oldest batch or
+   the whole group, and only the first fetch of the next group skips batches.
 
 `run.prepare(loader, ahead=)` states the prefetch depth, and `run.backward(loss, batch=)` the batch itself.
 """

@@ -25,7 +25,6 @@ from nnlo.data.datasets.wrappers import set_dataset_epoch
 from nnlo.data.loader import mix_seed
 from nnlo.data.partition import DataSplit
 from nnlo.logs import warn_once
-from nnlo.loop.data.groups import Groups
 from nnlo.loop.data.orders import (
     LoaderOrders,
     PassOrder,
@@ -41,6 +40,7 @@ from nnlo.loop.data.shards import EndlessShard, GraphShard, PartitionShard, Roun
 from nnlo.loop.data.split import CollatedShard, RowsShard, SplitShard, Splitter
 from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard
 from nnlo.observer import Observer
+from nnlo.released.batch_groups import Groups
 from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import forget_iterator

@@ -17,8 +17,8 @@ from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_job
 from nnlo.model.batch_step import BatchWeight
 from nnlo.model.manual.trial import TrialStep
+from nnlo.released.digests import had_digest
 from nnlo.roles.plan import ExchangePlan, ReplyContent
-from nnlo.tensors.earlier_digests import had_digest
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import compute_checksum
 from nnlo.training.job import Job
