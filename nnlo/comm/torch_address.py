@@ -2,20 +2,28 @@
 
 accelerate does that when it finds a launcher's variables and is told to use the CPU, as by transformers'
 `TrainingArguments(use_cpu=True)`. It takes rank and size from the launcher, but fails without `MASTER_ADDR`.
+
+The variable has to be there before such a call, of which nnlo sees nothing. Yet other scripts must not get it: they
+may take it for a sign of torchrun, and then leave out their own set-up. So nnlo goes by the script's import statements.
 """
 
 from __future__ import annotations
 
+import ast
 import os
 import sys
+import warnings
+from collections.abc import Iterator
+from contextlib import suppress
 from importlib.util import find_spec
+from itertools import chain
+from pathlib import Path
 
 from nnlo.runtime.launcher import launched_size
-from nnlo.text.scripts import is_mentioned
 
 #: The variables in which the mpirun of MPICH and that of Open MPI state the job's ranks on this host.
 _LOCAL_SIZES = ("MPI_LOCALNRANKS", "OMPI_COMM_WORLD_LOCAL_SIZE")
-_PACKAGES = ("accelerate", "transformers")
+_PACKAGES = {"accelerate", "transformers"}
 #: Below the ports that Linux gives to outgoing connections, and below torch's default, 29500.
 _PORTS = range(20000, 29400)
 
@@ -23,14 +31,13 @@ _PORTS = range(20000, 29400)
 def offer_torch_address() -> None:
     """Set `MASTER_ADDR` and `MASTER_PORT` for a job on one host, if accelerate may need them and they are not set.
 
-    Other scripts must not get them: they may take the variables for a sign of torchrun, or have defaults of their own.
     It runs before MPI starts, so the ranks cannot ask each other. On several hosts they do not know that of rank 0.
     """
     size = launched_size()
     is_on_one_host = any(os.environ.get(name) == str(size) for name in _LOCAL_SIZES)
     if size == 1 or not is_on_one_host or "MASTER_ADDR" in os.environ or find_spec("accelerate") is None:
         return
-    if not any(name in sys.modules or is_mentioned(rf"(from |import [\w., ]*)\b{name}\b") for name in _PACKAGES):
+    if _PACKAGES.isdisjoint(sys.modules) and _PACKAGES.isdisjoint(_list_imported_packages()):
         return
     from nnlo.runtime.mpi_library import find_launcher_processes  # only now, since it imports psutil
 
@@ -39,3 +46,32 @@ def offer_torch_address() -> None:
         # The launcher's process id is the same for all ranks of this job, and differs from that of any other job.
         os.environ["MASTER_ADDR"] = "127.0.0.1"
         os.environ.setdefault("MASTER_PORT", str(_PORTS[pid % len(_PORTS)]))
+
+
+def _list_imported_packages() -> Iterator[str]:
+    """The top-level packages in the import statements of the script, and of the Python files on the command line."""
+    for node in chain.from_iterable(map(_parse, _read_sources())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name.partition(".")[0] for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            yield node.module.partition(".")[0]
+
+
+def _read_sources() -> Iterator[str | bytes]:
+    """The code of `python -c`, of the main module, and of each Python file on the command line."""
+    if "-c" in sys.orig_argv[:-1]:
+        yield sys.orig_argv[sys.orig_argv.index("-c") + 1]
+    main_file = getattr(sys.modules.get("__main__"), "__file__", None) or ""
+    for file in {main_file, *sys.orig_argv}:
+        if file.endswith(".py"):
+            with suppress(OSError):
+                yield Path(file).read_bytes()
+
+
+def _parse(source: str | bytes) -> list[ast.AST]:
+    """All nodes of a program; none if the source is no program."""
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Python has warned of its invalid escapes already
+            return list(ast.walk(ast.parse(source)))
+    except (SyntaxError, ValueError):
+        return []

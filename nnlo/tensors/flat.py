@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, reduce
@@ -31,8 +31,6 @@ HEADER_BYTES = 64
 ALIGNMENT = 64
 #: A device's fast kernels need weights at multiples of so many bytes.
 PARAMETER_ALIGNMENT = 16
-#: A buffer with fewer elements is copied in each step of a loop, so that it can be resized.
-_MOST_RESIZABLE = 1 << 20
 
 NamedShape: TypeAlias = tuple[str, Sequence[int]]
 
@@ -386,15 +384,14 @@ class FlatModel:
         for buffer, view in self._pair_float_buffers():
             buffer.data = view
 
-    def allow_resizing(self, growing: Container[str]) -> None:
+    def allow_resizing(self) -> None:
         """Give the float buffers memory of their own, which `resize_` can extend; use them only in `lend_buffers`.
 
-        That takes two copies in each step. So large buffers stay views unless they may be `growing`, and so do
-        the statistics of normalisation layers, which keep their shapes.
+        That takes two copies in each step. The statistics of normalisation layers keep their shapes, and stay views.
         """
         for index, (owner, name, view) in enumerate(self._float_buffers):
-            may_grow = view.numel() < _MOST_RESIZABLE or self.layout.buffers[index].name in growing
-            if may_grow and not hasattr(owner, "num_batches_tracked"):
+            is_statistic = name in ("running_mean", "running_var") and hasattr(owner, "num_batches_tracked")
+            if not is_statistic:
                 own = view.clone()
                 self._float_buffers[index] = (owner, name, own)
                 self._resizable.append((owner, name, own, view))

@@ -10,7 +10,8 @@ ROOT = Path(__file__).parents[2]
 KINDS = {
     "frames": r"_getframe|currentframe|_current_frames|f_(back|code|globals|locals|trace)|(tb|cr|gi)_frame"
     r"|walk_(stack|tb)|extract_stack|inspect\.(stack|trace)|sys\.monitoring|set(trace|profile)|addaudithook",
-    "bytecode": r"dis|linecache|__(code|closure|globals)__|co_(code|names|consts)|getclosurevars|getsource(lines)?",
+    "bytecode": r"dis|linecache|__(code|closure|globals)__|co_(code|names|consts)|getclosurevars|getsource(lines)?"
+    r"|orig_argv",
     "gc": r"get_(objects|referrers|referents)|getrefcount",
     "imports": r"meta_path|path_hooks|builtins\.__import__|sys\.modules\.(pop|update|setdefault|write)",
 }
@@ -18,6 +19,7 @@ KINDS = {
 KNOWN = {
     "comm/excepthook.py": {"_cut_at_library"},
     "comm/shutdown.py": {"_flush_files"},
+    "comm/torch_address.py": {"_read_sources"},
     "loop/data/queue.py": {"release_unused"},
     "loop/distributed/adoption.py": {"check_at_start"},
     "manager/setup/own_model.py": {"_find_views"},

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from nnlo.comm.base import Transport
 from nnlo.data.scheduler import BatchSpan
@@ -17,8 +17,6 @@ from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles.device_timer import DeviceTimer
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState
-from nnlo.model.inspect.state import list_declared
-from nnlo.model.inspect.walker import is_users
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
 from nnlo.roles.compute.prefetch import Prefetcher
@@ -28,8 +26,7 @@ from nnlo.runtime.work_clock import WorkClock
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.flat import Arena, count_elements
 from nnlo.tensors.gradients import GradientVector
-from nnlo.tensors.named import find_parameter, named_tensors
-from nnlo.text.scripts import is_mentioned
+from nnlo.tensors.named import find_parameter
 from nnlo.training.job import Job
 
 
@@ -80,7 +77,7 @@ class LoopEngine(GradientEngine):
         self._totals = self._metric_sums.numpy() if self._metric_sums.is_cpu else None
         self._step_log = StepLogWriter(transport, self._metric_sums) if job.config.observation.log_every else None
         self.flat.separate_storages()
-        self.flat.allow_resizing(_list_growing(context.module))
+        self.flat.allow_resizing()
 
     def _make_step(self, job: Job, context: RankContext) -> Any:
         return _NoStep()
@@ -382,11 +379,3 @@ class _NoStep:
 
     def close(self) -> None:
         """Free nothing, since this placeholder holds no resources."""
-
-
-def _list_growing(model: nn.Module) -> set[str]:
-    """Return the tensors that `resize_` may enlarge: all if the user's code names that method, else the declared."""
-    modules = {cls.__module__ for layer in model.modules() for cls in type(layer).__mro__}
-    if is_mentioned(r"resize_(as_)?\(", filter(is_users, modules)):
-        return set(named_tensors(model))
-    return list_declared(model)

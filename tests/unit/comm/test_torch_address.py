@@ -1,7 +1,6 @@
 """When importing nnlo sets the address at which torch.distributed meets."""
 
 import os
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,8 +16,8 @@ OPEN_MPI = {"OMPI_COMM_WORLD_SIZE": "3", "OMPI_COMM_WORLD_LOCAL_SIZE": "3"}
 def offer(monkeypatch, variables, launcher=77, accelerate="installed", script="import transformers"):
     """The variables that are added to these."""
     monkeypatch.setattr(os, "environ", dict(variables))
-    monkeypatch.setattr(sys, "orig_argv", ["python", "-c", script])
-    monkeypatch.setattr(torch_address, "sys", SimpleNamespace(modules={}))
+    command = ["python", str(script)] if isinstance(script, Path) else ["python", "-c", script]
+    monkeypatch.setattr(torch_address, "sys", SimpleNamespace(modules={}, orig_argv=command))
     monkeypatch.setattr(torch_address, "find_spec", lambda _: accelerate)
     monkeypatch.setattr(mpi_library, "find_launcher_processes", lambda: {launcher: Path("mpirun")} if launcher else {})
     torch_address.offer_torch_address()
@@ -45,14 +44,28 @@ def test_the_users_port_stays(monkeypatch):
         (MPICH | {"MPI_LOCALNRANKS": "2"}, {}),
         (MPICH, {"launcher": None}),
         (MPICH, {"accelerate": None}),
-        (MPICH, {"script": "import torch  # to accelerate transformers"}),
     ],
-    ids=["one process", "the user's address", "two hosts", "a hidden launcher", "no accelerate", "another script"],
+    ids=["one process", "the user's address", "two hosts", "a hidden launcher", "no accelerate"],
 )
 def test_other_jobs_get_no_variable(monkeypatch, variables, circumstances):
     assert offer(monkeypatch, variables, **circumstances) == {}
 
 
-@pytest.mark.parametrize("script", ["from accelerate.utils import tqdm", "import nnlo, transformers as hf"])
-def test_any_form_of_import_counts(monkeypatch, script):
-    assert "MASTER_ADDR" in offer(monkeypatch, MPICH, script=script)
+@pytest.mark.parametrize(
+    ("script", "imports"),
+    [
+        ("from accelerate.utils import tqdm", True),
+        ("import nnlo, transformers as hf", True),
+        ("def main():\n    import transformers.training_args", True),
+        ("import torch  # adapted from transformers", False),
+        ('"""Does not import transformers."""', False),
+        ("from . import transformers\nfrom .accelerate import faster", False),
+        ("from models import transformers\nimport models.transformers", False),
+        ("import transformers, and no program", False),
+    ],
+)
+@pytest.mark.parametrize("is_file", [False, True])
+def test_only_import_statements_count(monkeypatch, tmp_path, script, imports, is_file):
+    (tmp_path / "train.py").write_text(script)
+    variables = offer(monkeypatch, MPICH, script=tmp_path / "train.py" if is_file else script)
+    assert ("MASTER_ADDR" in variables) == imports

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import sys
 
 import pytest
 import torch
@@ -78,11 +77,10 @@ def test_micro_batches_neither_copy_nor_compare_a_large_constant(kind):
     assert list_passes(profiler) == []
 
 
-def test_a_plain_loop_copies_a_persistent_buffer_only_to_undo_a_dropped_update(monkeypatch):
-    monkeypatch.setattr(sys, "orig_argv", [])  # pytest's may name a file that resizes a tensor
+def test_a_plain_loop_does_not_copy_a_buffer_that_is_not_persistent():
     with running() as run, profile_three_steps() as profiler:
-        train(run, Lookup("persistent"), batches(5), accumulates=False, after_step=profiler.step)
-    assert list_passes(profiler) == 3 * ["aten::copy_"]
+        train(run, Lookup("not persistent"), batches(5), accumulates=False, after_step=profiler.step)
+    assert list_passes(profiler) == []
 
 
 def test_micro_batches_of_fit_neither_copy_nor_compare_a_large_constant():
@@ -94,13 +92,13 @@ def test_micro_batches_of_fit_neither_copy_nor_compare_a_large_constant():
     assert list_passes(profiler) == []
 
 
-def test_a_large_buffer_that_is_declared_may_grow():
+@pytest.mark.parametrize("method", ["resize_", "resize_as_"])
+def test_a_large_buffer_may_grow(method):
     def grow(table):
-        resize = table.resize_  # a call by its name would make all buffers in this file resizable
-        resize(SHAPE[0] + 1, SHAPE[1]).fill_(0.5)
+        larger = torch.empty(len(table) + 1, SHAPE[1])
+        getattr(table, method)(larger if method == "resize_as_" else larger.shape).fill_(0.5)
 
     plain, model = (Lookup("persistent", grow) for _ in range(2))
-    model.changing_state = ["table"]
     train(Alone(), plain, batches(), accumulates=False)
     with running() as run:
         train(run, model, batches(), accumulates=False)
