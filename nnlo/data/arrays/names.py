@@ -36,6 +36,8 @@ class ArrayNames(TypedDict, total=False):
 
     #: The columns of a table, in the order in which they are stacked.
     columns: list[str]
+    #: The same in the table's own order, if nnlo has changed that.
+    given_columns: list[str]
     #: The fields of a compound dataset that a function of the user's gets.
     fields: list[str]
     #: The dimensions, with that of the samples first.
@@ -141,8 +143,8 @@ def find_difference(names: DataNames, known: DataNames, subject: str, source: st
     return _choose_gravest(differences)
 
 
-def check_names(sets: Iterable[tuple[str, DataNames]], known: DataNames, source: str) -> None:
-    """Warn if sets of data differ from the data that they should match.
+def check_names(sets: Sequence[tuple[str, DataNames]], known: DataNames, source: str) -> None:
+    """Warn if sets of data differ from the data that they should match, or if nnlo has reordered their columns.
 
     No difference is refused: a pointwise model does not depend on the order, and the user's code may correct it.
 
@@ -154,6 +156,18 @@ def check_names(sets: Iterable[tuple[str, DataNames]], known: DataNames, source:
     found = (find_difference(names, known, subject, source) for subject, names in sets)
     if difference := _choose_gravest(filter(None, found)):
         warn_once_in_search(difference.message)
+    for subject, names in sets:
+        for own in names.values():
+            if "given_columns" in own:
+                warn_once_in_search(describe_reordering(subject, own["given_columns"], own["columns"], source))
+
+
+def describe_reordering(subject: str, given: Sequence[str], wanted: Sequence[str], source: str) -> str:
+    """The warning that a table's columns are put into the order of `source`: they may be swapped on purpose."""
+    return (
+        f"{subject}: the columns are {_list(given)}, and nnlo puts them into the order {_list(wanted)} of {source}: "
+        "give them in that order, or rename them if you have swapped them on purpose"
+    )
 
 
 def _choose_gravest(differences: Iterable[Difference]) -> Difference | None:

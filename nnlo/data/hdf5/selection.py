@@ -12,7 +12,7 @@ import h5py
 import numpy as np
 from numpy.lib.recfunctions import repack_fields
 
-from nnlo.data.arrays.names import ArrayNames, DataNames
+from nnlo.data.arrays.names import ArrayNames, DataNames, describe_reordering
 from nnlo.data.base import Array, Arrays, Span
 from nnlo.data.hdf5.arrays import StoredArray
 from nnlo.data.hdf5.categories import read_categories
@@ -35,6 +35,7 @@ from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import find_io_error, report_io_error
+from nnlo.logs import warn_once
 from nnlo.options import split_words
 
 Adaptor: TypeAlias = Callable[[Arrays], Arrays]
@@ -130,7 +131,9 @@ class ArraySelection:
             result = self._stack(values)
         elif fields and not self.members and (stored_fields := values[0].dtype.names):
             order = [name for name in dict.fromkeys((*fields, *stored_fields)) if name in stored_fields]
-            result = result if order == list(stored_fields) else repack_fields(values[0][order])
+            if order != list(stored_fields):
+                warn_once(describe_reordering(f"'{self.spec.name}'", stored_fields, order, "the training data"))
+                result = repack_fields(values[0][order])
         if self.spec.adaptor is None:
             return result
         with report_io_error(f"the function for '{self.spec.name}'"):

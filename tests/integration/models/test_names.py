@@ -25,6 +25,7 @@ X = np.random.default_rng(0).normal(size=(24, 3)).astype("f4")
 Y = (X[:, 0] > X[:, 2]).astype("i8")
 GRIDS = np.random.default_rng(1).normal(size=(24, 3, 3)).astype("f4")
 OPTIONS = {"batch": 12, "epochs": 1, "lr": 0.1, "split_batches": True, "verbose": False}
+REORDERED = "the columns are (phi, pt, eta), and nnlo puts them into the order (pt, eta, phi) of the training data"
 
 
 @pytest.fixture(autouse=True)
@@ -60,16 +61,23 @@ def list_warnings(caplog):
 
 
 @pytest.mark.parametrize("kind", ["records", "compound", "pandas", "arrow"])
-def test_columns_in_another_order_are_read_by_name(kind, caplog):
+def test_columns_in_another_order_are_read_by_name_with_a_warning(kind, caplog):
     model = nn.Linear(3, 2)
     other = make_table(kind, OTHER_ORDER)
     history = nnlo.fit(model, (make_table(kind, NAMES), Y), (other, Y), **OPTIONS)
     assert history["epochs"][-1]["val_loss"] == compute_loss(model)
     torch.testing.assert_close(nnlo.predict(model, other), model(torch.tensor(X)))
+    assert [text.split(": ")[:2] for text in list_warnings(caplog)] == [["val_data", REORDERED], ["data", REORDERED]]
+
+
+def test_columns_in_the_same_order_get_no_warning(caplog):
+    model = nn.Linear(3, 2)
+    nnlo.fit(model, (make_records(), Y), (make_records(), Y), **OPTIONS)
+    nnlo.predict(model, make_records())
     assert list_warnings(caplog) == []
 
 
-def test_tables_in_a_dict_and_tables_of_labels_are_read_by_name():
+def test_tables_in_a_dict_and_tables_of_labels_are_read_by_name(caplog):
     model = nn.Linear(3, 3)
     train = {"input": make_records(), "labels": make_records()}
     val = {"labels": make_records(NAMES[::-1]), "input": make_records(OTHER_ORDER)}
@@ -77,6 +85,7 @@ def test_tables_in_a_dict_and_tables_of_labels_are_read_by_name():
     outputs = model(torch.tensor(X))
     assert history["epochs"][-1]["val_loss"] == pytest.approx((outputs - torch.tensor(X)).square().mean().item())
     torch.testing.assert_close(nnlo.predict(model, {"input": val["input"]}, comm=VirtualWorld(2)), outputs)
+    assert ["nnlo puts them into the order" in text for text in list_warnings(caplog)] == 3 * [True]
 
 
 @pytest.mark.parametrize("names", [["a", "b", "c"], ["eta", "phi", "mass"]])
@@ -106,15 +115,16 @@ def test_a_further_training_warns_of_another_order_and_adopts_it(caplog):
     torch.testing.assert_close(nnlo.predict(model, make_records()), model(torch.tensor(X[:, [2, 0, 1]])))
 
 
-def test_the_best_model_of_a_search_knows_its_columns():
+def test_the_best_model_of_a_search_knows_its_columns(caplog):
     other = make_records(OTHER_ORDER)
     options = {name: value for name, value in OPTIONS.items() if name != "lr"}
     result = nnlo.search(lambda: nn.Linear(3, 2), {"lr": [0.1]}, (make_records(), Y), (other, Y), trials=1, **options)
     assert result.best_value == compute_loss(result.best_model)
+    assert REORDERED in caplog.text
     torch.testing.assert_close(nnlo.predict(result.best_model, other), result.best_model(torch.tensor(X)))
 
 
-def test_a_function_gets_the_fields_in_the_order_of_the_training():
+def test_a_function_gets_the_fields_in_the_order_of_the_training(capfd):
     write("a.h5", features=make_records(), labels=Y)
     Path("net.py").write_text(
         "from numpy.lib.recfunctions import structured_to_unstructured\nfrom torch import nn\n"
@@ -124,6 +134,7 @@ def test_a_function_gets_the_fields_in_the_order_of_the_training():
     run_driver("--train-data a.h5 --epochs 1")
     run_driver("--predict b.h5 --weights net_t_weights.pt")
     check_predictions()
+    assert f"'features': {REORDERED}" in capfd.readouterr().err
 
 
 def run_driver(flags):
