@@ -112,6 +112,7 @@ class SearchSignature(Protocol):
         opt_restore: Switch = None,
         loss: Name | Function = None,
         metrics: Any = None,
+        output_kind: Name = None,
         weights: PathName = None,
         features_name: Text | Words = None,
         labels_name: Text | Words = None,

@@ -27,6 +27,7 @@ class FitKeywords(TypedDict, total=False):
 
     loss: Name | Function
     metrics: Any
+    output_kind: Name
     weights: PathName
     export: Words
     features_name: Text | Words

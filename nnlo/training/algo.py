@@ -23,7 +23,13 @@ from nnlo.model.losses import DEFAULT_LOSS
 from nnlo.optim import OPTIMIZERS, Clip, OptimizerSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, GivenOptimizer, check_optimizer, optimizer_name
 from nnlo.options import Options, fields_of, flag_of
-from nnlo.training.config.core import OptimizerArguments, ScheduleArguments, TrainingArguments, check_mode_options
+from nnlo.training.config.core import (
+    ModelArguments,
+    OptimizerArguments,
+    ScheduleArguments,
+    TrainingArguments,
+    check_mode_options,
+)
 from nnlo.training.legacy_algo import read_legacy_arguments
 from nnlo.training.metric_monitor import custom_modes
 from nnlo.training.scale import AutoScale, has_rate
@@ -49,6 +55,8 @@ class Algo:
             `loss` of the model's output or, if it has none, "categorical_crossentropy".
         metrics: Names, "module:callable", functions of (output, labels), or objects with `update`, `compute` and
             `reset`; as a dict, by their names in the history. Accuracy by default if the loss is for classification.
+        output_kind: Whether the model returns "logits", "probabilities" or "log_probabilities", for metrics beside a
+            loss function or a step of your own. By default, nnlo tries the model with random weights.
         class_weights: The weights of the classes in the loss and the metrics: a number for each, a dict with the
             weights that are not 1, or "balanced".
         ignore_label: The value of labels that count in neither the loss nor the metrics.
@@ -85,6 +93,7 @@ class Algo:
         mode: str = _DEFAULT_MODE,
         loss: str | Callable[..., Any] | None = DEFAULT_LOSS,
         metrics: Sequence[Any] | Mapping[str, Any] | None = None,
+        output_kind: str | None = None,
         class_weights: Any = None,
         ignore_label: int | None = None,
         step: StepFunction | None = None,
@@ -131,7 +140,9 @@ class Algo:
             )
         self.mode_options = mode_options
         self.loss = get_loss(loss)
-        self.loss = self.loss.with_step(replace(self.loss.step, training=step, validation=validation_step))
+        output_kind = ModelArguments.from_keywords(output_kind=output_kind).output_kind
+        batch_step = replace(self.loss.step, training=step, validation=validation_step, output_kind=output_kind)
+        self.loss = self.loss.with_step(batch_step)
         self.weighting = Weighting.of(False, class_weights, ignore_label)
         self.has_default_metrics = metrics is None
         default_metrics = ("acc",) if self.loss.classifies else ()

@@ -1,4 +1,7 @@
-"""Observes whether a model gives logits, probabilities or their logarithms, where its loss does not tell."""
+"""Whether a model gives logits, probabilities or their logarithms, where its loss does not tell.
+
+`output_kind` says so. Without that option, the model is tried with other weights.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,8 @@ from nnlo.model.labels import first_tensor
 from nnlo.model.losses import Loss, torch_losses
 from nnlo.tensors.structure import map_tensors
 
+#: For each `output_kind`, the value above which an output means that its class is present.
+THRESHOLDS = {"logits": 0.0, "probabilities": 0.5, "log_probabilities": math.log(0.5)}
 #: So many sets of random weights are tried, unless the output has shown both signs before.
 _TRIALS = 16
 _ROUNDING = 1e-3
@@ -25,6 +30,12 @@ _ROUNDING = 1e-3
 def is_told_by_loss(loss: Loss, result: StepResult) -> bool:
     """Whether the output goes into a named loss or a class of torch, which define what it stands for."""
     return result.loss is None and (loss.labels is not None or type(loss.function) in torch_losses().values())
+
+
+def refuse_unused_kind(loss: Loss, result: StepResult) -> None:
+    """Raise OptionsError if `output_kind` is given, although the loss defines the output in training and validation."""
+    if loss.step.output_kind and is_told_by_loss(loss, result) and not loss.step.function(validates=True):
+        raise OptionsError(f"the loss {loss.name} already says what the model returns: drop --output-kind")
 
 
 def observe_threshold(module: nn.Module, loss: Loss, run_step: Callable[[], StepResult]) -> float:
@@ -38,18 +49,20 @@ def observe_threshold(module: nn.Module, loss: Loss, run_step: Callable[[], Step
         loss: The job's loss.
         run_step: Runs the step on a first batch, always with the same random numbers and without a trace.
     """
+    if loss.step.output_kind:
+        return THRESHOLDS[loss.step.output_kind]
     result = run_step()
     output = first_tensor(result.output)
     labels = first_tensor(result.labels)
     lowest, highest = _find_range(module, output, run_step)
     has_label_for_each = output.numel() == labels.numel()
     if lowest >= 0 and highest <= 1 + _ROUNDING:
-        return 0.5
+        return THRESHOLDS["probabilities"]
     if highest <= 0:
-        return math.log(0.5)
+        return THRESHOLDS["log_probabilities"]
     if has_label_for_each and bool((labels >= 0).all()) and _fits_labels(module, loss, labels, run_step):
-        return 0.5
-    return 0.0
+        return THRESHOLDS["probabilities"]
+    return THRESHOLDS["logits"]
 
 
 def _find_range(module: nn.Module, output: Tensor, run_step: Callable[[], StepResult]) -> tuple[float, float]:

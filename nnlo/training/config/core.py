@@ -12,6 +12,7 @@ from nnlo.comm.base import TRANSPORTS, WAITS
 from nnlo.data.prepare import preparers
 from nnlo.errors import OptionsError
 from nnlo.model import AMP, ready_made
+from nnlo.model.scores.threshold import THRESHOLDS
 from nnlo.optim import OPTIMIZERS, SCHEDULES
 from nnlo.optim.spec import GivenOptimizer
 from nnlo.options import Options, fields_of, flag_of, option
@@ -40,6 +41,19 @@ class ModelArguments(Options):
         help="metrics to record besides the loss, by name or as module:function (default acc for classification)",
         metavar="NAME,...",
     )
+    output_kind: str | None = option(
+        None,
+        help="what the model returns, for metrics such as acc and auc beside a loss function or a step of your own "
+        "(default: nnlo tries the model with random weights)",
+        choices=lambda: THRESHOLDS,
+        metavar="KIND",
+    )
+
+    def recorded(self) -> dict[str, Any]:
+        recorded = super().recorded()
+        if self.output_kind is None:
+            del recorded["output_kind"]
+        return recorded
 
 
 @dataclass(frozen=True, kw_only=True)

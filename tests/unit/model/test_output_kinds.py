@@ -70,6 +70,29 @@ def test_two_classes_with_an_own_loss(ending, loss, boundary, in_step):
     assert entry["val_recall_score"] == pytest.approx(sk.recall_score(BINARY, predicted))
 
 
+@pytest.mark.parametrize("in_step", [False, True])
+@pytest.mark.parametrize(("kind", "boundary"), [("logits", 0), ("probabilities", 0.5), ("log_probabilities", -0.693)])
+def test_a_given_kind_decides_and_no_other_weights_are_tried(kind, boundary, in_step):
+    def step(model, batch):
+        output = model(batch[0])
+        return {"loss": dice(output.sigmoid(), batch[1]), "output": output.detach(), "labels": batch[1]}
+
+    model = make_model(1, nn.Tanh())
+    first_weights = []
+    model.register_forward_pre_hook(lambda model, _: first_weights.append(model[0].weight[0, 0].item()))
+    options = {"step": step} if in_step else {"loss": lambda output, labels: dice(output.sigmoid(), labels)}
+    entry = measure(model, BINARY, metrics=["acc", "f1"], output_kind=kind, **options)
+    predicted = X[:, 0].tanh() > boundary
+    assert [entry["acc"], entry["val_acc"]] == pytest.approx([sk.accuracy_score(BINARY, predicted)] * 2)
+    assert entry["val_f1"] == pytest.approx(sk.f1_score(BINARY, predicted))
+    assert first_weights == pytest.approx([1] * len(first_weights))
+
+
+def test_an_unknown_kind_is_refused():
+    with pytest.raises(OptionsError, match=r"output.kind.*logits, probabilities"):
+        nnlo.Algo(output_kind="chances")
+
+
 def test_observing_the_output_does_not_change_the_training():
     states = []
     for metrics in (["mae"], ["acc"]):
