@@ -1,7 +1,7 @@
 """The search of a function that draws from NumPy. Versions 0.5.0 and 0.6.0 each have written a journal with it:
 
-python -m tests.released.numpy_search release7    # with commit 5d267e45
-python -m tests.released.numpy_search release8    # with commit 950c759b
+python -m tests.released.numpy_search v0_5_0    # with commit 5d267e45
+python -m tests.released.numpy_search v0_6_0    # with commit 950c759b
 """
 
 import shutil
@@ -15,7 +15,7 @@ import nnlo
 from tests.released.make_format1 import check_release, scratch_folder
 from tests.released.trainings import FORMAT1
 
-RELEASES = {"release7": "5d267e45", "release8": "950c759b"}
+RELEASES = {"v0_5_0": "5d267e45", "v0_6_0": "950c759b"}
 
 
 def find_journal(release):

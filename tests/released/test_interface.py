@@ -15,12 +15,12 @@ from tests.released.trainings import FORMAT1
 RELEASES = [
     FORMAT1,
     FORMAT1.with_name("format2"),
-    FORMAT1.with_name("format2") / "release3",
-    FORMAT1.with_name("release4"),
-    FORMAT1.with_name("release5"),
-    FORMAT1.with_name("release6"),
-    FORMAT1.with_name("release7"),
-    FORMAT1.with_name("release8"),
+    FORMAT1.with_name("v0_1_0_third"),
+    FORMAT1.with_name("v0_2_0"),
+    FORMAT1.with_name("v0_3_0"),
+    FORMAT1.with_name("v0_4_0"),
+    FORMAT1.with_name("v0_5_0"),
+    FORMAT1.with_name("v0_6_0"),
 ]
 NAMES = interface.read_names(RELEASES)
 FLAGS = json.loads((FORMAT1 / "flags.json").read_text())

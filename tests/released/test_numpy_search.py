@@ -18,13 +18,13 @@ def restore_journal(release):
 
 
 def test_a_search_of_version_0_5_0():
-    restore_journal("release7")
+    restore_journal("v0_5_0")
     stored, new = search(trials=2)
     assert new == stored
 
 
 def test_a_search_of_version_0_6_0_with_the_seed_that_the_warning_names():
-    restore_journal("release8")
+    restore_journal("v0_6_0")
     with warnings_of_nnlo() as warnings:
         search(trials=1)
     (seed,) = re.findall(r"np\.random\.seed\((\d+)\)", "\n".join(warnings))

@@ -1,4 +1,4 @@
-"""The calls of `nnlo.fit` behind the checkpoints in format2/release/. They run in a copy of format1/inputs.
+"""The calls of `nnlo.fit` behind the checkpoints in v0_1_0_second/. They run in a copy of format1/inputs.
 
 All losses are smooth, so that another processor's rounding stays far below `trainings.TOLERANCE`.
 """
@@ -24,7 +24,7 @@ from tests.released.trainings import (
     learning_curves,
 )
 
-FOLDER = FORMAT1.with_name("format2") / "release"
+FOLDER = FORMAT1.with_name("v0_1_0_second")
 
 
 def read_arrays(*names):

@@ -1,4 +1,4 @@
-"""The loops behind checkpoints in release5/: release5_loop.py KIND OPTIONS_AS_JSON STEP_THAT_IS_PREEMPTED.
+"""The loops behind checkpoints in v0_3_0/: v0_3_0_loop.py KIND OPTIONS_AS_JSON STEP_THAT_IS_PREEMPTED.
 
 KIND is "loader", "stream", "drawn" for batches that go through `run.split`, or "normalised" for a loader and a
 `SyncBatchNorm` layer. Each keeps values in `run.state` on which its steps depend.

@@ -1,4 +1,4 @@
-"""The loops behind checkpoints in release6/: release6_loop.py KIND OPTIONS_AS_JSON STEP_THAT_IS_PREEMPTED.
+"""The loops behind checkpoints in v0_4_0/: v0_4_0_loop.py KIND OPTIONS_AS_JSON STEP_THAT_IS_PREEMPTED.
 
 All split their batches. The kinds are:
 

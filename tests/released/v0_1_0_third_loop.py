@@ -1,4 +1,4 @@
-"""The loop behind checkpoints in format2/release3/: own_loop.py OPTIONS_AS_JSON STEP_THAT_IS_PREEMPTED [sampler]."""
+"""The loop behind checkpoints in v0_1_0_third/. Its arguments: OPTIONS_AS_JSON STEP_THAT_IS_PREEMPTED [sampler]."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""The datasets, the collate functions and the network that the fits and the loops of release8/ share."""
+"""The datasets, the collate functions and the network that the fits and the loops of v0_6_0/ share."""
 
 import random
 

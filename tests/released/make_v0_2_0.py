@@ -1,6 +1,6 @@
-"""Writes release4/. It was run with commit c7343311, version 0.2.0, and only that commit may write these files:
+"""Writes v0_2_0/. It was run with commit c7343311, version 0.2.0, and only that commit may write these files:
 
-python -m tests.released.make_release4 [interface] [fits] [searches] [loops]
+python -m tests.released.make_v0_2_0 [interface] [fits] [searches] [loops]
 """
 
 import sys
@@ -12,7 +12,7 @@ import torch
 
 from nnlo.errors import Preempted
 from nnlo.roles.peers.encoded import schemes
-from tests.released import make_format2_interface, make_interface, make_release3, release3, release4
+from tests.released import make_format2_interface, make_interface, make_v0_1_0_third, v0_1_0_third, v0_2_0
 from tests.released.make_format1 import check_release, scratch_folder
 from tests.released.trainings import FORMAT1, MID_EPOCH
 
@@ -23,7 +23,7 @@ INTERRUPTED_TRIAL = 5
 
 
 def describe_names():
-    make_release3.add_names()
+    make_v0_1_0_third.add_names()
     make_interface.EXPORTING += " nnlo.reporting.loggers"
     make_interface.NAMES["nnlo.optimize.python.result"] = "SearchResult"
     make_interface.NAMES["nnlo.optimize.function.trial"] = "Trial"
@@ -34,30 +34,30 @@ def describe_names():
 
 
 def store_interface():
-    earlier = [FORMAT1, make_format2_interface.FORMAT2, release3.FOLDER]
-    make_format2_interface.store_changes(describe_names(), earlier, release4.FOLDER)
+    earlier = [FORMAT1, make_format2_interface.FORMAT2, v0_1_0_third.FOLDER]
+    make_format2_interface.store_changes(describe_names(), earlier, v0_2_0.FOLDER)
 
 
 def interrupt_fit(name):
     with patch.object(schemes, "SlicedMean", wraps=schemes.SlicedMean) as sliced, pytest.raises(Preempted):
-        release4.fit(name, MID_EPOCH)
+        v0_2_0.fit(name, MID_EPOCH)
     assert sliced.called, name
 
 
 def interrupt_search(name):
     with pytest.raises(Preempted):
-        release4.search(name, INTERRUPTED_TRIAL)
+        v0_2_0.search(name, INTERRUPTED_TRIAL)
 
 
 def interrupt_loop(name):
-    job = release4.launch_loop(name, MID_LOOP, forks=False)
+    job = v0_2_0.launch_loop(name, MID_LOOP, forks=False)
     assert job.code == Preempted.exit_code, job
 
 
 def finish_loop(name):
-    job = release4.launch_loop(name, forks=False)
+    job = v0_2_0.launch_loop(name, forks=False)
     assert job.code == 0, job
-    return release4.read_loop_result()
+    return v0_2_0.read_loop_result()
 
 
 def resume_loop(name):
@@ -68,17 +68,17 @@ def resume_loop(name):
     return {**resumed, "weights": unbroken["weights"]}
 
 
-store_runs = partial(make_release3.store_runs, folder=release4.FOLDER)
+store_runs = partial(make_v0_1_0_third.store_runs, folder=v0_2_0.FOLDER)
 PARTS = {
     "interface": store_interface,
-    "fits": lambda: store_runs("fits", release4.FITS, interrupt_fit, release4.fit),
-    "searches": lambda: store_runs("searches", release4.SEARCHES, interrupt_search, release4.search),
-    "loops": lambda: store_runs("loops", release4.LOOPS, interrupt_loop, resume_loop),
+    "fits": lambda: store_runs("fits", v0_2_0.FITS, interrupt_fit, v0_2_0.fit),
+    "searches": lambda: store_runs("searches", v0_2_0.SEARCHES, interrupt_search, v0_2_0.search),
+    "loops": lambda: store_runs("loops", v0_2_0.LOOPS, interrupt_loop, resume_loop),
 }
 
 if __name__ == "__main__":
     check_release(RELEASE)
     torch.set_num_threads(1)
-    release4.FOLDER.mkdir(exist_ok=True)
+    v0_2_0.FOLDER.mkdir(exist_ok=True)
     for part in sys.argv[1:] or PARTS:
         PARTS[part]()

@@ -1,6 +1,6 @@
-"""Writes format2/release3/. It was run with commit 88aec3ff, and only that commit may write these files:
+"""Writes v0_1_0_third/. It was run with commit 88aec3ff, and only that commit may write these files:
 
-python -m tests.released.make_release3 [interface] [fits] [searches] [loops]
+python -m tests.released.make_v0_1_0_third [interface] [fits] [searches] [loops]
 """
 
 import itertools
@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from nnlo.errors import Preempted
-from tests.released import make_format2_interface, make_interface, release3
+from tests.released import make_format2_interface, make_interface, v0_1_0_third
 from tests.released.make_format1 import check_release, read_folder, scratch_folder, store_archive
 from tests.released.trainings import FORMAT1, MID_EPOCH
 
@@ -33,39 +33,39 @@ def store_interface():
     add_names()
     names = make_interface.describe_names()
     del names["nnlo:Run"]["parameters"]  # only `init` creates a run
-    make_format2_interface.store_changes(names, [FORMAT1, make_format2_interface.FORMAT2], release3.FOLDER)
+    make_format2_interface.store_changes(names, [FORMAT1, make_format2_interface.FORMAT2], v0_1_0_third.FOLDER)
 
 
 def interrupt_fit(name):
     with pytest.raises(Preempted):
-        release3.fit(name, MID_EPOCH)
+        v0_1_0_third.fit(name, MID_EPOCH)
 
 
 def interrupt_search(name):
     batches = itertools.count(1)
-    forward = release3.Network.forward
+    forward = v0_1_0_third.Network.forward
 
     def preempting(self, features):
         if self.training and next(batches) == MID_SEARCH:
             signal.raise_signal(signal.SIGUSR1)
         return forward(self, features)
 
-    with patch.object(release3.Network, "forward", preempting), pytest.raises(Preempted):
-        release3.search(name)
+    with patch.object(v0_1_0_third.Network, "forward", preempting), pytest.raises(Preempted):
+        v0_1_0_third.search(name)
 
 
 def interrupt_loop(name):
-    job = release3.launch_loop(name, interrupt_at=4, forks=False)
+    job = v0_1_0_third.launch_loop(name, interrupt_at=4, forks=False)
     assert job.code == Preempted.exit_code, job
 
 
 def resume_loop(name):
-    job = release3.launch_loop(name, forks=False)
+    job = v0_1_0_third.launch_loop(name, forks=False)
     assert job.code == 0, job
-    return release3.read_loop_result()
+    return v0_1_0_third.read_loop_result()
 
 
-def store_runs(kind, names, interrupt, resume, folder=release3.FOLDER):
+def store_runs(kind, names, interrupt, resume, folder=v0_1_0_third.FOLDER):
     files = {}
     results = {}
     for name in names:
@@ -79,14 +79,14 @@ def store_runs(kind, names, interrupt, resume, folder=release3.FOLDER):
 
 PARTS = {
     "interface": store_interface,
-    "fits": lambda: store_runs("fits", release3.FITS, interrupt_fit, release3.fit),
-    "searches": lambda: store_runs("searches", release3.SEARCHES, interrupt_search, release3.search),
-    "loops": lambda: store_runs("loops", release3.LOOPS, interrupt_loop, resume_loop),
+    "fits": lambda: store_runs("fits", v0_1_0_third.FITS, interrupt_fit, v0_1_0_third.fit),
+    "searches": lambda: store_runs("searches", v0_1_0_third.SEARCHES, interrupt_search, v0_1_0_third.search),
+    "loops": lambda: store_runs("loops", v0_1_0_third.LOOPS, interrupt_loop, resume_loop),
 }
 
 if __name__ == "__main__":
     check_release(RELEASE)
     torch.set_num_threads(1)
-    release3.FOLDER.mkdir(exist_ok=True)
+    v0_1_0_third.FOLDER.mkdir(exist_ok=True)
     for part in sys.argv[1:] or PARTS:
         PARTS[part]()

@@ -6,45 +6,45 @@ import pytest
 
 from nnlo.errors import Preempted
 from tests.mpi.launch import available
-from tests.released import release5, release6
+from tests.released import v0_3_0, v0_4_0
 from tests.released.trainings import MID_EPOCH, SAMPLES, assert_close, unpack
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
 
 def read_expected(kind, name):
-    return json.loads((release6.FOLDER / f"{kind}.json").read_text())[name]
+    return json.loads((v0_4_0.FOLDER / f"{kind}.json").read_text())[name]
 
 
-@pytest.mark.parametrize("name", release6.FITS)
+@pytest.mark.parametrize("name", v0_4_0.FITS)
 def test_fit_with_split_batches_resumes_to_the_released_result(name):
-    unpack("fits", name, "stored", release6.FOLDER)
-    assert_close(release6.fit(name), read_expected("fits", name))
+    unpack("fits", name, "stored", v0_4_0.FOLDER)
+    assert_close(v0_4_0.fit(name), read_expected("fits", name))
 
 
 @pytest.mark.slow
 def test_loss_of_large_outputs_stays_local_through_a_further_checkpoint():
-    unpack("fits", "large_outputs", "stored", release6.FOLDER)
+    unpack("fits", "large_outputs", "stored", v0_4_0.FOLDER)
     with pytest.raises(Preempted):
-        release6.fit("large_outputs", interrupt_at=MID_EPOCH + SAMPLES)
-    result = release6.fit("large_outputs")
+        v0_4_0.fit("large_outputs", interrupt_at=MID_EPOCH + SAMPLES)
+    result = v0_4_0.fit("large_outputs")
     assert_close({**result, "restored_at": result["restored_at"][:1]}, read_expected("fits", "large_outputs"))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", release6.SEARCHES)
+@pytest.mark.parametrize("name", v0_4_0.SEARCHES)
 def test_search_resumes_to_the_released_figures(name):
     if name == "keras":
         pytest.importorskip("keras")
-    unpack("searches", name, "stored", release6.FOLDER)
-    assert_close(release6.finish_search(name), read_expected("searches", name))
+    unpack("searches", name, "stored", v0_4_0.FOLDER)
+    assert_close(v0_4_0.finish_search(name), read_expected("searches", name))
 
 
 @pytest.mark.slow
 @pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
-@pytest.mark.parametrize("name", release6.LOOPS)
+@pytest.mark.parametrize("name", v0_4_0.LOOPS)
 def test_loop_resumes_to_the_released_weights(name):
-    unpack("loops", name, "stored", release6.FOLDER)
-    job = release6.launch_loop(name)
+    unpack("loops", name, "stored", v0_4_0.FOLDER)
+    job = v0_4_0.launch_loop(name)
     assert job.code == 0, job
-    assert_close(release5.read_loop_result(), read_expected("loops", name))
+    assert_close(v0_3_0.read_loop_result(), read_expected("loops", name))

@@ -1,4 +1,4 @@
-"""The loops behind checkpoints in release8/: release8_loop.py KIND STEP_THAT_IS_PREEMPTED.
+"""The loops behind checkpoints in v0_6_0/: v0_6_0_loop.py KIND STEP_THAT_IS_PREEMPTED.
 
 Both have split batches, micro-batches and a short last batch. The kinds are:
 
@@ -17,7 +17,7 @@ from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import DataLoader
 
 import nnlo
-from tests.released.release8_data import AugmentedDataset, Network, SequenceDataset, pad_sequences
+from tests.released.v0_6_0_data import AugmentedDataset, Network, SequenceDataset, pad_sequences
 
 BATCH = 16
 SAMPLES = 71

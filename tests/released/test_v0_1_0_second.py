@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.released import fits
+from tests.released import v0_1_0_second
 from tests.released.trainings import assert_close, unpack
 
 pytestmark = pytest.mark.usefixtures("inputs")
-EXPECTED = json.loads((fits.FOLDER / "expected.json").read_text())
+EXPECTED = json.loads((v0_1_0_second.FOLDER / "expected.json").read_text())
 WITH_KERAS = [pytest.mark.slow, pytest.mark.skipif(not find_spec("keras"), reason="needs Keras")]
 
 
@@ -18,16 +18,16 @@ def cases(names):
     return [pytest.param(name, marks=WITH_KERAS if name.startswith("keras") else ()) for name in names]
 
 
-@pytest.mark.parametrize("name", cases(fits.FITS))
+@pytest.mark.parametrize("name", cases(v0_1_0_second.FITS))
 def test_checkpoint_resumes_to_the_released_result(name):
-    unpack("files", name, ".", fits.FOLDER)
-    assert_close(fits.fit(name, checkpoint="checkpoint", restore="auto"), EXPECTED[name])
+    unpack("files", name, ".", v0_1_0_second.FOLDER)
+    assert_close(v0_1_0_second.fit(name, checkpoint="checkpoint", restore="auto"), EXPECTED[name])
 
 
 @pytest.mark.parametrize("name", cases(["plain_torch", "keras_one_process"]))
 def test_every_file_of_weights_can_be_started_from(name):
-    unpack("files", name, ".", fits.FOLDER)
+    unpack("files", name, ".", v0_1_0_second.FOLDER)
     paths = sorted(Path("run").iterdir())
     assert {path.suffix for path in paths} >= {".pt", ".safetensors"}
     for path in paths:
-        assert fits.measure(name, path) == pytest.approx(EXPECTED[name]["val_loss"][-1], rel=1e-4), path
+        assert v0_1_0_second.measure(name, path) == pytest.approx(EXPECTED[name]["val_loss"][-1], rel=1e-4), path

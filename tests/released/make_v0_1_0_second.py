@@ -1,6 +1,6 @@
-"""Writes format2/release/. It was run with commit a72b3e98, and only that commit may write these files:
+"""Writes v0_1_0_second/. It was run with commit a72b3e98, and only that commit may write these files:
 
-python -m tests.released.make_format2_release
+python -m tests.released.make_v0_1_0_second
 """
 
 import contextlib
@@ -8,7 +8,7 @@ import contextlib
 import torch
 
 from nnlo.errors import Preempted
-from tests.released import fits
+from tests.released import v0_1_0_second
 from tests.released.make_format1 import check_release, read_folder, scratch_folder, store_archive
 from tests.released.make_format2_interface import RELEASE
 from tests.released.make_interface import as_lines
@@ -20,18 +20,20 @@ def main():
     torch.set_num_threads(1)
     files = {}
     results = {}
-    for name in fits.FITS:
+    for name in v0_1_0_second.FITS:
         with scratch_folder():
             with contextlib.suppress(Preempted):
-                fits.fit(name, interrupt_at=MID_EPOCH, checkpoint="checkpoint", keep=1)
+                v0_1_0_second.fit(name, interrupt_at=MID_EPOCH, checkpoint="checkpoint", keep=1)
             files |= read_folder("checkpoint", f"{name}/checkpoint")
-            results[name] = fits.fit(name, checkpoint="checkpoint", restore="auto", output="run", trial_name="stored")
+            results[name] = v0_1_0_second.fit(
+                name, checkpoint="checkpoint", restore="auto", output="run", trial_name="stored"
+            )
             if name in ("plain_torch", "keras_one_process"):
                 outputs = read_folder("run", f"{name}/run")
                 files |= {path: content for path, content in outputs.items() if not path.endswith(".json")}
-    fits.FOLDER.mkdir(exist_ok=True)
-    store_archive("files", files, fits.FOLDER)
-    (fits.FOLDER / "expected.json").write_text(as_lines(results) + "\n")
+    v0_1_0_second.FOLDER.mkdir(exist_ok=True)
+    store_archive("files", files, v0_1_0_second.FOLDER)
+    (v0_1_0_second.FOLDER / "expected.json").write_text(as_lines(results) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Writes release5/. It was run with commit cbb45894, version 0.3.0, and only that commit may write these files:
+"""Writes v0_3_0/. It was run with commit cbb45894, version 0.3.0, and only that commit may write these files:
 
-python -m tests.released.make_release5 [interface] [fits] [loops]
+python -m tests.released.make_v0_3_0 [interface] [fits] [loops]
 """
 
 import sys
@@ -13,11 +13,11 @@ from nnlo.errors import Preempted
 from tests.released import (
     make_format2_interface,
     make_interface,
-    make_release3,
-    make_release4,
-    release3,
-    release4,
-    release5,
+    make_v0_1_0_third,
+    make_v0_2_0,
+    v0_1_0_third,
+    v0_2_0,
+    v0_3_0,
 )
 from tests.released.make_format1 import check_release, scratch_folder
 from tests.released.trainings import FORMAT1, MID_EPOCH, assert_close
@@ -29,24 +29,24 @@ MID_LOOP = 6
 
 def store_interface():
     make_interface.NAMES["nnlo.errors"] += " FileSystemError"
-    earlier = [FORMAT1, make_format2_interface.FORMAT2, release3.FOLDER, release4.FOLDER]
-    make_format2_interface.store_changes(make_release4.describe_names(), earlier, release5.FOLDER)
+    earlier = [FORMAT1, make_format2_interface.FORMAT2, v0_1_0_third.FOLDER, v0_2_0.FOLDER]
+    make_format2_interface.store_changes(make_v0_2_0.describe_names(), earlier, v0_3_0.FOLDER)
 
 
 def interrupt_fit(name):
     with pytest.raises(Preempted):
-        release5.fit(name, MID_EPOCH)
+        v0_3_0.fit(name, MID_EPOCH)
 
 
 def interrupt_loop(name):
-    job = release5.launch_loop(name, MID_LOOP, forks=False)
+    job = v0_3_0.launch_loop(name, MID_LOOP, forks=False)
     assert job.code == Preempted.exit_code, job
 
 
 def finish_loop(name):
-    job = release5.launch_loop(name, forks=False)
+    job = v0_3_0.launch_loop(name, forks=False)
     assert job.code == 0, job
-    return release5.read_loop_result()
+    return v0_3_0.read_loop_result()
 
 
 def resume(finish, name):
@@ -58,16 +58,16 @@ def resume(finish, name):
     return unbroken
 
 
-store_runs = partial(make_release3.store_runs, folder=release5.FOLDER)
+store_runs = partial(make_v0_1_0_third.store_runs, folder=v0_3_0.FOLDER)
 PARTS = {
     "interface": store_interface,
-    "fits": lambda: store_runs("fits", release5.FITS, interrupt_fit, partial(resume, release5.fit)),
-    "loops": lambda: store_runs("loops", release5.LOOPS, interrupt_loop, partial(resume, finish_loop)),
+    "fits": lambda: store_runs("fits", v0_3_0.FITS, interrupt_fit, partial(resume, v0_3_0.fit)),
+    "loops": lambda: store_runs("loops", v0_3_0.LOOPS, interrupt_loop, partial(resume, finish_loop)),
 }
 
 if __name__ == "__main__":
     check_release(RELEASE)
     torch.set_num_threads(1)
-    release5.FOLDER.mkdir(exist_ok=True)
+    v0_3_0.FOLDER.mkdir(exist_ok=True)
     for part in sys.argv[1:] or PARTS:
         PARTS[part]()

@@ -1,4 +1,4 @@
-"""The calls behind the files in release4/, which version 0.2.0 wrote. They run in a copy of format1/inputs."""
+"""The calls behind the files in v0_2_0/, which version 0.2.0 wrote. They run in a copy of format1/inputs."""
 
 import json
 import signal
@@ -8,10 +8,10 @@ import torch
 
 import nnlo
 from tests.mpi.launch import launch
-from tests.released import release3
+from tests.released import v0_1_0_third
 from tests.released.trainings import ADAM, FORMAT1, EpochCounter
 
-FOLDER = FORMAT1.with_name("release4")
+FOLDER = FORMAT1.with_name("v0_2_0")
 #: Options of `fit` with which three workers exchange their updates in slices.
 FITS = {
     "sign": {"mode": "allreduce", "compress": "sign", **ADAM},
@@ -20,7 +20,7 @@ FITS = {
 }
 #: Options of `search`.
 SEARCHES = {"function": {"hyper_opt": "random", "pruner": "asha", "epochs": 3}}
-#: The number of ranks, the kind of loop in release4_loop.py, and options of `init`.
+#: The number of ranks, the kind of loop in v0_2_0_loop.py, and options of `init`.
 #: In shared memory, so short a run could end before its server notices the signal.
 LOOPS = {
     "steps": (2, "steps", {}),
@@ -36,12 +36,12 @@ LOOPS = {
 
 def fit(name, interrupt_at=0):
     """Start or resume a training in the folder `stored`; returns what is repeatable of its result."""
-    options = {**release3.COMMON, **FITS[name], "checkpoint": "stored", "restore": "auto", "keep": 1}
+    options = {**v0_1_0_third.COMMON, **FITS[name], "checkpoint": "stored", "restore": "auto", "keep": 1}
     torch.manual_seed(5)
-    model = release3.Network(width=32)
-    world = release3.build_world(3)
-    history = nnlo.fit(model, *release3.read_data(), comm=world, callbacks=[EpochCounter(interrupt_at)], **options)
-    return {"weights": release3.list_weights(model), **release3.summarize(history)}
+    model = v0_1_0_third.Network(width=32)
+    world = v0_1_0_third.build_world(3)
+    history = nnlo.fit(model, *v0_1_0_third.read_data(), comm=world, callbacks=[EpochCounter(interrupt_at)], **options)
+    return {"weights": v0_1_0_third.list_weights(model), **v0_1_0_third.summarize(history)}
 
 
 def search(name, interrupt_at=None):
@@ -71,9 +71,9 @@ def search(name, interrupt_at=None):
 
 
 def launch_loop(name, interrupt_at=0, forks=True):
-    """Start or resume release4_loop.py in the folder `stored`; returns how the job has ended."""
+    """Start or resume v0_2_0_loop.py in the folder `stored`; returns how the job has ended."""
     ranks, kind, options = LOOPS[name]
-    script = Path(__file__).with_name("release4_loop.py")
+    script = Path(__file__).with_name("v0_2_0_loop.py")
     return launch(ranks, [script, kind, json.dumps(options), str(interrupt_at)], forks=forks)
 
 

@@ -1,4 +1,4 @@
-"""The calls behind the files in format2/release3/. They run in a copy of format1/inputs.
+"""The calls behind the files in v0_1_0_third/. They run in a copy of format1/inputs.
 
 No fit or search names a mode or a seed: on resuming, both come from the files, whatever the defaults have become.
 """
@@ -13,10 +13,10 @@ import nnlo
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from tests.mpi.launch import launch
-from tests.released.fits import read_arrays
 from tests.released.trainings import ADAM, EPOCHS, FORMAT1, MOMENTUM, TRAIN_FILES, EpochCounter, learning_curves
+from tests.released.v0_1_0_second import read_arrays
 
-FOLDER = FORMAT1.with_name("format2") / "release3"
+FOLDER = FORMAT1.with_name("v0_1_0_third")
 COMMON = {"loss": "mse", "batch": 8, "epochs": EPOCHS, "metrics": [], "device": "cpu", "verbose": False}
 
 
@@ -136,9 +136,9 @@ def search(name):
 
 
 def launch_loop(name, interrupt_at=0, forks=True, arguments=()):
-    """Start or resume own_loop.py in the folder `stored`; returns how the job has ended."""
+    """Start or resume v0_1_0_third_loop.py in the folder `stored`; returns how the job has ended."""
     ranks, options = LOOPS[name]
-    script = Path(__file__).with_name("own_loop.py")
+    script = Path(__file__).with_name("v0_1_0_third_loop.py")
     return launch(ranks, [script, json.dumps(options), str(interrupt_at), *arguments], forks=forks)
 
 

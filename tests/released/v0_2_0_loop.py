@@ -1,4 +1,4 @@
-"""The loops behind checkpoints in release4/: release4_loop.py KIND OPTIONS_AS_JSON STEP_THAT_IS_PREEMPTED.
+"""The loops behind checkpoints in v0_2_0/: v0_2_0_loop.py KIND OPTIONS_AS_JSON STEP_THAT_IS_PREEMPTED.
 
 KIND is "steps" for `run.steps`, or "shuffle" or "weighted" for `run.epochs` with a loader that has a generator.
 """

@@ -1,4 +1,4 @@
-"""The calls behind the files in release5/, which version 0.3.0 wrote. They run in a copy of format1/inputs."""
+"""The calls behind the files in v0_3_0/, which version 0.3.0 wrote. They run in a copy of format1/inputs."""
 
 import json
 from pathlib import Path
@@ -10,10 +10,10 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from tests.mpi.launch import launch
-from tests.released import release3
+from tests.released import v0_1_0_third
 from tests.released.trainings import ADAM, FORMAT1, MOMENTUM, EpochCounter
 
-FOLDER = FORMAT1.with_name("release5")
+FOLDER = FORMAT1.with_name("v0_3_0")
 #: An epoch of 192 samples ends with a batch of 3, which leaves two of three workers nothing.
 BATCH = 9
 
@@ -54,7 +54,7 @@ FITS = {
     "dice": (3, {**ADAM, "loss": dice_loss}),
     "sync_batchnorm": (3, {**MOMENTUM, "model": build_normalised_network}),
 }
-#: The number of ranks, the kind of loop in release5_loop.py, and options of `init`.
+#: The number of ranks, the kind of loop in v0_3_0_loop.py, and options of `init`.
 LOOPS = {
     "split": (3, "loader", {"split_batches": True, "batch_shares": [2, 1, 1]}),
     "split_stream": (2, "stream", {"split_batches": True}),
@@ -67,22 +67,22 @@ LOOPS = {
 def fit(name, interrupt_at=0, workers=None):
     """Start or resume a training in the folder `stored`; returns what is repeatable of its result."""
     stored_workers, options = FITS[name]
-    options = {**release3.COMMON, "batch": BATCH, **options, "checkpoint": "stored", "restore": "auto", "keep": 1}
-    train_data, val_data = release3.read_data()
+    options = {**v0_1_0_third.COMMON, "batch": BATCH, **options, "checkpoint": "stored", "restore": "auto", "keep": 1}
+    train_data, val_data = v0_1_0_third.read_data()
     train_data = options.pop("data", tuple)(train_data)
     torch.manual_seed(5)
-    model = options.pop("model", release3.Network)()
+    model = options.pop("model", v0_1_0_third.Network)()
     world = VirtualWorld(1 + (workers or stored_workers))
     callbacks = [EpochCounter(interrupt_at)]
     history = nnlo.fit(model, train_data, val_data, comm=world, callbacks=callbacks, split_batches=True, **options)
     weights = [value for tensor in model.state_dict().values() for value in tensor.flatten().tolist()]
-    return {"weights": weights, **release3.summarize(history)}
+    return {"weights": weights, **v0_1_0_third.summarize(history)}
 
 
 def launch_loop(name, interrupt_at=0, forks=True, ranks=None):
-    """Start or resume release5_loop.py in the folder `stored`; returns how the job has ended."""
+    """Start or resume v0_3_0_loop.py in the folder `stored`; returns how the job has ended."""
     stored_ranks, kind, options = LOOPS[name]
-    script = Path(__file__).with_name("release5_loop.py")
+    script = Path(__file__).with_name("v0_3_0_loop.py")
     return launch(ranks or stored_ranks, [script, kind, json.dumps(options), str(interrupt_at)], forks=forks)
 
 

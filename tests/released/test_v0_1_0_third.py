@@ -6,29 +6,29 @@ from pathlib import Path
 import pytest
 
 from tests.mpi.launch import available
-from tests.released import release3
+from tests.released import v0_1_0_third
 from tests.released.trainings import assert_close, unpack
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
 
 def read_expected(kind, name):
-    return json.loads((release3.FOLDER / f"{kind}.json").read_text())[name]
+    return json.loads((v0_1_0_third.FOLDER / f"{kind}.json").read_text())[name]
 
 
-@pytest.mark.parametrize("name", release3.FITS)
+@pytest.mark.parametrize("name", v0_1_0_third.FITS)
 def test_fit_resumes_to_the_released_result(name):
-    unpack("fits", name, "stored", release3.FOLDER)
-    assert_close(release3.fit(name), read_expected("fits", name))
+    unpack("fits", name, "stored", v0_1_0_third.FOLDER)
+    assert_close(v0_1_0_third.fit(name), read_expected("fits", name))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", release3.SEARCHES)
+@pytest.mark.parametrize("name", v0_1_0_third.SEARCHES)
 def test_search_resumes_to_the_released_result(name):
-    unpack("searches", name, "stored", release3.FOLDER)
+    unpack("searches", name, "stored", v0_1_0_third.FOLDER)
     journal = Path("stored/trials.jsonl")
     stored_lines = len(journal.read_text().splitlines())
-    points, result = release3.search(name)
+    points, result = v0_1_0_third.search(name)
     expected_points, expected = read_expected("searches", name)
     assert points == [{key: pytest.approx(value) for key, value in point.items()} for point in expected_points]
     assert_close(result, expected)
@@ -38,19 +38,19 @@ def test_search_resumes_to_the_released_result(name):
 
 @pytest.mark.slow
 @pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
-@pytest.mark.parametrize("name", release3.LOOPS)
+@pytest.mark.parametrize("name", v0_1_0_third.LOOPS)
 def test_loop_resumes_to_the_released_result(name):
-    unpack("loops", name, "stored", release3.FOLDER)
-    job = release3.launch_loop(name)
+    unpack("loops", name, "stored", v0_1_0_third.FOLDER)
+    job = v0_1_0_third.launch_loop(name)
     assert job.code == 0, job
-    assert_close(release3.read_loop_result(), read_expected("loops", name))
+    assert_close(v0_1_0_third.read_loop_result(), read_expected("loops", name))
 
 
 @pytest.mark.slow
 @pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
 @pytest.mark.parametrize("name", ["allreduce", "downpour"])
 def test_loop_with_its_own_sampler_trains_the_rest_of_the_epoch(name):
-    unpack("loops", name, "stored", release3.FOLDER)
-    job = release3.launch_loop(name, arguments=["sampler"])
+    unpack("loops", name, "stored", v0_1_0_third.FOLDER)
+    job = v0_1_0_third.launch_loop(name, arguments=["sampler"])
     assert job.code == 0, job
-    assert_close(release3.read_loop_result(), read_expected("loops", name))
+    assert_close(v0_1_0_third.read_loop_result(), read_expected("loops", name))

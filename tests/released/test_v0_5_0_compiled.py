@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from tests.released.make_release7_compiled import ARCHIVE, PLACES, fit, loop
+from tests.released.make_v0_5_0_compiled import ARCHIVE, PLACES, fit, loop
 from tests.released.trainings import unpack
 
 

@@ -1,4 +1,4 @@
-"""The calls behind the files in release6/, which version 0.4.0 wrote. They run in a copy of format1/inputs."""
+"""The calls behind the files in v0_4_0/, which version 0.4.0 wrote. They run in a copy of format1/inputs."""
 
 import json
 from pathlib import Path
@@ -15,11 +15,11 @@ from nnlo.drivers import OptimizationDriver
 from nnlo.logs import LOG
 from nnlo.optimize.journal import read_trial_journal
 from tests.mpi.launch import launch
-from tests.released import release3, release5
+from tests.released import v0_1_0_third, v0_3_0
 from tests.released.trainings import ADAM, FORMAT1, MOMENTUM, EpochCounter
 from tests.support.wrappers import Lookahead
 
-FOLDER = FORMAT1.with_name("release6")
+FOLDER = FORMAT1.with_name("v0_4_0")
 IGNORED = -100.0
 WARNING = "the first epoch has ended"
 KERAS_FILE = """
@@ -39,7 +39,7 @@ get_model.parameter_range = {"pace": [0.1, 0.2]}
 """
 
 
-class WideNetwork(release3.Network):
+class WideNetwork(v0_1_0_third.Network):
     """Has few weights, and outputs of more than 1 MiB for a batch."""
 
     def forward(self, features):
@@ -86,7 +86,7 @@ def build_normalised_network():
 
 #: Options of `fit` for three workers. `model` builds the model, and `data` makes the data from arrays.
 FITS = {
-    "gathered": {**MOMENTUM, "model": build_normalised_network, "loss": release5.dice_loss, "sync_batchnorm": True},
+    "gathered": {**MOMENTUM, "model": build_normalised_network, "loss": v0_3_0.dice_loss, "sync_batchnorm": True},
     "large_outputs": {**ADAM, "model": WideNetwork, "loss": masked_loss, "data": mask_later_labels},
     "in_order": {
         "shuffle": False,
@@ -95,7 +95,7 @@ FITS = {
         "scheduler_interval": "step",
     },
 }
-#: The number of ranks, the step that is preempted, and options of `init`, by the kind of loop in release6_loop.py.
+#: The number of ranks, the step that is preempted, and options of `init`, by the kind of loop in v0_4_0_loop.py.
 LOOPS = {
     "gathered": (3, 11, {"sync_batchnorm": True}),
     "dropout": (2, 11, {}),
@@ -107,24 +107,24 @@ LOOPS = {
 
 def fit(name, interrupt_at=0, **changes):
     """Start or resume a training in the folder `stored`; returns what is repeatable of its result."""
-    options = {**release3.COMMON, "batch": release5.BATCH, **FITS[name], **changes}
+    options = {**v0_1_0_third.COMMON, "batch": v0_3_0.BATCH, **FITS[name], **changes}
     options |= {"checkpoint": "stored", "restore": "auto", "keep": 1, "split_batches": True}
-    train_data, val_data = release3.read_data()
+    train_data, val_data = v0_1_0_third.read_data()
     train_data = options.pop("data", tuple)(train_data)
     torch.manual_seed(5)
-    model = options.pop("model", release3.Network)()
+    model = options.pop("model", v0_1_0_third.Network)()
     callbacks = [EpochCounter(interrupt_at), WarnOnce()]
     history = nnlo.fit(model, train_data, val_data, comm=VirtualWorld(4), callbacks=callbacks, **options)
     weights = [value for tensor in model.state_dict().values() for value in tensor.flatten().tolist()]
-    return {"weights": weights, "warned": history["warnings"].count(WARNING), **release3.summarize(history)}
+    return {"weights": weights, "warned": history["warnings"].count(WARNING), **v0_1_0_third.summarize(history)}
 
 
 def search_batch(trials):
     """The model takes `batch`, which also stays an option: the journal has `keeps_options`."""
-    options = {name: value for name, value in release3.COMMON.items() if name != "batch"}
+    options = {name: value for name, value in v0_1_0_third.COMMON.items() if name != "batch"}
     options |= {"epochs": 1, "hyper_opt": "grid", "checkpoint": "stored", "opt_restore": True, "trials": trials}
     torch.manual_seed(5)
-    nnlo.search(lambda batch: release3.Network(), {"batch": [12, 48]}, *release3.read_data(), **options)
+    nnlo.search(lambda batch: v0_1_0_third.Network(), {"batch": [12, 48]}, *v0_1_0_third.read_data(), **options)
 
 
 def search_keras_file(trials):
@@ -146,7 +146,7 @@ def finish_search(name):
 
 
 def launch_loop(name, interrupts=False, forks=True):
-    """Start or resume release6_loop.py in the folder `stored`; returns how the job has ended."""
+    """Start or resume v0_4_0_loop.py in the folder `stored`; returns how the job has ended."""
     ranks, step, options = LOOPS[name]
-    script = Path(__file__).with_name("release6_loop.py")
+    script = Path(__file__).with_name("v0_4_0_loop.py")
     return launch(ranks, [script, name, json.dumps(options), str(step if interrupts else 0)], forks=forks)

@@ -1,4 +1,4 @@
-"""The loops behind checkpoints in release7/: release7_loop.py KIND STEP_THAT_IS_PREEMPTED.
+"""The loops behind checkpoints in v0_5_0/: v0_5_0_loop.py KIND STEP_THAT_IS_PREEMPTED.
 
 All have fixed micro-batches, BatchNorm, dropout and a short last batch. The kinds are:
 

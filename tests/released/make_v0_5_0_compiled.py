@@ -1,4 +1,4 @@
-"""Makes release7/compiled.tar.xz: checkpoints of models in torch.compile. Only commit 5d267e45 may write it."""
+"""Makes v0_5_0/compiled.tar.xz: checkpoints of models in torch.compile. Only commit 5d267e45 may write it."""
 
 import copy
 import tarfile
@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import nnlo
 from tests.released.make_format1 import check_release
 
-ARCHIVE = Path(__file__).parent / "release7" / "compiled.tar.xz"
+ARCHIVE = Path(__file__).parent / "v0_5_0" / "compiled.tar.xz"
 PLACES = {"whole": [""], "parts": ["0", "2"]}
 ROWS = torch.arange(24)
 DATA = TensorDataset(torch.outer(ROWS, torch.arange(1.0, 5.0)).sin(), ROWS % 3)

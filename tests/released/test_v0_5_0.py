@@ -5,27 +5,27 @@ import json
 import pytest
 
 from tests.mpi.launch import available
-from tests.released import release5, release7
+from tests.released import v0_3_0, v0_5_0
 from tests.released.trainings import assert_close, unpack
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
 
 def read_expected(kind, name):
-    return json.loads((release7.FOLDER / f"{kind}.json").read_text())[name]
+    return json.loads((v0_5_0.FOLDER / f"{kind}.json").read_text())[name]
 
 
-@pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in release7.FITS), ("mean", 2)])
+@pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in v0_5_0.FITS), ("mean", 2)])
 def test_fit_resumes_to_the_released_result(name, workers):
-    unpack("fits", name, "stored", release7.FOLDER)
-    assert_close(release7.fit(name, workers=workers), read_expected("fits", name))
+    unpack("fits", name, "stored", v0_5_0.FOLDER)
+    assert_close(v0_5_0.fit(name, workers=workers), read_expected("fits", name))
 
 
 @pytest.mark.slow
 @pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
-@pytest.mark.parametrize("name", release7.LOOPS)
+@pytest.mark.parametrize("name", v0_5_0.LOOPS)
 def test_loop_resumes_to_the_released_weights(name):
-    unpack("loops", name, "stored", release7.FOLDER)
-    job = release7.launch_loop(name)
+    unpack("loops", name, "stored", v0_5_0.FOLDER)
+    job = v0_5_0.launch_loop(name)
     assert job.code == 0, job
-    assert_close(release5.read_loop_result(), read_expected("loops", name))
+    assert_close(v0_3_0.read_loop_result(), read_expected("loops", name))
