@@ -85,12 +85,15 @@ _SIXTH["OptimizationDriver"] += " objectives"
 
 _SEVENTH = dict.fromkeys(_FIFTH, "micro-batch fixed-micro-batches no-fixed-micro-batches")
 
+_NINTH_DATA = "val-features-name val-labels-name val-sample-weights-name"
+_NINTH = dict.fromkeys(_FIFTH, f"{_NINTH_DATA} sample-sizes") | {"nnlo landscape": _NINTH_DATA}
+
 
 def _list_releases(command: str) -> list[frozenset[str]]:
     """All flags of a command in each release that has changed them, with their leading dashes."""
     names = _GENERAL.split()
     releases = []
-    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH):
+    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH, _NINTH):
         if command in added:
             names += added[command].split()
             releases.append(frozenset(f"--{name}" for name in names))
