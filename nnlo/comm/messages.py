@@ -69,7 +69,8 @@ class Flag:
     UNREAD = 64  # the update's batch could not be read, so there is no vector
     CONTROL = 128  # rank 0: receive new settings before you process this
     REASSIGN = 256  # master: this span of batches replaces all that you have
-    ALL = NON_FINITE | EXHAUSTED | MORE | LOST | SAVE | SIGNALLED | UNREAD | CONTROL | REASSIGN
+    FINISHED = 512  # with FULL_REPORT: this round has completed the last epoch, or the last of --rounds
+    ALL = NON_FINITE | EXHAUSTED | MORE | LOST | SAVE | SIGNALLED | UNREAD | CONTROL | REASSIGN | FINISHED
 
 
 # Looked up for every message, which is much faster than calling the enumeration.

@@ -58,8 +58,8 @@ class PeerCoordinator(Coordinator):
         self._steps = 0
         self._held_round: tuple[list[RoundStats], int] | None = None  # its statistics and flags
         self._algorithm_report: dict[str, Any] = {}
-        self._finished = False
-        self._done = False  # no further round follows: training has finished, was stopped or has failed
+        self._finished = False  # all epochs, or all steps of --rounds, are done
+        self._expects_rounds = True  # until training has finished, is stopped or preempted, or has failed
         ranks = job.config.ranks
         self._share_policy = SharePolicy(ranks.first_shares(len(self._workers)), ranks.has_automatic_shares)
         self._restore()
@@ -147,7 +147,7 @@ class PeerCoordinator(Coordinator):
             self._held_round = (stats, header.flags)
             if self._stops_at_once or self.checkpointer.is_due(False, self._signals.caught is not None):
                 self._requester.request()
-        self._expects_reports = not self._done
+        self._expects_reports = self._expects_rounds
         if self._expects_reports:
             self._reports.post_recv()
 
@@ -231,12 +231,12 @@ class PeerCoordinator(Coordinator):
         self._requester.on_full_report()
         text = self._arena.storage[self._full_report_bytes : header.nbytes]
         self._algorithm_report = json.loads(text.numpy().tobytes())
-        stop_requested = await self._run_sync_point(finished=bool(header.count))
+        stop_requested = await self._run_sync_point(finished=bool(header.flags & Flag.FINISHED))
         training_over = stop_requested or self._finished
         signalled = worker_signalled or self._signals.caught is not None
         save = self.failure is None and self.checkpointer.is_due(training_over, signalled)
         preempting = save and signalled and not training_over and self.checkpointer.can_save
-        self._done = training_over or preempting
+        self._expects_rounds = not (training_over or preempting)
         kind = Kind.STOP if stop_requested or preempting else Kind.CONTINUE
         flags = self._control_sender.send(self._reports.peer, self.controller.control)
         if save:
@@ -270,7 +270,8 @@ class PeerCoordinator(Coordinator):
                 await channels[peer].discard()
             self.checkpointer.on_discarded()
             return
-        await self.checkpointer.begin(self.samples_done, self._steps, self._done and not preempting, preempting)
+        training_over = not (self._expects_rounds or preempting)
+        await self.checkpointer.begin(self.samples_done, self._steps, training_over, preempting)
         numbered = [(number, channels[peer]) for number, peer in enumerate(self._workers, 1)]
         if await self.checkpointer.collect(numbered, require_all=True):
             self.checkpointer.commit(self.state_dict(), preempting)
@@ -301,18 +302,18 @@ class PeerCoordinator(Coordinator):
     def _on_worker_lost(self, peer: int, lost: PeerLost) -> None:
         """Remove a worker. Unless training is over anyway, the loss is recorded and may end the job."""
         self._membership.remove(peer)
-        if self._done:
+        if not self._expects_rounds:
             return
         remaining = len(self._membership.present)
         reason = self._failure_detector.record_lost([peer], lost, remaining, self.samples_done)
         if reason or not remaining:
             self.failure = RanksLost(reason or "every worker is lost")
-            self._done = True
+            self._expects_rounds = False
 
     async def _regroup(self) -> None:
         """Once all workers have stopped after a loss, have them continue from where the furthest of them is."""
         stopped = self._membership.stopped
-        while not self._done:
+        while self._expects_rounds:
             furthest = max(stopped.values(), key=lambda position: position.rounds)
             reported = (position.reported for position in stopped.values())  # reports may still be on their way
             await self._drain_reports(max(furthest.rounds - 1, *reported))
@@ -322,7 +323,7 @@ class PeerCoordinator(Coordinator):
                 break
             except PeerLost as lost:
                 self._on_worker_lost(lost.peer, lost)
-        if self._done:
+        if not self._expects_rounds:
             await self._membership.announce(None)
             return
         peers = list(self._membership.present)
@@ -374,7 +375,8 @@ class PeerCoordinator(Coordinator):
         self.batches_done = counters["batches"]
         self._algorithm_report = state["summary"]
         finished = position.epoch == self.job.epochs or self.job.is_last_step(counters["version"])
-        self._done = await self._run_sync_point(finished) or finished
+        stop_requested = await self._run_sync_point(finished)
+        self._expects_rounds = not (stop_requested or finished)
 
     def _set_workers(self, workers: list[int]) -> None:
         """Continue with the workers that are left, and listen to the new first one if the old one is lost."""

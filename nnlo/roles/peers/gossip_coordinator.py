@@ -244,15 +244,15 @@ class GossipCoordinator(PeerCoordinator):
         training_over = self._is_stopping or self._finished
         save = self.failure is None and self.checkpointer.is_due(training_over, self._is_signalled)
         preempting = save and self._is_signalled and not training_over and self.checkpointer.can_save
-        self._done = training_over or preempting
-        regroups = self._has_lost_nodes and not self._done
+        self._expects_rounds = not (training_over or preempting)
+        regroups = self._has_lost_nodes and self._expects_rounds
         if regroups:
             self._workers = list(self._membership.present)
         control = self.controller.control
         changes = None if control.number == self._sent_control else vars(control)
         self._sent_control = control.number
         new_nodes = self._workers if regroups else None
-        self._mail.send_decision(NodeDecision(not self._done, save, changes, new_nodes))
+        self._mail.send_decision(NodeDecision(self._expects_rounds, save, changes, new_nodes))
         if save:
             await self._save_checkpoint(preempting)
         if preempting:

@@ -88,7 +88,8 @@ class StatsReporter:
         text = torch.frombuffer(bytearray(json.dumps(progress.report).encode()), dtype=torch.uint8)
         nbytes = self._full_report_bytes + len(text)
         self._arena.storage[self._full_report_bytes : nbytes].copy_(text)
-        header = Header(Kind.FULL_REPORT, progress.flags, progress.version, nbytes=nbytes, count=int(finished))
+        flags = progress.flags | (Flag.FINISHED if finished else Flag.NONE)
+        header = Header(Kind.FULL_REPORT, flags, progress.version, nbytes=nbytes)
         send = self._start_send(header, self._arena.storage)
         if not send.ready:
             await self._transport.wait([send])
