@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any
 
 import torch
 from torch import nn
@@ -30,8 +30,6 @@ from nnlo.tensors.slices import LayoutSlice
 from nnlo.training.checkpoint_contents import ANY, RestoredCheckpoint, fingerprint
 from nnlo.training.job import Job
 from nnlo.training.signals import SignalCatcher
-
-T = TypeVar("T")
 
 #: Waits as `Transport.wait` of the given group does, without a deadline.
 IdleWait = Callable[[Transport, Sequence[Waitable]], Awaitable[list[Waitable]]]
@@ -64,7 +62,7 @@ class RankContext:
         common_weights: On rank 0 and the worker in its process, the weights, if the two hold them once.
         torch_group: The workers' group in torch.distributed, if their collectives go that way.
         slices: The slice of each server, if there are several.
-        substitutes: What a custom loop builds in the place of classes of the roles.
+        loop_parts: On rank 0 of a custom loop, its `CoordinatorParts`, whose module imports this one.
         provenance: On rank 0, a description of the model and the data, which is stored with the results.
         shares_cores: Whether the job has more threads than cores where this rank runs.
         read_ahead: With automatic batch shares, the most batches that any worker requests before it needs them.
@@ -94,16 +92,12 @@ class RankContext:
     common_weights: CommonWeights | None = None
     torch_group: TorchGroup | None = None
     slices: tuple[LayoutSlice, ...] = ()
-    substitutes: Mapping[type, Callable[..., Any]] = field(default_factory=dict)
+    loop_parts: Any = None
     provenance: Provenance = field(default_factory=dict)
     shares_cores: bool = False
     read_ahead: int = 0
     warnings: RunWarnings = field(default_factory=RunWarnings)
     idle_wait: IdleWait = field(default=lambda transport, sources: transport.wait(sources))
-
-    def choose(self, part: type[T]) -> type[T]:
-        """A class of the roles, or its substitute, which takes the same arguments."""
-        return cast(type[T], self.substitutes.get(part, part))
 
     def fingerprint(self, job: Job, as_earlier: bool = False) -> dict[str, Any]:
         """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""

@@ -36,7 +36,9 @@ def make_coordinator(job: Job, context: RankContext, observers: Observers) -> Co
     assert context.exchange_group is not None
     plan = context.plan
     role: type[Master | PeerCoordinator]
-    if plan.pattern is Pattern.GOSSIP:
+    if job.loop and plan.pattern is not Pattern.SERVER:
+        role = job.loop.choose_coordinator(plan.pattern)
+    elif plan.pattern is Pattern.GOSSIP:
         role = GossipCoordinator
     elif plan.pattern is Pattern.COLLECTIVE:
         role = PeerCoordinator
@@ -46,7 +48,7 @@ def make_coordinator(job: Job, context: RankContext, observers: Observers) -> Co
         role = Master
     else:
         role = SharedMemoryMaster
-    return context.choose(role)(context.exchange_group, job, context, observers)
+    return role(context.exchange_group, job, context, observers)
 
 
 async def run_role(transport: Transport, job: Job, context: RankContext) -> float | None:
@@ -78,7 +80,7 @@ async def _run_training(transport: Transport, job: Job, context: RankContext) ->
         await worker.run()
         return worker.reply_wait
     else:
-        await run_peer(context.choose(_peer_worker_class(plan)), group, job, context)
+        await run_peer(job.loop.make_peer_worker if job.loop else _peer_worker_class(plan), group, job, context)
     return None
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.optim.flat_optimizer import FlatOptimizer
@@ -72,4 +73,16 @@ class OwnLoop(ABC):
 
     @abstractmethod
     async def connect(self, transport: Transport, job: Any, context: Any) -> Any:
-        """The last step of the set-up; returns the `RankContext` with the loop's substitutes."""
+        """The last step of the set-up; returns the `RankContext` for the loop's roles."""
+
+    @abstractmethod
+    def choose_coordinator(self, pattern: Pattern) -> Any:
+        """The subclass of `PeerCoordinator` for rank 0, in a pattern without a server."""
+
+    @abstractmethod
+    def make_peer_worker(self, transport: Transport, workers: Any, job: Any, context: Any) -> Any:
+        """Build the `PeerWorker`, from the arguments of that class."""
+
+    @abstractmethod
+    def make_engine(self, *arguments: Any) -> Any:
+        """Build the worker's `GradientEngine`, from the arguments of that class."""

@@ -1,8 +1,13 @@
-"""Sets up the roles for a custom loop, in which nnlo can neither try out the step nor read the data itself."""
+"""Sets up the roles for a custom loop, in which nnlo can neither try out the step nor read the data itself.
+
+The set-up of `fit` runs here too, and calls `LoopRoles` where a loop differs: `plan_data` instead of inspecting the
+data, `assume_changes` instead of trying a step, and at its end `connect`. Rank 0 then builds its coordinator with the
+parts that `connect` has given it, and each worker builds its role by `make_peer_worker` and `make_engine`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
@@ -12,12 +17,12 @@ from torch import nn
 
 from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.datasets.loader import count_epoch
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.loader import GeneratorLoader
+from nnlo.data.loader import Batch, BatchLoader
 from nnlo.data.plan import BatchRange, TrainingDataPlan
-from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchScheduler
+from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import Finished
 from nnlo.loop.data.source import FIRST
 from nnlo.loop.distributed.checkpoints import check_shared_folder
@@ -35,18 +40,11 @@ from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.manager.data_probe import count_dataset
 from nnlo.model.inspect.state import list_declared
-from nnlo.reporting.loggers.progress import ProgressLogger
-from nnlo.roles.compute.engine import GradientEngine
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
-from nnlo.roles.coordinator.checkpointer import Checkpointer
-from nnlo.roles.coordinator.failures import FailureDetector
-from nnlo.roles.coordinator.step_log import StepLog
-from nnlo.roles.peers.collective import CollectiveWorker
+from nnlo.roles.coordinator.accounting import UpdateFilter
+from nnlo.roles.coordinator.parts import CoordinatorParts
 from nnlo.roles.peers.coordinator import PeerCoordinator
-from nnlo.roles.peers.gossip import GossipWorker
-from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
-from nnlo.roles.validation.scheduler import ValidationScheduler
+from nnlo.roles.peers.worker import PeerWorker
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import find_owner
@@ -55,7 +53,6 @@ from nnlo.text.formatting import pluralize
 from nnlo.torch_compat import non_persistent_buffers
 from nnlo.training.job import Job
 from nnlo.training.own_loop import Groups, OwnLoop
-from nnlo.training.recorder import EpochRecorder
 from nnlo.training.seeds import JobSeeds
 
 
@@ -66,9 +63,19 @@ class Length(NamedTuple):
     steps: int | None = None
 
 
+class _EmptyLoader(BatchLoader):
+    """The loader of a custom loop's roles. The script reads its own batches, so this one has none."""
+
+    def __init__(self, dtype: torch.dtype) -> None:
+        """Take the argument of a `LoaderFactory`."""
+
+    def read(self, epoch: int, k: int) -> Batch | None:
+        return None
+
+
 @dataclass(eq=False)
 class LoopRoles(OwnLoop):
-    """Substitutes a custom loop's classes into this process's roles, and keeps the objects that the script calls.
+    """Builds a custom loop's variants of this process's roles, and keeps the objects that the script calls.
 
     Each `Stepping` has a subclass, which chooses the classes.
 
@@ -91,9 +98,9 @@ class LoopRoles(OwnLoop):
     """
 
     engine: ClassVar[type[LoopEngine]]
-    step_recorder = rank_zero.LoopStepRecorder
-    update_filter = UpdateFilter
-    coordinator = rank_zero.LoopPeerCoordinator
+    step_recorder: ClassVar[type[rank_zero.LoopStepRecorder]] = rank_zero.LoopStepRecorder
+    update_filter: ClassVar[type[UpdateFilter]] = UpdateFilter
+    coordinator: ClassVar[type[PeerCoordinator]] = rank_zero.LoopPeerCoordinator
     sends_settings = False
 
     handover: Handover
@@ -140,12 +147,16 @@ class LoopRoles(OwnLoop):
         if (first := self.state.iterators.sources.get(FIRST)) and first.drops_last_step:
             self.batches -= self.batches % workers
         self.epoch_steps = self.batches if job.splits_batches else -(-self.batches // workers)
-        locator = BatchLocator(max(0, job.topology.nodes[transport.rank].worker - 1), workers, self.batches)
-        no_loader = partial(GeneratorLoader, data)
-        plan = TrainingDataPlan(
-            max(1, samples), (UNBOUNDED,), 1, None, no_loader, BatchRange(no_loader), locator=locator
+        return TrainingDataPlan(
+            samples=max(1, samples),
+            epoch_batches=(UNBOUNDED,),  # the script says when an epoch ends
+            batches_per_assignment=1,
+            sample=None,
+            make_loader=_EmptyLoader,
+            accuracy_batches=BatchRange(_EmptyLoader),
+            locator=BatchLocator(max(0, job.topology.nodes[transport.rank].worker - 1), workers, self.batches),
+            size_gain=first.estimate_size_gain(job.seeds.training) if first else "",
         )
-        return replace(plan, size_gain=first.estimate_size_gain(job.seeds.training) if first else "")
 
     def assume_changes(self, module: nn.Module) -> StateChanges:
         """Return the state that training presumably changes: what the model declares, and its persistent buffers.
@@ -183,24 +194,24 @@ class LoopRoles(OwnLoop):
             workers = [transport.peers[rank] for rank in job.topology.leads]
             announcer = Announcer(transport, workers, centre)
             dispatcher = BatchDispatcher(transport, workers) if shares_by_speed else None
-            context = replace(context, substitutes=self._list_for_rank_zero(transport, context, announcer, dispatcher))
+            context = replace(context, loop_parts=self._build_parts(transport, context, announcer, dispatcher))
         elif job.topology.nodes[transport.rank].worker:
             follower = Follower(transport, self.handover, self.state, self.optimizers, centre, context.signals)
             self.follower = follower
             self.claims = Claims(transport) if shares_by_speed else None
-            context = replace(context, substitutes=self._list_for_worker(job, follower), idle_wait=follower.wait)
+            context = replace(context, idle_wait=follower.wait)
         if context.resuming:
             context = await self._resume(transport, job, context, announcer, follower)
         await raise_on_all(transport, None)
         return context
 
-    def _list_for_rank_zero(
+    def _build_parts(
         self, transport: Transport, context: RankContext, announcer: Announcer, dispatcher: BatchDispatcher | None
-    ) -> dict[type, Callable[..., Any]]:
+    ) -> CoordinatorParts:
+        """Return the parts of a rank 0 that leaves it to the scripts to end epochs, to validate and to pause."""
         sync_points = IdleSyncPoints(self.length.epochs)
-        clock = rank_zero.EpochClock(
-            context.train_data.samples if self.has_dataset and self.length.steps is None else 0
-        )
+        counts_steps = self.length.steps is not None
+        clock = rank_zero.EpochClock(context.train_data.samples if self.has_dataset and not counts_steps else 0)
         if context.restored:
             sync_points.step = context.restored.master["marks"].get("step", 0)
             for entry in context.restored.history["epochs"]:
@@ -210,32 +221,20 @@ class LoopRoles(OwnLoop):
         def count_steps() -> int:
             return max(sync_points.step, self.state.step)
 
-        return {
-            EpochRecorder: partial(rank_zero.LoopRecorder, links.arrived),
-            StepRecorder: partial(self.step_recorder, clock, self.length.steps is not None),
-            UpdateFilter: self.update_filter,
-            StepLog: partial(LoopStepLog, transport, list(announcer.channels), clock.locate),
-            FailureDetector: partial(rank_zero.LoopFailureDetector, links.arrived),
-            ValidationScheduler: partial(rank_zero.LoopValidation, links),
-            Checkpointer: partial(
-                rank_zero.LoopCheckpointer, lambda: self.allreduce.shard_drafts if self.allreduce else ()
-            ),
-            BatchScheduler: partial(rank_zero.MicroStepScheduler, sync_points),
-            PeerCoordinator: self.coordinator,
-            GossipCoordinator: rank_zero.LoopGossipCoordinator,
-            ProgressLogger: partial(LoopProgress, clock, self.length.steps, count_steps),
-        }
+        def list_shards() -> Sequence[Any]:
+            return self.allreduce.shard_drafts if self.allreduce else ()
 
-    def _list_for_worker(self, job: Job, follower: Follower) -> dict[type, Callable[..., Any]]:
-        def make_engine(*arguments: Any) -> LoopEngine:
-            follower.engine = self.engine(self.handover, self.state, self.optimizers, *arguments)
-            return follower.engine
-
-        node = partial(LoopNode, self.state)
-        return {GradientEngine: make_engine, CollectiveWorker: partial(self._make_worker, job), GossipWorker: node}
-
-    def _make_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
-        return LoopCollectiveWorker(self.state, *arguments)
+        return CoordinatorParts(
+            recorder=partial(rank_zero.LoopRecorder, links.arrived),
+            step_recorder=partial(self.step_recorder, clock, counts_steps),
+            update_filter=self.update_filter,
+            step_log=partial(LoopStepLog, transport, list(announcer.channels), clock.locate),
+            failure_detector=partial(rank_zero.LoopFailureDetector, links.arrived),
+            validation=partial(rank_zero.LoopValidation, links),
+            checkpointer=partial(rank_zero.LoopCheckpointer, list_shards),
+            batch_scheduler=partial(rank_zero.MicroStepScheduler, sync_points),
+            progress=partial(LoopProgress, clock, self.length.steps, count_steps),
+        )
 
     async def _resume(
         self,
@@ -267,6 +266,24 @@ class LoopRoles(OwnLoop):
         await raise_on_all(transport, Finished(self.finished_reason) if announcer and self.finished_reason else None)
         return context
 
+    def choose_coordinator(self, pattern: Pattern) -> type[PeerCoordinator]:
+        return rank_zero.LoopGossipCoordinator if pattern is Pattern.GOSSIP else self.coordinator
+
+    def make_peer_worker(
+        self, transport: Transport, workers: CollectiveTransport, job: Job, context: RankContext
+    ) -> PeerWorker:
+        if context.plan.pattern is Pattern.GOSSIP:
+            return LoopNode(self.state, transport, workers, job, context)
+        return self._make_collective_worker(job, transport, workers, job, context)
+
+    def _make_collective_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
+        return LoopCollectiveWorker(self.state, *arguments)
+
+    def make_engine(self, *arguments: Any) -> LoopEngine:
+        assert self.follower is not None
+        self.follower.engine = self.engine(self.handover, self.state, self.optimizers, *arguments)
+        return self.follower.engine
+
     def release(self) -> None:
         """Drop the references to the roles after they have ended, so that their memory is freed."""
         self.follower = None
@@ -293,7 +310,7 @@ class AllreduceRoles(LoopRoles):
         context.local_state.is_collected = False
         return await super().connect(transport, job, context)
 
-    def _make_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
+    def _make_collective_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
         self.allreduce = AllreduceWorker(self.handover, self.state, *arguments)
         return self.allreduce
 
@@ -301,7 +318,7 @@ class AllreduceRoles(LoopRoles):
 class LocalRoles(LoopRoles):
     engine = LocalStepEngine
 
-    def _make_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
+    def _make_collective_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
         return (EncodingWorker if job.algorithm.codec else LoopCollectiveWorker)(self.state, *arguments)
 
 

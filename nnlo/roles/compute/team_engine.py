@@ -9,7 +9,7 @@ Where a step gives batches a weight, such as their tokens, that takes the place 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -244,12 +244,14 @@ class TeamMember(TeamEngine):
         await self._all_reduce()
 
 
-def engine_class(context: RankContext) -> type[GradientEngine]:
-    """The engine of a worker: it computes on this rank alone or, if the worker has a team, as its leader."""
+def choose_engine(job: Job, context: RankContext) -> Callable[..., GradientEngine]:
+    """What builds the engine of a worker, which computes on this rank alone or as the leader of its team."""
+    if job.loop:
+        return job.loop.make_engine
     if context.plan.step is StepKind.CLOSURE:
         return RepeatingEngine
     if context.plan.syncs_norms or context.plan.calls_gather or context.plan.shares_weights:
         return PausingEngine
     if context.plan.averages_in_step and context.exchange_group and context.exchange_group.size > 2:
         return PausingEngine
-    return TeamLeader if context.team else context.choose(GradientEngine)
+    return TeamLeader if context.team else GradientEngine

@@ -14,7 +14,7 @@ from nnlo.algos import InitContext
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag
 from nnlo.roles.common_weights import CommonWeights
-from nnlo.roles.compute.team_engine import engine_class
+from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
 from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.roles.sync_points import SyncPointSchedule
@@ -134,7 +134,8 @@ class LocalModel:
             self.update = allocate(plan.vectors * x.nbytes).view(x.dtype)
         self.host_sums = torch.zeros(sums, dtype=torch.float64, device="cpu")
         self.metric_sums = self.staging.mirror(self.host_sums)
-        self.engine = engine_class(context)(transport, job, context, x, self.gradient, self.arena, self.metric_sums)
+        make_engine = choose_engine(job, context)
+        self.engine = make_engine(transport, job, context, x, self.gradient, self.arena, self.metric_sums)
         self.state = job.algorithm.init(x, self.update, init)
 
     def fill_full_report(self) -> None:

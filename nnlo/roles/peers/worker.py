@@ -9,7 +9,7 @@ Nodes of a graph do these things without waiting for each other; see `nnlo.roles
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -42,14 +42,16 @@ from nnlo.training.job import Job
 from nnlo.training.own_loop import Groups
 
 
-async def run_peer(worker_class: type[PeerWorker], transport: Transport, job: Job, context: RankContext) -> None:
+async def run_peer(
+    make_worker: Callable[..., PeerWorker], transport: Transport, job: Job, context: RankContext
+) -> None:
     """Form the group of all workers, and train until all epochs are done or rank 0 says stop."""
     workers = await transport.split(0)
     assert isinstance(workers, CollectiveTransport)
     if context.plan.bucket_bytes and context.plan.has_slow_sums(workers.has_shared_memory):
         workers.add_duplicate()  # for the buckets
         workers.add_duplicate()  # for their means, if they travel as 16 bits
-    await worker_class(transport, workers, job, context).run()
+    await make_worker(transport, workers, job, context).run()
 
 
 class PeerWorker(ABC):

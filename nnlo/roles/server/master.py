@@ -7,13 +7,14 @@ from typing import Any
 
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.scheduler import BatchScheduler, BatchSpan
+from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost, Preempted, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator, Observers
+from nnlo.roles.coordinator.parts import find_parts
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.checkpoint_barrier import CheckpointBarrier
 from nnlo.roles.server.device_store import DeviceStore
@@ -81,7 +82,7 @@ class Master(Coordinator):
         if not context.slices:
             self.controller.idle.find_stepper = self._store.find_stepper
 
-        self._scheduler = context.choose(BatchScheduler)(
+        self._scheduler = find_parts(context).batch_scheduler(
             context.train_data.epoch_batches,
             workers,
             job.epochs if job.rounds is None else NEVER,  # rejected updates do not count towards --rounds

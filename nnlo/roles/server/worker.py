@@ -19,7 +19,7 @@ from nnlo.logs import LOG
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.gradient_download import GradientDownload
-from nnlo.roles.compute.team_engine import engine_class
+from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.plan import Order, ReplyContent
@@ -114,7 +114,8 @@ class Worker:
             self._compressor = Compressor(
                 codec, plan.error_feedback, self._init.stream, plan.reports_decoded, context.device
             )
-        self._engine = engine_class(context)(transport, job, context, self.x, self._gradient, arena, self._sums)
+        make_engine = choose_engine(job, context)
+        self._engine = make_engine(transport, job, context, self.x, self._gradient, arena, self._sums)
         self._download = None
         if self._can_download_early(context):
             arena.counters = arena.counters.data  # else torch counts a write to them as a change of the gradient
