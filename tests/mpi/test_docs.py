@@ -40,6 +40,7 @@ def test_the_commands_of_the_readme_run(home: Path, tmp_path: Path) -> None:
     for block in blocks_of(DOCS.with_name("README.md").read_text()):
         if block.language == "sh":
             reader.do(block, f"README.md:{block.line}", {})
+    reader.check_warnings()
     assert "best of 4 trials" in reader.said
 
 

@@ -3,26 +3,32 @@
 A block with a title is a file of that name. `sh` blocks are commands, `python` blocks share one namespace, and `text`
 is read, not run. The file of a `diff` is its new side. A comment on the line before a block says what is special:
 
-    <!-- exits 2 -->    these commands end with that code
-    <!-- not run -->    these are not run
-    <!-- says -->       every line here is in what the last commands wrote; ... stands for anything
+    <!-- exits 2 -->      these commands end with that code
+    <!-- not run -->      these are not run
+    <!-- says -->         every line here is in what the last commands wrote; ... stands for anything
+    <!-- warns A | B -->  this block gets warnings of nnlo with these words, which the text around it announces
+
+Any other warning of nnlo fails the page, unless a block that is marked `says` shows it.
 """
 
 from __future__ import annotations
 
 import importlib
 import io
+import logging
 import os
 import re
 import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+
+from nnlo.logs import LOG
 
 FENCE = re.compile(
     r"^(?:<!-- (?P<mark>[^\n]*) -->\n)?```(?P<language>\w+)(?: title=\"(?P<title>[^\"]+)\")?\n(?P<text>.*?)^```$",
@@ -30,6 +36,8 @@ FENCE = re.compile(
 )
 DRIVERS = ("TrainingDriver", "OptimizationDriver", "GetData", "PlotHistory")
 TIMEOUT = 100.0
+#: A warning as a script prints it, or as a line of a driver's log.
+WARNING = re.compile(r"(nnlo: |\d s  \w+ \d+  )warning: ")
 
 
 @dataclass(frozen=True)
@@ -41,6 +49,11 @@ class Block:
     mark: str | None
     text: str
     line: int
+
+    def read_mark(self, word: str) -> str:
+        """What follows `word` in the mark; empty if the block has no such mark."""
+        first, _, rest = (self.mark or "").partition(" ")
+        return rest if first == word else ""
 
     def side(self, sign: str) -> str:
         """The file of a diff: "-" before the change, and "+" after it."""
@@ -62,6 +75,8 @@ class Reader:
     variables: Mapping[str, str] = field(default_factory=dict)
     first: Sequence[Path] = ()
     said: str = ""
+    #: The warnings that the page has not announced so far, each after the place of its block.
+    unannounced: list[tuple[str, str]] = field(default_factory=list)
 
     def follow(self, page: Path) -> None:
         """Run the page. AssertionError or the block's own error, which name the page and the line."""
@@ -69,6 +84,12 @@ class Reader:
         with self._at_home():
             for block in blocks_of(page.read_text(encoding="utf-8")):
                 self.do(block, f"{page.name}:{block.line}", names)
+        self.check_warnings()
+
+    def check_warnings(self) -> None:
+        """AssertionError if a block has got a warning that is not announced."""
+        lines = [f"{where}: {text}" for where, text in self.unannounced]
+        assert not lines, "warnings that are not announced:\n" + "\n".join(lines)
 
     def do(self, block: Block, where: str, names: dict[str, Any]) -> None:
         if block.title:
@@ -77,14 +98,32 @@ class Reader:
         elif block.mark == "not run":
             return
         elif block.language == "sh":
-            wanted = int((block.mark or "exits 0").removeprefix("exits "))
+            wanted = int(block.read_mark("exits") or 0)
             code = self.run(block.text)
             assert code == wanted, f"{where}: exit code {code}, not {wanted}\n{self.said}"
+            self._note_warnings(block, where, filter(WARNING.search, self.said.splitlines()))
         elif block.language == "python":
-            exec(compile("\n" * block.line + block.text, where, "exec"), names)
+            with _collect_warnings() as warnings:
+                exec(compile("\n" * block.line + block.text, where, "exec"), names)
+            self._note_warnings(block, where, warnings)
         elif block.mark == "says":
             missing = [line for line in block.text.splitlines() if not is_in(line, self.said)]
             assert not missing, f"{where}: not said: {missing}\n{self.said}"
+            shown = [line for line in block.text.splitlines() if "warning: " in line]
+            self.unannounced = [
+                (place, text)
+                for place, text in self.unannounced
+                if not (text in self.said and any(is_in(line, text) for line in shown))
+            ]
+
+    def _note_warnings(self, block: Block, where: str, warnings: Iterable[str]) -> None:
+        """Keep the warnings that the block's mark does not announce. AssertionError if it announces others."""
+        warnings = list(warnings)
+        mark = block.read_mark("warns")
+        announced = mark.split(" | ") if mark else []
+        missing = [words for words in announced if not is_in(words, "\n".join(warnings))]
+        assert not missing, f"{where}: no warning says {missing}: {warnings}"
+        self.unannounced += [(where, text) for text in warnings if not any(is_in(words, text) for words in announced)]
 
     def run(self, script: str) -> int:
         """Run commands; the exit code. Where all are drivers of ours they run in this process, which is quicker."""
@@ -143,6 +182,23 @@ class Reader:
             for name, module in list(sys.modules.items()):
                 if str(getattr(module, "__file__", None) or "").startswith(f"{self.folder}{os.sep}"):
                     del sys.modules[name]
+
+
+@contextmanager
+def _collect_warnings() -> Iterator[list[str]]:
+    """Yield the texts that nnlo logs as warnings in this process."""
+    texts: list[str] = []
+
+    def collect(record: logging.LogRecord) -> bool:
+        if record.levelno == logging.WARNING:
+            texts.append(record.getMessage())
+        return True
+
+    LOG.addFilter(collect)  # a driver replaces the handlers
+    try:
+        yield texts
+    finally:
+        LOG.removeFilter(collect)
 
 
 def is_in(line: str, said: str) -> bool:

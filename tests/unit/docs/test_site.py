@@ -84,7 +84,7 @@ def test_every_block_is_one_that_is_run_or_says_why_not(page: str) -> None:
     assert len(blocks) * 2 == len(re.findall(r"^ *```", PAGES[page], re.MULTILINE))
     for block in blocks:
         assert block.language in ("sh", "python", "text") or (block.language == "diff" and block.title)
-        assert block.mark is None or re.fullmatch(r"says|not run|exits [12]", block.mark)
+        assert block.mark is None or re.fullmatch(r"says|not run|exits [12]|warns .+", block.mark)
 
 
 @pytest.mark.parametrize("page", PAGES)
@@ -210,6 +210,27 @@ def test_a_page_that_is_wrong_is_noticed(old: str, new: str, tmp_path: Path) -> 
     assert old in PAGE
     with pytest.raises(AssertionError):
         follow(tmp_path, PAGE.replace(old, new))
+
+
+SCRIPT_WARNS = "```sh\necho 'nnlo: warning: the rate is 0'\n```\n"
+DRIVER_WARNS = "```sh\necho '   1.234 s  rank 0  warning: the rate is 0'\n```\n"
+PYTHON_WARNS = "```python\nfrom nnlo.logs import LOG\nLOG.warning('the rate is %d', 0)\n```\n"
+
+
+@pytest.mark.parametrize("block", [SCRIPT_WARNS, DRIVER_WARNS, PYTHON_WARNS], ids=["script", "driver", "python"])
+def test_a_warning_needs_a_mark_with_its_words(block: str, tmp_path: Path) -> None:
+    follow(tmp_path, f"<!-- warns rate is 0 -->\n{block}")
+    with pytest.raises(AssertionError, match=r"not announced:\s+page.md:1: .*the rate is 0"):
+        follow(tmp_path, block)
+    with pytest.raises(AssertionError, match=r"no warning says \['BatchNorm'\]"):
+        follow(tmp_path, f"<!-- warns rate is 0 | BatchNorm -->\n{block}")
+
+
+def test_the_output_that_a_page_shows_announces_a_warning(tmp_path: Path) -> None:
+    says = "<!-- says -->\n```text\nwarning: the rate is ...\n```\n"
+    follow(tmp_path, SCRIPT_WARNS + says)
+    with pytest.raises(AssertionError, match="not announced"):
+        follow(tmp_path, SCRIPT_WARNS.replace("is 0", "is 0'; echo 'nnlo: warning: another") + says)
 
 
 def test_parts_of_a_line() -> None:
