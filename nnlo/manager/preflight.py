@@ -27,7 +27,6 @@ from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.provenance import adopt_names
 from nnlo.manager.setup.agree import Agreement, agree
 from nnlo.manager.setup.collation import plan_training_collation, plan_validation_collation
-from nnlo.manager.setup.constants import warn_of_different_constants
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
 from nnlo.manager.setup.loss_rule import choose_loss_rule, count_global_batch, plan_gathers, with_one_batch
 from nnlo.manager.setup.norms import plan_norms
@@ -127,7 +126,6 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     with report_if_slow("comparing the models of the ranks"):
         agreement = await agree(transport, job, plan, module, facts)
         if job.loop is None:
-            await warn_of_different_constants(transport, agreement.job, module, train_data.sample)
             job = await choose_loss_rule(transport, agreement.job, module, train_data, facts.training)
             if job.needs_all_samples:
                 job = with_one_batch(job, max(train_data.samples, (val_data and val_data.samples) or 0))

@@ -110,48 +110,6 @@ def fit_for_warnings(comm, model, data=(X, Y), **options) -> list[str]:
     return comm.allreduce([call.args[0] % call.args[1:] for call in warn.call_args_list])
 
 
-class Shifted(torch.nn.Sequential):
-    def __init__(self, shift=0.0):
-        super().__init__(torch.nn.Dropout(), make_model())
-        self.shift = torch.tensor(shift)
-
-    def forward(self, x):
-        return super().forward(x + self.shift)
-
-
-@pytest.mark.parametrize("odd_rank", [0, 2])
-@pytest.mark.parametrize("place", ["model", "step", "loss"])
-def body_a_constant_that_differs_between_ranks_is_named(comm: MPI.Intracomm, place, odd_rank) -> None:
-    shift = float(comm.rank == odd_rank)
-    options = {
-        "model": {},
-        "step": {"step": lambda model, batch: entropy(model, batch) + shift + torch.rand(())},
-        "loss": {"loss": lambda output, labels: (output - shift).square().mean()},
-    }[place]
-    (warning,) = fit_for_warnings(comm, Shifted(shift * (place == "model")), **options)
-    assert f"differ in {place}.shift: " in warning
-    assert "random.seed(0)" in warning
-
-
-@pytest.mark.parametrize("noise", [0.0, 1.0])
-def body_a_harmless_difference_gives_no_warning_and_changes_no_result(comm: MPI.Intracomm, noise) -> None:
-    def train(tag):
-        rng = np.random.default_rng(comm.rank)
-        calls = 0
-
-        def step(model, batch):
-            nonlocal calls
-            calls += 1
-            return entropy(model, batch) * (torch.rand(()) + noise * rng.random())
-
-        model = Shifted()
-        model.tag = tag
-        assert fit_for_warnings(comm, model, step=step, seed=0) == []
-        return model[1].weight.tolist(), calls, rng.random()
-
-    assert train(comm.rank) == train(0)
-
-
 class ShuffledBatches:
     """Has the interface of Keras' PyDataset, whose import takes seconds."""
 
