@@ -33,6 +33,7 @@ from nnlo.manager.setup.own_model import borrow_model
 from nnlo.manager.setup.probe import adapt_job, probe_training
 from nnlo.manager.weighting import resolve_weights, weighted_loss
 from nnlo.model.checks import check_training_fit
+from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import place_model
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.placement import HOST
@@ -209,7 +210,8 @@ class _ModelFitCheck:
         """Adapt the step to `sample`, and try the model on it as a training does; returns what is wrong."""
         try:
             self._job = adapter_of(self._module).adapt_job(self._given_job, sample)
-            facts = probe_training(self._job, self._module, sample).training
+            with SavedState(self._module) as state:
+                facts = probe_training(self._job, state, sample).training
         except OptionsError as error:
             return str(error)
         assert facts is not None

@@ -46,6 +46,7 @@ from nnlo.manager.setup.step_kinds import plan_shared_weights, plan_steps
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
 from nnlo.model.checks import ModelError
+from nnlo.model.inspect.state import SavedState
 from nnlo.model.labels import warn_of_labels_first
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
@@ -109,7 +110,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
             if transport.rank == 0:
                 warn_of_hooks(job, module)
                 warn_of_labels_first(job.given_loss.name, job.given_loss.function)
-        await run_on_all(transport, partial(shape_and_place, job, module, train_data.sample, place))
+        await shape_and_place(transport, job, module, train_data.sample, place)
     job = await run_on_all(transport, partial(adopt_schedulers, job, module))
     job = await run_on_all(transport, partial(fit_scale, job, train_data, module))
     with report_if_slow("counting the labels"):
@@ -118,21 +119,22 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         job = await run_on_all(transport, partial(_adapt_to_keras, job, module, train_data.sample, transport.rank == 0))
     loss, metrics = place_objective(job.loss, job.metrics, place, module)
     job = replace(job, loss=loss, metrics=metrics)
-    with report_if_slow("trying the model on a few samples"):
-        if job.loop:
-            facts = ModelFacts(changes=await run_on_all(transport, partial(job.loop.assume_changes, module)))
-        else:
-            facts = await _probe(transport, job, module, train_data, val_data)
-    with report_if_slow("comparing the models of the ranks"):
-        agreement = await agree(transport, job, plan, module, facts)
-        if job.loop is None:
-            job = await choose_loss_rule(transport, agreement.job, module, train_data, facts.training)
-            if job.needs_all_samples:
-                job = with_one_batch(job, max(train_data.samples, (val_data and val_data.samples) or 0))
-                train_data, val_data = await _plan_data(transport, job, validates)
-            train_data = plan_training_collation(job, train_data)
-            val_data = val_data and plan_validation_collation(job, val_data)
-            agreement = replace(agreement, job=job)
+    with SavedState(module) as state:
+        with report_if_slow("trying the model on a few samples"):
+            if job.loop:
+                facts = ModelFacts(changes=await run_on_all(transport, partial(job.loop.assume_changes, module)))
+            else:
+                facts = await _probe(transport, job, state, train_data, val_data)
+        with report_if_slow("comparing the models of the ranks"):
+            agreement = await agree(transport, job, plan, module, facts)
+            if job.loop is None:
+                job = await choose_loss_rule(transport, agreement.job, state, train_data, facts.training)
+                if job.needs_all_samples:
+                    job = with_one_batch(job, max(train_data.samples, (val_data and val_data.samples) or 0))
+                    train_data, val_data = await _plan_data(transport, job, validates)
+                train_data = plan_training_collation(job, train_data)
+                val_data = val_data and plan_validation_collation(job, val_data)
+                agreement = replace(agreement, job=job)
     with report_if_slow("trying the optimizer, and connecting the ranks"):
         job, context = await build_rank(transport, agreement, module, train_data, val_data, place)
     for trainer in list_stand_ins(module):
@@ -168,7 +170,7 @@ def _adapt_to_keras(job: Job, module: nn.Module, sample: ProbeBatch | None, warn
 
 
 async def _probe(
-    transport: Transport, job: Job, module: nn.Module, train: TrainingDataPlan, val: ValidationDataPlan | None
+    transport: Transport, job: Job, state: SavedState, train: TrainingDataPlan, val: ValidationDataPlan | None
 ) -> ModelFacts:
     """Try the model: the training step on workers, and the validation step on rank 0."""
     is_worker = job.topology.nodes[transport.rank].worker > 0
@@ -176,10 +178,10 @@ async def _probe(
     def try_training() -> ModelFacts:
         if not is_worker or train.sample is None:
             return NO_FACTS
-        with forbid_original(job, transport.rank), forbid_old_views(module):
-            return _probe_part_or_batch(job, module, train)
+        with forbid_original(job, transport.rank), forbid_old_views(state.module):
+            return _probe_part_or_batch(job, state, train)
 
-    def try_validation() -> StepFacts | None:
+    def try_validation(label_name: str | None) -> StepFacts | None:
         if val is None and not job.config.training.model_accuracy:
             return None
         sample = (val and val.sample) or train.sample
@@ -187,28 +189,31 @@ async def _probe(
         if sample is None or not (transport.rank == 0 or stands_in):
             return None
         try:
-            return probe_validation(job, module, sample)
+            return probe_validation(job, state.module, sample, label_name)
         except ModelError as error:
             raise OptionsError(f"in validation, with eval mode, {error}") from error
         except OptionsError as error:
             raise OptionsError(f"--val-data: {error}") from error
 
     facts = await run_on_all(transport, try_training)
-    return replace(facts, validation=await run_on_all(transport, try_validation))
+    names = await all_gather_object(transport, facts.training and facts.training.label_name)
+    label_name = next((name for name in names if name is not None), None)
+    return replace(facts, validation=await run_on_all(transport, partial(try_validation, label_name)))
 
 
-def _probe_part_or_batch(job: Job, module: nn.Module, train: TrainingDataPlan) -> ModelFacts:
+def _probe_part_or_batch(job: Job, state: SavedState, train: TrainingDataPlan) -> ModelFacts:
     """Try the training step on a worker's part. A loss that will get the global batch may need that many samples."""
     assert train.sample is not None
     finds_unused = _needs_unused_parameters(job)
     try:
-        return probe_training(job, module, train.sample, finds_unused)
+        return probe_training(job, state, train.sample, finds_unused)
     except OptionsError as error:
-        whole = repeat_samples(train.sample, module, count_global_batch(job, train)) if job.splits_batches else None
+        samples = count_global_batch(job, train)
+        whole = repeat_samples(train.sample, state.module, samples) if job.splits_batches else None
         if whole is None:
             raise
         try:
-            facts = probe_training(job, module, whole, finds_unused)
+            facts = probe_training(job, state, whole, finds_unused)
         except OptionsError:
             raise error from None
         assert facts.training is not None

@@ -412,8 +412,8 @@ async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack
     if earlier:
         job = replace(job, earlier_digest=earlier.get("digest"))
     if earlier and (job.splits_batches or job.data.is_full_batch):
-        # Releases before 0.4.0 stored neither key, and gathered no loss.
-        decision = earlier.get("loss_gets", "unrecorded") if "may_gather_loss" in earlier else "part"
+        # Releases before 0.4.0 stored neither key, and gathered no loss. 0.4.0 stored no decision.
+        decision = earlier.get("loss_gets", "none") if "may_gather_loss" in earlier else "part"
         job = replace(job, earlier_loss=decision)
     if earlier and isinstance(job.data, PyDatasetData):
         job = replace(job, seeds_batches=SEEDED_BATCHES in earlier)

@@ -29,7 +29,7 @@ from nnlo.model import Loss
 from nnlo.model.batch_step import BatchStep, StepResult
 from nnlo.model.checks import check_result, run_step, with_input_names
 from nnlo.model.inputs import split_labels
-from nnlo.model.inspect.state import preserve_state
+from nnlo.model.inspect.state import SavedState, preserve_state
 from nnlo.model.label_weights import BALANCED, LabelForm, Weighting, balanced_class_weights
 from nnlo.model.own_loss import find_label_name
 from nnlo.model.replica import batch_on_device, place_objective, try_on_device
@@ -153,9 +153,9 @@ def _inspect_labels(
     x, y = batch_on_device(batch, module)
 
     def try_batch() -> StepResult:
-        with preserve_state(module), eval_mode(module):
+        with preserve_state(module) as state, eval_mode(module):
             if job.loss.step.prefers_model_loss and type(loss.step) is BatchStep:
-                _check_own_loss(module, x, y, loss, warns)
+                _check_own_loss(state, x, y, loss, warns)
             result = run_step(module, x, y, loss, validates=True)
             metrics = () if job.has_default_metrics else job.metrics
             check_result(result, *place_objective(loss, metrics, device_of(module), module))
@@ -168,16 +168,16 @@ def _inspect_labels(
     return loss.forms(result.output, target), sum(array[0].numel() for array in labels)
 
 
-def _check_own_loss(module: nn.Module, x: Any, y: Any, loss: LabelWeightedLoss, warns: bool) -> None:
+def _check_own_loss(state: SavedState, x: Any, y: Any, loss: LabelWeightedLoss, warns: bool) -> None:
     """Raises OptionsError if weighting would replace the model's own loss; warns if the batch would not call for it."""
     step = replace(loss.step, prefers_model_loss=True)
     flags = loss.weighting.flags
-    if run_step(module, x, y, loss.with_step(step), validates=True).loss is not None:
+    if run_step(state.module, x, y, loss.with_step(step), validates=True).loss is not None:
         raise OptionsError(
             f"{flags}: the model computes its own loss, which cannot be weighted: name a --loss to train in its place, "
             "or weight it in a step"
         )
-    if warns and find_label_name(step, module, x, y):
+    if warns and find_label_name(step, state, x, y):
         LOG.warning("%s: %s is trained in place of the model's own loss: name it as --loss to say so", flags, loss.name)
 
 

@@ -9,23 +9,29 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from nnlo.model.batch_step import IGNORED_LABEL, BatchStep, BatchWeight, StepResult
 from nnlo.model.inputs import list_label_keywords
-from nnlo.model.inspect.state import preserve_state
+from nnlo.model.inspect.state import SavedState
 from nnlo.model.step import eval_without_grad
 from nnlo.tensors.structure import map_tensors
 
 
-def find_label_name(step: BatchStep, module: nn.Module, x: Any, y: Any) -> str:
+def may_give_loss(step: BatchStep) -> bool:
+    """Whether the step takes the loss from a torch model, if that returns one."""
+    return type(step) is BatchStep and not step.training and step.prefers_model_loss
+
+
+def find_label_name(step: BatchStep, state: SavedState, x: Any, y: Any) -> str:
     """The step's `label_name` with which the model gives a loss for this batch; "" if it needs none, or has no loss."""
-    if type(step) is not BatchStep or step.training or not step.prefers_model_loss:
+    if not may_give_loss(step):
         return ""
+    module = state.module
 
     def has_loss(name: str) -> bool:
-        with suppress(Exception), preserve_state(module), torch.random.fork_rng(devices=[]), eval_without_grad(module):
+        with suppress(Exception), state.undoing(), torch.random.fork_rng(devices=[]), eval_without_grad(module):
             return replace(step, label_name=name)(module, *map_tensors((x, y), Tensor.clone)).loss is not None
         return False
 
@@ -35,7 +41,7 @@ def find_label_name(step: BatchStep, module: nn.Module, x: Any, y: Any) -> str:
     return next(filter(has_loss, names), "")
 
 
-class _TargetRecorder(TorchFunctionMode):
+class TargetRecorder(TorchFunctionMode):
     """Records the class numbers that torch's cross entropy is given, with `IGNORED_LABEL` for those that it ignores.
 
     Attributes:
@@ -58,11 +64,14 @@ class _TargetRecorder(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def find_loss_weight(result: StepResult, samples: int, run_with: Callable[[Any], object]) -> tuple[BatchWeight, bool]:
+def find_loss_weight(
+    result: StepResult, recorder: TargetRecorder, samples: int, run_with: Callable[[Any], object]
+) -> tuple[BatchWeight, bool]:
     """What a batch counts with, and whether that is known to be what the model's loss is the mean over.
 
     Args:
         result: What the model has given for the batch, with its loss.
+        recorder: What has watched that forward pass.
         samples: The number of samples in the batch.
         run_with: Runs the model on the batch once more, with these labels in the place of `result.labels`.
     """
@@ -72,8 +81,6 @@ def find_loss_weight(result: StepResult, samples: int, run_with: Callable[[Any],
     has_logits = has_classes and isinstance(logits, Tensor) and _are_classes_of(labels, logits)
     if has_logits and (weight := _compare_with_cross_entropy(result)):
         return weight, True
-    with _TargetRecorder() as recorder:
-        run_with(labels)
     if has_classes:
         for target in recorder.targets:
             if weight := _match_target(target, labels, run_with):
@@ -126,6 +133,6 @@ def _counts_first_labels(labels: Tensor, run_with: Callable[[Any], object]) -> b
     """Whether a cross entropy of the model counts all labels once the first token of each sample has one too."""
     filled = labels.clone()
     filled[..., 0] = _counted(labels)[0]
-    with _TargetRecorder() as recorder:
+    with TargetRecorder() as recorder:
         run_with(filled)
     return any(torch.equal(_counted(target), _counted(filled)) for target in recorder.targets)

@@ -6,13 +6,14 @@ so the loss is scaled up before the backward pass and the gradient scaled down a
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.model.step import GradientStep, eval_mode, training_mode
+from nnlo.model.step import GradientStep, training_mode
 from nnlo.registry import Registry
 from nnlo.tensors.ops import flag_finite
 
@@ -80,11 +81,8 @@ def check_amp(step: GradientStep, x: Any, y: Any) -> None:
     if any(parameter.dtype != torch.float32 for parameter in step.module.parameters()):
         raise OptionsError("--amp needs a model of float32: drop --amp, or build the model in torch.float32")
     try:
-        in_mode = training_mode if step.loss.step.training else eval_mode
-        with in_mode(step.module):
-            for layer in step.module.modules():
-                if isinstance(layer, nn.RNNBase) and not next(layer.parameters()).is_cpu:
-                    layer.training = True  # cuDNN has no backward pass in eval mode
+        # BatchNorm raises ValueError for a single sample, which says nothing about the precision.
+        with suppress(ValueError), training_mode(step.module):
             step.backward(x, y)
     except RuntimeError as error:
         reason = str(error).partition("\n")[0]

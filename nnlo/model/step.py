@@ -307,11 +307,12 @@ def eval_without_grad(module: nn.Module) -> Iterator[None]:
 
 def eval_mode(module: nn.Module) -> AbstractContextManager[None]:
     """Eval mode; afterwards every submodule's mode is restored."""
-    return _in_mode(module, training=False)
+    return in_mode(module, training=False)
 
 
 @contextmanager
-def _in_mode(module: nn.Module, training: bool) -> Iterator[None]:
+def in_mode(module: nn.Module, training: bool) -> Iterator[None]:
+    """Training mode or eval mode; afterwards every submodule's mode is restored."""
     modes = [(submodule, submodule.training) for submodule in module.modules()]
     own_mode = module.training
     module.train(training)
@@ -327,7 +328,7 @@ def _in_mode(module: nn.Module, training: bool) -> Iterator[None]:
 @contextmanager
 def training_mode(module: nn.Module) -> Iterator[None]:
     """Training mode; afterwards modes and all state, such as BatchNorm's statistics, are as they were."""
-    with preserve_state(module), _in_mode(module, training=True):
+    with preserve_state(module), in_mode(module, training=True):
         yield
 
 

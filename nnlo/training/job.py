@@ -71,7 +71,7 @@ class Job:
         loop: A custom loop, if that computes the gradients.
         generator_state: The first state of the user's generator that orders split batches, in base64.
         loss_rule: Which samples the loss sees.
-        earlier_loss: The `LossRule.decision` of the run that the job continues; "unrecorded" for one of version 0.4.0.
+        earlier_loss: The `LossRule.decision` of the run that the job continues.
         earlier_digest: The `Layout.digest` of the run that the job continues or repeats, if any.
         seeds_batches: Whether a `PyDataset` is shuffled by the seed; False if the run began with 0.4.0 or earlier.
         built_modules: What the builder has returned for each rank of this process.

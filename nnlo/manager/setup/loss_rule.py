@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import copy
 import math
+import warnings
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from functools import partial
 
 from torch import nn
 
+from nnlo.adapter import adapter_of
 from nnlo.combinations import AVERAGING, SUMMED_LOSS
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import DEFAULT_MICRO_BATCH, Data
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.plan import TrainingDataPlan
+from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
@@ -27,14 +29,18 @@ from nnlo.manager.setup.loss_trial import (
     LossFindings,
     observe_added_terms,
     observe_joining,
-    observe_mean,
-    observe_mean_gradient,
+    observe_labels,
+    observe_no_mean,
+    observe_no_mean_gradient,
 )
 from nnlo.manager.setup.probe import StepFacts, has_sample_rows, repeat_samples
-from nnlo.manager.setup.reachable import has_generator, list_reachable
+from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, has_generator, list_reachable
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
+from nnlo.manager.setup.trial_passes import TrialPasses
 from nnlo.model.global_batch.gathered_loss import LossRule
 from nnlo.model.global_batch.reductions import LossReduction
+from nnlo.model.inspect.state import SavedState
+from nnlo.model.inspect.walker import Member
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm import list_norms
 from nnlo.observer import Observer
@@ -46,15 +52,13 @@ from nnlo.training.job import Job
 
 #: Above this size, a global batch is gathered only if the user asks for it.
 _MOST_BYTES = 256 << 20
-#: Above this size, version 0.4.0 did not gather a loss that seemed to be a mean. Resumed runs of it still do not.
-_OLD_BYTES = 1 << 20
 
 _GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, labels))"
 _GATHER_INPUTS = "or return model(**nnlo.gather(batch)).loss, for which each worker computes the whole batch"
 
 
 async def choose_loss_rule(
-    transport: Transport, job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts | None
+    transport: Transport, job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts | None
 ) -> Job:
     """Decide whether the loss is computed on the all-gathered global batch; return the job with that `loss_rule`.
 
@@ -63,7 +67,7 @@ async def choose_loss_rule(
     Args:
         transport: All ranks of the job.
         job: The job, with its adapted step.
-        module: This rank's model.
+        state: This rank's saved model.
         data: This rank's training data.
         facts: What this rank has found of the training step; None if it does not train.
 
@@ -72,7 +76,7 @@ async def choose_loss_rule(
     """
     if not (_averages(job) or job.step_batches > 1 or job.data.is_full_batch):
         return job
-    own = facts and [asdict(facts), asdict(_try_loss(job, module, data, facts))]
+    own = facts and [asdict(facts), asdict(_try_loss(job, state, data, facts))]
     gathered = [entry for entry in await all_gather_object(transport, own) if entry]
     steps = [StepFacts(**step) for step, _ in gathered]
     growth = Observer.growth if Observer.current else 1.0
@@ -80,7 +84,7 @@ async def choose_loss_rule(
     rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
     if job.data.is_full_batch and rule.gathers and not (rule.calls_gather or _accumulates(job)):
         can_cut = all(found.can_repeat for found in findings) and not any(step.failure_on_part for step in steps)
-        if can_cut and job.earlier_loss != "unrecorded" and data.samples > DEFAULT_MICRO_BATCH:
+        if can_cut and data.samples > DEFAULT_MICRO_BATCH:
             job = job.with_micro_batches(DEFAULT_MICRO_BATCH)
     job = plan_joining(job, steps, rule.calls_gather)
     return replace(job, loss_rule=replace(rule, most_bytes=rule.most_bytes * growth))
@@ -125,30 +129,56 @@ def _can_read_one_batch(job: Job) -> bool:
     return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples or job.topology.processes > 1))
 
 
-def _try_loss(job: Job, module: nn.Module, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
-    findings = LossFindings()
-    is_known_mean = _can_defer(job, facts) and job.loss.reduction is LossReduction.MEAN
-    if _may_need_batch(job, facts) and _can_read_one_batch(job):
-        assert data.sample is not None
-        whole = repeat_samples(data.sample, module, count_global_batch(job, data)) if facts.failure_on_part else None
-        findings = observe_joining(job, module, data, facts, whole)
-        findings = replace(findings, can_repeat=job.data.is_full_batch and _can_repeat(job, module, data))
-    elif job.loss.reduction is LossReduction.SEVERAL_MEANS:
-        findings = LossFindings(is_mean=False)
-    # A model's loss with an unknown weight has its own warning.
-    elif not is_known_mean and not isinstance(job.loss.step.training, TrialStep) and facts.is_weight_known:
-        findings = LossFindings(observe_mean(job, module, data, trains=False))
-        if findings.is_mean is not False and _has_own_loss(job, facts):
-            findings = LossFindings(observe_mean_gradient(job, module, data))
-    return replace(findings, adds_no_mean=observe_added_terms(job, module, data))
-
-
-def _can_repeat(job: Job, module: nn.Module, data: TrainingDataPlan) -> bool:
-    """Return whether two forward passes over micro-batches are safe: rows to slice, no BatchNorm, no private RNG."""
+def _try_loss(job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
+    """Return what this worker can tell about the loss: from the probe's `facts`, and from the trials that it needs."""
+    module = state.module
+    may_join = _may_need_batch(job, facts) and _can_read_one_batch(job)
+    may_be_no_mean = _may_be_no_mean(job, facts)
+    may_add_terms = adapter_of(module).is_keras and not job.loss.step.training
+    findings = LossFindings(is_no_mean=job.loss.reduction is LossReduction.SEVERAL_MEANS)
+    if may_join:
+        obstacle = (
+            "the outputs or labels are not tensors with a row for each sample" if facts.output_bytes is None else ""
+        )
+        findings = LossFindings(
+            obstacle=obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0
+        )
+    if job.config.ranks.gather_loss is False or not (may_join or may_be_no_mean or may_add_terms):
+        return findings
     assert data.sample is not None
-    if list_norms(module, includes_plain=True) or has_generator(list_reachable(job, module)):
+    members = list_reachable(job, module)
+    with warnings.catch_warnings(action="ignore"):
+        if irreversible := find_irreversible(members, module):
+            findings = replace(findings, irreversible=irreversible)
+        else:
+            passes = TrialPasses(job.loss, state, SavedMembers(members, module))
+            if may_join:
+                samples = count_global_batch(job, data)
+                whole = repeat_samples(data.sample, module, samples) if facts.failure_on_part else None
+                findings = observe_joining(passes, data, whole)
+            elif may_be_no_mean and _has_own_loss(job, facts):
+                findings = LossFindings(observe_no_mean_gradient(job, passes, data))
+            elif may_be_no_mean:
+                findings = LossFindings(observe_no_mean(job, passes, data, gives_loss=not _can_defer(job, facts)))
+            findings = replace(findings, adds_no_mean=may_add_terms and observe_added_terms(job, passes, data))
+            passes.members.restore()
+        if may_join:
+            findings = observe_labels(job, module, findings)
+    return replace(findings, can_repeat=job.data.is_full_batch and _can_repeat(module, members, data.sample))
+
+
+def _may_be_no_mean(job: Job, facts: StepFacts) -> bool:
+    """Return whether only a trial can tell if the loss is a mean. One with an unknown weight has its own warning."""
+    reduction = job.loss.reduction
+    is_known = reduction is LossReduction.SEVERAL_MEANS or (reduction is LossReduction.MEAN and _can_defer(job, facts))
+    return not is_known and not isinstance(job.loss.step.training, TrialStep) and facts.is_weight_known
+
+
+def _can_repeat(module: nn.Module, members: Sequence[Member], sample: ProbeBatch) -> bool:
+    """Return whether two forward passes over micro-batches are safe: rows to slice, no BatchNorm, no private RNG."""
+    if list_norms(module, includes_plain=True) or has_generator(members):
         return False
-    return has_sample_rows(data.sample.to_batch(parameter_dtype(module)))
+    return has_sample_rows(sample.to_batch(parameter_dtype(module)))
 
 
 def _decide(
@@ -163,7 +193,7 @@ def _decide(
     samples = count_global_batch(job, data)
     nbytes = samples * max(found.output_bytes for found in findings)
     reason = "the micro-batches of these data cannot be joined"
-    if not (needs_batch and _can_read_one_batch(job)) or gathers_itself:
+    if not (needs_batch and _can_read_one_batch(job)) or (gathers_itself and wanted is not False):
         if wanted and not calls_gather:
             _check_idle_option(job, steps[0], warns)
     elif reason := _find_reason_to_stay_local(job, samples, steps[0], findings):
@@ -191,13 +221,22 @@ def _decide(
     fault = "is not a mean over samples, so nnlo trains the mean of the batches' losses, not that of the global batch"
     cure = _name_cure(job, steps[0], findings, is_optional=rule.decision == "part")
     masked = "for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead"
-    is_no_mean = any(found.is_mean is False for found in findings)
+    is_no_mean = any(found.is_no_mean for found in findings)
+    irreversible = next((found.irreversible for found in findings if found.irreversible), "")
     if warns and any(found.adds_no_mean for found in findings) and not (sees_batch and job.topology.workers == 1):
         LOG.warning("a term of add_loss or of an activity regulariser %s: %s", fault, cure)
     elif warns and lacks_batch and wanted is None:
         LOG.warning("the loss may need the global batch, and does not get it (%s): %s; %s", reason, cure, FOR_MEAN)
     elif warns and not (lacks_batch or sees_batch) and is_no_mean:
         LOG.warning("the loss %s: %s; %s", fault, cure, masked)
+    elif warns and irreversible and wanted is None and not (sees_batch and calls_gather):
+        otherwise = "if it needs the global batch, as it gets now, give --gather-loss (gather_loss=True)"
+        LOG.warning(
+            "nnlo cannot try the loss before training, since it could not undo a change to %s: %s; %s",
+            irreversible,
+            FOR_MEAN,
+            otherwise if rule.gathers else f"otherwise, {cure}",
+        )
     if calls_gather or is_no_mean or not all(step.is_weight_known for step in steps):
         return rule
     # No warning so far, but a later batch may be the first with a label that the model ignores.
@@ -245,12 +284,11 @@ def _find_reason_to_stay_local(job: Job, samples: int, facts: StepFacts, finding
     outputs = samples * max(found.output_bytes for found in findings)
     # One batch holds all inputs, which need not fit into memory otherwise. A loss that is evidently no mean gets it.
     total = outputs + job.data.is_full_batch * samples * max(found.input_bytes for found in findings)
-    was_mean = job.earlier_loss == "unrecorded" and total > _OLD_BYTES and all(found.is_mean for found in findings)
-    if was_mean or job.earlier_loss == "part":
+    if job.earlier_loss == "part":
         return "as in the run that this one continues"
     if obstacle or job.earlier_loss == "batch":
         return obstacle
-    nbytes = outputs if job.earlier_loss == "unrecorded" or any(one.is_mean is False for one in findings) else total
+    nbytes = outputs if any(found.is_no_mean for found in findings) else total
     if nbytes > _MOST_BYTES:
         return f"a batch takes {format_size(nbytes)}, which is more than {format_size(_MOST_BYTES)}"
     return next((found.doubt for found in findings if found.doubt), "")

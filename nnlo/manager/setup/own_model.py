@@ -175,8 +175,23 @@ def _find_views(module: nn.Module) -> list[Tensor]:
     return [item for item in tensors if has_storage(item) and item.untyped_storage() in shared]
 
 
-def shape_and_place(job: Job, module: nn.Module, sample: ProbeBatch | None, device: torch.device) -> None:
-    """Move the model to `device`, and initialise its lazy modules by a forward pass. Raises OptionsError."""
+async def shape_and_place(
+    transport: Transport, job: Job, module: nn.Module, sample: ProbeBatch | None, device: torch.device
+) -> None:
+    """Move the model to `device`, and initialise its lazy modules by a forward pass. Raises OptionsError on all ranks.
+
+    Lazy modules draw the random numbers that follow those of `build_model`. So a worker that shares rank 0's model,
+    and has not built it, lets rank 0 go first.
+    """
+    is_guest = transport.shares_process and transport.rank > 0
+    if is_guest:
+        await raise_on_all(transport, None)
+    await run_on_all(transport, partial(_shape_and_place, job, module, sample, device))
+    if not is_guest:
+        await raise_on_all(transport, None)
+
+
+def _shape_and_place(job: Job, module: nn.Module, sample: ProbeBatch | None, device: torch.device) -> None:
     if has_lazy_tensors(module) and sample is None:
         with torch.random.fork_rng(devices=[]):
             sample = read_first_batch(unsharded_copy(job))  # only workers have run a generator

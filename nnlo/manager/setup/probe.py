@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sized
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
@@ -17,22 +17,24 @@ from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
 from nnlo.model import GradientStep, Loss, Metric, check_amp
 from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
-from nnlo.model.checks import check_result, require_gradient, run_step, trial_mode, with_input_names
+from nnlo.model.checks import check_result, require_gradient, run_step, with_input_names
+from nnlo.model.global_batch.backflow import walk_graph
 from nnlo.model.global_batch.divisors import list_divisors
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inputs import split_labels
-from nnlo.model.inspect.state import find_state_changes, preserve_state
+from nnlo.model.inspect.state import SavedState, find_state_changes
+from nnlo.model.inspect.trial_modes import differentiable_rnns
 from nnlo.model.labels import ClassLabels
 from nnlo.model.losses import name_torch_loss
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import CustomMetric, batch_metrics, make_lenient
-from nnlo.model.own_loss import find_label_name, find_loss_weight
+from nnlo.model.own_loss import TargetRecorder, find_label_name, find_loss_weight, may_give_loss
 from nnlo.model.replica import batch_on_device, try_on_device
 from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold
 from nnlo.model.scores.whole_set import depends_on_batches
-from nnlo.model.step import eval_mode, training_mode
+from nnlo.model.step import eval_mode, in_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges
 from nnlo.tensors.named import parameter_dtype
@@ -117,12 +119,12 @@ def refuse_unused_methods(job: Job, module: nn.Module) -> None:
         )
 
 
-def probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unused: bool = False) -> ModelFacts:
+def probe_training(job: Job, state: SavedState, sample: ProbeBatch, finds_unused: bool = False) -> ModelFacts:
     """Try the training step, loss and metrics without side effects; return what the step outputs and changes.
 
     Args:
         job: The job, whose loss and metrics are on the model's device.
-        module: The model. Most models take one forward pass here.
+        state: The saved model. Most models take one forward pass here.
         sample: A first batch, of which a few samples are used if the step can take them.
         finds_unused: Whether to look for parameters without a gradient, which takes the whole batch.
 
@@ -130,7 +132,7 @@ def probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unused
         OptionsError: If the step fails, gives no gradient, or returns what cannot be recorded.
     """
     with add_data_hint(sample.schema), GatherCalls() as calls:
-        facts = try_on_device(module, partial(_probe_training, job, module, sample, finds_unused))
+        facts = try_on_device(state.module, partial(_probe_training, job, state, sample, finds_unused))
     assert facts.training is not None
     return replace(facts, training=replace(facts.training, calls_gather=calls.count > 0))
 
@@ -144,8 +146,9 @@ def repeat_samples(sample: ProbeBatch, module: nn.Module, count: int) -> ProbeBa
     return replace(sample, x=x, y=y, batch=Batch(x, y, count))
 
 
-def _probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unused: bool) -> ModelFacts:
-    loss = _unadapted_loss(job, module, sample)
+def _probe_training(job: Job, state: SavedState, sample: ProbeBatch, finds_unused: bool) -> ModelFacts:
+    module = state.module
+    loss = _unadapted_loss(job, state, sample)
     batches = list_trial_batches(sample, module)
     found: list[StepFacts] = []
 
@@ -158,27 +161,26 @@ def _probe_training(job: Job, module: nn.Module, sample: ProbeBatch, finds_unuse
     if finds_unused:
         batches = batches[-1:]
     for batch in batches:
-        changes = find_state_changes(module, partial(run_pass, batch))
+        changes = find_state_changes(state, partial(run_pass, batch))
         if found:
             break
     if not found or found[0].unused:  # this reports a failure; in eval mode, BatchNorm takes a single sample too
-        with preserve_state(module), trial_mode(module, loss):
+        with state.undoing(), in_mode(module, training=loss.step.training is not None):
             found.append(_try_training(job, module, batch, loss, finds_unused, needs_gradient=not found))
     if job.amp is not None and not isinstance(loss.step.training, TrialStep):
-        with preserve_state(module):
-            check_amp(GradientStep(module, loss, amp=job.amp), *batch_on_device(batch, module))
+        check_amp(GradientStep(module, loss, amp=job.amp), *batch_on_device(batch, module))
     unused = [name for name in found[0].unused if name in found[-1].unused]
-    facts = _with_threshold(found[0], module, loss, batch, validates=False)
+    facts = _with_threshold(found[0], state, loss, batch, validates=False)
     return ModelFacts(replace(facts, unused=unused), None, changes)
 
 
 def _try_training(
     job: Job, module: nn.Module, batch: Batch, loss: Loss, finds_unused: bool, needs_gradient: bool = True
 ) -> StepFacts:
-    result = run_step(module, *batch_on_device(batch, module), loss)
+    result, recorder = _run_recorded(module, *batch_on_device(batch, module), loss)
     if any(parameter.grad is not None for parameter in module.parameters()):
         raise OptionsError("the step calls backward(): just return the loss, since nnlo differentiates it and steps")
-    facts = _read_result(job, module, loss, result, batch)
+    facts = _read_result(job, module, loss, result, recorder, batch)
     metrics = adapt_job(job, facts).metrics
     if loss.step.validation:
         metrics = batch_metrics(metrics)
@@ -187,41 +189,61 @@ def _try_training(
     if isinstance(loss.step.training, TrialStep):
         return facts
     value = require_gradient(result, loss) if needs_gradient else loss.of(result)
-    if not finds_unused:
-        return facts
-    if value.requires_grad:
-        value.backward()  # type: ignore[no-untyped-call]
-    unused = [name for name, weights in module.named_parameters() if weights.requires_grad and weights.grad is None]
-    return replace(facts, unused=unused)
+    return replace(facts, unused=_list_unused(module, value)) if finds_unused else facts
 
 
-def probe_validation(job: Job, module: nn.Module, sample: ProbeBatch) -> StepFacts:
-    """Try the validation step, loss and metrics in eval mode, and return what they show. Raises OptionsError."""
-    loss = _unadapted_loss(job, module, sample)
+def _list_unused(module: nn.Module, loss: Tensor) -> list[str]:
+    """Return the names of the trainable parameters that get no gradient from `loss`."""
+    if module.training:
+        if loss.requires_grad:
+            loss.backward()  # type: ignore[no-untyped-call]
+        used = {weights for weights in module.parameters() if weights.grad is not None}
+    else:  # cuDNN has no backward pass in eval mode
+        used = {node.variable for node in walk_graph([loss.grad_fn], lambda _: False) if hasattr(node, "variable")}
+    return [name for name, weights in module.named_parameters() if weights.requires_grad and weights not in used]
+
+
+def _run_recorded(
+    module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = False
+) -> tuple[StepResult, TargetRecorder]:
+    """Run the step; if the model may compute the loss, also record the labels that its cross entropies get."""
+    recorder = TargetRecorder()
+    with recorder if may_give_loss(loss.step) else nullcontext():
+        return run_step(module, x, y, loss, validates), recorder
+
+
+def probe_validation(job: Job, module: nn.Module, sample: ProbeBatch, label_name: str | None = None) -> StepFacts:
+    """Try the validation step, loss and metrics in eval mode, and return what they show. Raises OptionsError.
+
+    `label_name` is that of the training step, if that has been tried.
+    """
 
     def try_batch(batch: Batch) -> StepFacts:
-        with preserve_state(module), eval_mode(module):
-            result = run_step(module, *batch_on_device(batch, module), loss, validates=True)
-            facts = _read_result(job, module, loss, result, batch, validates=True)
+        with state.undoing(), eval_mode(module):
+            result, recorder = _run_recorded(module, *batch_on_device(batch, module), loss, validates=True)
+            facts = _read_result(job, module, loss, result, recorder, batch, validates=True)
             metrics = adapt_job(job, facts).metrics
             check_result(result, loss, metrics)
             facts = replace(facts, batch_dependent=_list_batch_dependent(metrics, result))
         facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
-        return _with_threshold(facts, module, loss, batch, validates=True)
+        return _with_threshold(facts, state, loss, batch, validates=True)
 
-    with add_data_hint(sample.schema):
+    with SavedState(module) as state, add_data_hint(sample.schema):
+        loss = _unadapted_loss(job, state, sample, label_name)
         return try_on_device(module, lambda: _try_in_turn(try_batch, list_trial_batches(sample, module)))
 
 
 def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
     """Run one forward pass of the training step on at most one micro-batch, in the model's current mode."""
-    step = _unadapted_loss(job, module, sample).step
+    with SavedState(module) as state:
+        step = _unadapted_loss(job, state, sample).step
 
     def run(batch: Batch) -> None:
         x, y = batch_on_device(batch, module)
         if step.micro_batching:
             x, y, _ = step.micro_batching.cut(x, y, None)[0]
-        step(module, x, y)
+        with differentiable_rnns(module):  # a step may take derivatives itself
+            step(module, x, y)
 
     _try_in_turn(run, list_trial_batches(sample, module))
 
@@ -244,18 +266,19 @@ def _needs_threshold(loss: Loss, metrics: Collection[Metric], result: StepResult
     return not is_told_by_loss(loss, result) and any(metric.needs_threshold(result.output) for metric in metrics)
 
 
-def _with_threshold(facts: StepFacts, module: nn.Module, loss: Loss, batch: Batch, validates: bool) -> StepFacts:
+def _with_threshold(facts: StepFacts, state: SavedState, loss: Loss, batch: Batch, validates: bool) -> StepFacts:
     """Return `facts` with the output value that separates classes (0 for logits, or 0.5), if a metric needs it.
 
     Training and validation are observed separately, since a model may apply its sigmoid only in eval mode.
     """
+    module = state.module
 
     def run() -> StepResult:
-        with isolated_rng(0):
+        with isolated_rng(0), state.undoing():
             if not validates:
-                with suppress(OptionsError), training_mode(module):  # in which BatchNorm may need more samples
+                with suppress(OptionsError), in_mode(module, training=True):  # in which BatchNorm may need more samples
                     return run_step(module, *batch_on_device(batch, module), loss)
-            with preserve_state(module), eval_mode(module):
+            with eval_mode(module):
                 return run_step(module, *batch_on_device(batch, module), loss, validates)
 
     return replace(facts, threshold=observe_threshold(module, loss, run)) if facts.needs_threshold else facts
@@ -266,11 +289,14 @@ def _list_batch_dependent(metrics: Collection[Metric], result: StepResult) -> li
     return [metric.name for metric in averaged if depends_on_batches(metric.function, result.output, result.labels)]
 
 
-def _unadapted_loss(job: Job, module: nn.Module, sample: ProbeBatch) -> Loss:
+def _unadapted_loss(job: Job, state: SavedState, sample: ProbeBatch, label_name: str | None = None) -> Loss:
+    module = state.module
     loss = with_input_names(job.loss, module, sample.feature_names)
     step = replace(loss.step, label_name="", weight=BatchWeight.SAMPLES)
-    batch = list_trial_batches(sample, module)[0]
-    return loss.with_step(replace(step, label_name=find_label_name(step, module, *batch_on_device(batch, module))))
+    if label_name is None:
+        batch = list_trial_batches(sample, module)[0]
+        label_name = find_label_name(step, state, *batch_on_device(batch, module))
+    return loss.with_step(replace(step, label_name=label_name))
 
 
 def _fits_default_metrics(job: Job, loss: Loss, result: StepResult) -> bool:
@@ -302,7 +328,13 @@ def _count_classes(loss: Loss, result: StepResult) -> int:
 
 
 def _read_result(
-    job: Job, module: nn.Module, loss: Loss, result: StepResult, batch: Batch, validates: bool = False
+    job: Job,
+    module: nn.Module,
+    loss: Loss,
+    result: StepResult,
+    recorder: TargetRecorder,
+    batch: Batch,
+    validates: bool = False,
 ) -> StepFacts:
     step = loss.step.adapted_to(module, result, batch.samples)
     facts = StepFacts(step.input_names, step.label_name, step.weight, step.names, _count_classes(loss, result))
@@ -313,11 +345,10 @@ def _read_result(
     facts = replace(facts, has_several_means=result.has_several_means)
     has_rows = all(tensor.size(0) == batch.samples for tensor in list_loss_rows(result))
     values = {"output": result.output, "labels": result.labels}
-    was_local = job.earlier_loss == "unrecorded" and list_non_tensors(values)  # version 0.4.0 let none of them pass
-    if has_rows and not (was_local or _has_sample_items(values, batch.samples)):
+    if has_rows and not _has_sample_items(values, batch.samples):
         facts = replace(facts, output_bytes=sum(tensor.numel() * tensor.itemsize for tensor in outputs) / batch.samples)
     if result.loss is not None and type(step) is BatchStep and not step.function(validates):
-        facts = _with_loss_weight(facts, module, loss, result, batch, validates)
+        facts = _with_loss_weight(facts, module, loss, result, recorder, batch, validates)
     taken = {*NON_METRIC_KEYS, "training_set", *(metric.name for metric in adapt_job(job, facts).metrics)}
     tracked = step.tracker.validation_names if step.tracker else ()
     for name in (*step.names, *tracked):
@@ -327,7 +358,13 @@ def _read_result(
 
 
 def _with_loss_weight(
-    facts: StepFacts, module: nn.Module, loss: Loss, result: StepResult, batch: Batch, validates: bool
+    facts: StepFacts,
+    module: nn.Module,
+    loss: Loss,
+    result: StepResult,
+    recorder: TargetRecorder,
+    batch: Batch,
+    validates: bool,
 ) -> StepFacts:
     """Return `facts` with what the model's own loss is the mean over.
 
@@ -338,16 +375,14 @@ def _with_loss_weight(
     if cutter := loss.step.micro_batching:
         x, y, samples = cutter.cut(x, y, samples)[0]
     if samples != batch.samples:
-        result = run_step(module, x, y, loss, validates)
+        result, recorder = _run_recorded(module, x, y, loss, validates)
     own_labels = split_labels(module, loss.step.name_inputs(x))[1] if y is None else y
 
     def run_with(labels: Any) -> None:
-        inputs = (x, y)
-        if labels is not result.labels:
-            inputs = map_tensors(inputs, lambda tensor: labels if tensor is own_labels else tensor)
+        inputs = map_tensors((x, y), lambda tensor: labels if tensor is own_labels else tensor)
         run_step(module, *inputs, loss, validates)
 
-    kind, is_known = find_loss_weight(result, samples, run_with)
+    kind, is_known = find_loss_weight(result, recorder, samples, run_with)
     weight = samples if kind is BatchWeight.SAMPLES else kind.weigh(result.labels)
     assert result.loss is not None
     ratios = [float(divisor) / weight for divisor in list_divisors(result.loss)] if weight else []

@@ -6,22 +6,25 @@ import inspect
 import io
 import random
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
 
 import numpy as np
-from torch import Generator, nn
+import torch
+from torch import Generator, Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import assign_setting, list_settings
-from nnlo.model.inspect.walker import CONTAINERS, MOST_ELEMENTS, Member, count_items, walk
+from nnlo.model.inspect.walker import MOST_ELEMENTS, Member, walk
 from nnlo.tensors.named import named_tensors
-from nnlo.tensors.structure import is_array
+from nnlo.text.formatting import format_size
 from nnlo.training.job import Job
 
-#: Larger arrays count as data: only their first rows are compared, and they are not saved before a trial.
-_MOST_NUMBERS = 1 << 20
+#: A larger array is not copied, and so rules out a trial.
+_MOST_BYTES = 256 << 20
+#: Larger parameters of other models, such as a teacher, are not copied: a forward pass only reads them.
+_WEIGHT_BYTES = 4 << 20
 
 
 def list_reachable(job: Job, module: nn.Module) -> list[Member]:
@@ -47,38 +50,53 @@ def _list_constants(path: str, value: Any) -> dict[Any, Any]:
     return list_settings(path, value) | {name: item for name, item in scope.items() if type(item) is np.ndarray}
 
 
-def is_large(value: Any) -> bool:
-    """Return whether an array or container is too large to be backed up before a trial step."""
-    if is_array(value):
-        return bool(np.prod(value.shape) > _MOST_NUMBERS)
-    return isinstance(value, CONTAINERS) and count_items(value) > MOST_ELEMENTS
-
-
-def has_iterator(members: Sequence[Member]) -> bool:
-    """Return whether the user's code can reach an iterator, which a trial step might advance irreversibly."""
-    return any(isinstance(value, Iterator) and not isinstance(value, io.IOBase) for value in _list_values(members))
-
-
 def has_generator(members: Sequence[Member]) -> bool:
     """Return whether the values that the user's code can reach include a random generator object."""
     kinds = (Generator, np.random.Generator, np.random.RandomState, random.Random)
-    return any(isinstance(value, kinds) for value in _list_values(members))
+    return any(isinstance(member.value, kinds) for member in _select_values(members))
 
 
-def _list_values(members: Sequence[Member]) -> list[Any]:
-    return [member.value for member in members if not member.writer and not isinstance(member.value, ModuleType)]
+def find_irreversible(members: Sequence[Member], module: nn.Module) -> str:
+    """Describe the first of `members` whose changes by a trial step could not be undone; "" if there is none."""
+    own = set(map(id, named_tensors(module).values()))
+    for path, _owner, _key, value, _writer in _select_values(members):
+        if isinstance(value, Iterator) and not isinstance(value, io.IOBase):
+            return f"the iterator {path}"
+        if id(value) not in own and not isinstance(value, nn.Parameter) and _count_bytes(value) > _MOST_BYTES:
+            return f"{path}, an array of more than {format_size(_MOST_BYTES)}"
+    return ""
 
 
-@contextmanager
-def preserve_members(members: Sequence[Member], module: nn.Module) -> Iterator[None]:
-    """Restore the values in `members` on exit, except large ones and the module's parameters and buffers."""
-    values = _list_values(members)
-    state = ObjectState(values, constants=[*filter(is_large, values), *named_tensors(module).values()])
-    try:
-        yield
-    finally:
-        state.restore()
-        for _path, owner, key, value, _writer in members:
-            is_variable = inspect.isroutine(owner) or isinstance(owner, (type, ModuleType))
-            if is_variable and list_settings("", owner).get(key, value) is not value:
+class SavedMembers:
+    """The present state of `members`, without the module's parameters and buffers, and other large parameters.
+
+    Of a long container, such as a vocabulary, it has the items, but not what lies within these.
+    """
+
+    def __init__(self, members: Sequence[Member], module: nn.Module) -> None:
+        values = [member.value for member in _select_values(members)]
+        weights = [value for value in values if isinstance(value, nn.Parameter) and _count_bytes(value) > _WEIGHT_BYTES]
+        self._state = ObjectState(values, [*weights, *named_tensors(module).values()], MOST_ELEMENTS)
+        self._variables = [
+            member
+            for member in members
+            if inspect.isroutine(member.owner) or isinstance(member.owner, (type, ModuleType))
+        ]
+
+    def restore(self) -> None:
+        """Bring that state back. This may be called many times."""
+        self._state.restore()
+        for _path, owner, key, value, _writer in self._variables:
+            if list_settings("", owner).get(key, value) is not value:
                 assign_setting(owner, key, None, value)
+
+
+def _select_values(members: Sequence[Member]) -> list[Member]:
+    return [member for member in members if not member.writer and not isinstance(member.value, ModuleType)]
+
+
+def _count_bytes(value: Any) -> int:
+    """Return the size of a dense array that can be written to, and 0 for any other value."""
+    if isinstance(value, Tensor):
+        return 0 if is_lazy(value) or value.layout is not torch.strided else value.nbytes
+    return value.nbytes if isinstance(value, np.ndarray) and value.flags.writeable else 0

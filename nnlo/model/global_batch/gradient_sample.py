@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
 
 _MOST_ELEMENTS = 1024
 #: A parameter's gradient may have this many times the relative error of the loss, and all together the inverse.
@@ -15,8 +16,13 @@ _MARGIN = 10
 def sample_gradient(loss: Tensor, module: nn.Module) -> list[Tensor]:
     """Return evenly spread elements of each trainable parameter's gradient, on the host; `.grad` is not changed."""
     parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    gradients = torch.autograd.grad(loss, parameters, materialize_grads=True)
-    dense = (gradient.to_dense().flatten() for gradient in gradients)
+    # Given tensors instead of edges, torch would leave the caller's `TorchFunctionMode`, which recomputed layers need.
+    edges = list(map(get_gradient_edge, parameters))
+    gradients = torch.autograd.grad([get_gradient_edge(loss)], edges, [torch.ones_like(loss)], allow_unused=True)
+    dense = (
+        (torch.zeros_like(parameter) if gradient is None else gradient).to_dense().flatten()
+        for parameter, gradient in zip(parameters, gradients, strict=True)
+    )
     return [values[:: 1 + len(values) // _MOST_ELEMENTS].to("cpu", copy=True) for values in dense]
 
 

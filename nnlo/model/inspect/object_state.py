@@ -21,6 +21,7 @@ from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset
 
 from nnlo.model.inspect.walker import is_holder, is_writer, iterate_items, list_members, list_slots, refill, walk
+from nnlo.tensors.named import as_bytes
 
 
 class ObjectState:
@@ -32,9 +33,13 @@ class ObjectState:
     Args:
         objects: The objects; for a bound method, its owner.
         constants: Objects that are not looked into, such as the data.
+        most_elements: Of a longer container, it has the items, but not their own state.
     """
 
-    def __init__(self, objects: Iterable[Any] = (), constants: Iterable[Any] = ()) -> None:
+    def __init__(
+        self, objects: Iterable[Any] = (), constants: Iterable[Any] = (), most_elements: int = sys.maxsize
+    ) -> None:
+        self._most_elements = most_elements
         self._undo: list[Callable[[], object]] = []
         self._constants = set(map(id, constants))
         owners = [item.__self__ if inspect.ismethod(item) else item for item in objects]
@@ -45,9 +50,9 @@ class ObjectState:
             self._save(value)
 
     def restore(self) -> None:
-        """Bring the state back, and free its memory."""
-        while self._undo:
-            self._undo.pop()()
+        """Bring the state back. This may be called many times."""
+        for undo in reversed(self._undo):
+            undo()
 
     def _is_state(self, value: Any) -> bool:
         if id(value) in self._constants:
@@ -57,7 +62,7 @@ class ObjectState:
     def _list_parts(self, path: str, value: Any) -> dict[Any, Any]:
         if not self._is_state(value):
             return {}
-        parts = list_members(value, sys.maxsize)
+        parts = list_members(value, self._most_elements)
         if hasattr(value, "__dict__") and (is_holder(value) or id(value) in self._given):
             parts["__dict__"] = vars(value)
         return parts
@@ -106,6 +111,6 @@ def _restore_dict(mapping: dict[Any, Any], items: dict[Any, Any]) -> None:
 
 def _restore_tensor(tensor: Tensor, values: Tensor) -> None:
     if tensor.shape != values.shape:
-        tensor.data = values.to(tensor.device)
-    elif tensor.is_contiguous() or not torch.equal(tensor.cpu(), values):  # what `expand` returns cannot be written
+        tensor.data = values.to(tensor.device, copy=True)
+    elif not torch.equal(as_bytes(tensor), as_bytes(values)):  # a mapped file or a result of `expand` may be read-only
         tensor.detach().copy_(values)

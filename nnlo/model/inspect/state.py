@@ -38,8 +38,8 @@ class _SavedTensor:
         self.version = read_version(tensor)
         self.is_written = False
         self.values = self.memory
-        is_frozen = isinstance(tensor, nn.Parameter) and not tensor.requires_grad
-        if not (is_frozen and _address(tensor) and tensor.numel() >= LARGE):
+        self._is_steady = isinstance(tensor, nn.Parameter) and bool(_address(tensor)) and tensor.numel() >= LARGE
+        if tensor.requires_grad or not self._is_steady:
             self.values = self.memory.clone()
 
     def before_write(self) -> None:
@@ -49,19 +49,29 @@ class _SavedTensor:
 
     def is_changed(self, current: Tensor | None) -> bool:
         """Whether `current`, which has the tensor's name now, is another one, was written to, or has other values."""
-        if self.is_written or current is not self.tensor or read_version(current) != self.version:
-            return True
-        return _address(current) != _address(self.memory) or not self._has_saved_values(current)
+        is_same = (
+            not self.is_written
+            and current is self.tensor
+            and read_version(current) == self.version
+            and _address(current) == _address(self.memory)
+            and self._has_saved_values(current)
+        )
+        self._is_steady &= is_same
+        return not is_same
 
-    def restore(self) -> None:
+    def restore(self, is_thorough: bool = True) -> None:
+        """Put the values back. Unless `is_thorough`, large weights are not compared without a sign of a change."""
         if self.tensor.layout is not torch.strided:
             if not self._has_saved_values(self.tensor):
                 self.tensor.copy_(self.values)
-            return
-        if _address(self.tensor) != _address(self.memory) or self.tensor.shape != self.memory.shape:
-            self.tensor.data = self.memory
-        if not self._has_saved_values(self.memory):
-            self.memory.copy_(self.values)
+        else:
+            if _address(self.tensor) != _address(self.memory) or self.tensor.shape != self.memory.shape:
+                self.tensor.data = self.memory
+            may_differ = self.is_written or not self._is_steady or read_version(self.tensor) != self.version
+            if (is_thorough or may_differ) and not self._has_saved_values(self.memory):
+                self.memory.copy_(self.values)
+        self.is_written = False
+        self.version = read_version(self.tensor)
 
     def _has_saved_values(self, tensor: Tensor) -> bool:
         if self.values is self.memory:
@@ -78,32 +88,68 @@ def _address(tensor: Tensor) -> int:
     return tensor.data_ptr() if tensor.layout is torch.strided else 0
 
 
-@contextmanager
-def preserve_state(module: nn.Module, records_writes: bool = False) -> Iterator[Mapping[str, _SavedTensor]]:
-    """Afterwards, the parameters, gradients, buffers, modes and plain attributes of all submodules are as they were.
+class SavedState:
+    """One copy of a module's parameters and buffers, to which any number of trial passes return.
 
-    Lazy modules stay initialised. Yields the saved parameters and buffers by name, which with `records_writes` also
-    know of writes that change no value.
+    Use it as a context, at whose end all values are exactly as they were, and run each pass within `undoing`. The first
+    of these makes the copy. What a lazy module initialises stays: its attributes, its tensors, and the parameters of
+    its submodules.
+
+    Attributes:
+        module: The model.
+        tensors: The saved parameters and buffers by name.
     """
-    owners = [owner for owner in module.modules() if not has_lazy_tensors(owner, recurse=False)]
-    values = [value for owner in owners for value in list_members(owner).values()]
-    containers = [*map(vars, owners), *(value for value in values if type(value) in (list, set, dict, OrderedDict))]
-    contents = [copy(container) for container in containers]
-    saved = {name: _SavedTensor(tensor) for name, tensor in named_tensors(module).items() if not is_lazy(tensor)}
-    unregistered = [_SavedTensor(value) for value in values if type(value) is Tensor and not value.requires_grad]
-    gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
-    watched = [tensor for tensor in saved.values() if records_writes or tensor.values is tensor.memory]
-    try:
-        recording = WriteRecorder(watched) if watched else nullcontext()
-        with _eager_mode(), recording:
-            yield saved
-    finally:
-        for container, content in zip(containers, contents, strict=True):
-            refill(container, content)
-        for tensor in [*saved.values(), *unregistered]:
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self.tensors: dict[str, _SavedTensor] = {}
+
+    def __enter__(self) -> SavedState:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for tensor in self.tensors.values():
             tensor.restore()
-        for parameter, gradient in gradients:
-            parameter.grad = gradient
+        self.tensors.clear()
+
+    @contextmanager
+    def undoing(self, records_writes: bool = False) -> Iterator[None]:
+        """Afterwards, the parameters, gradients, buffers, modes and plain attributes of all submodules are as before.
+
+        A write to large weights through `.data` may last until the end of the outer context, since finding it takes as
+        long as a copy. With `records_writes`, `tensors` know of such writes, even of those that change no value.
+        """
+        module = self.module
+        lazy = [owner for owner in module.modules() if has_lazy_tensors(owner, recurse=False)]
+        unfilled = {id(tensor) for owner in lazy for tensor in (*owner.parameters(), *owner.buffers(recurse=False))}
+        for name, tensor in named_tensors(module).items():
+            if name not in self.tensors and id(tensor) not in unfilled:
+                self.tensors[name] = _SavedTensor(tensor)
+        owners = [owner for owner in module.modules() if owner not in lazy]
+        values = [value for owner in owners for value in list_members(owner).values()]
+        containers = [*map(vars, owners), *(value for value in values if type(value) in (list, set, dict, OrderedDict))]
+        contents = [copy(container) for container in containers]
+        unregistered = [_SavedTensor(value) for value in values if type(value) is Tensor and not value.requires_grad]
+        gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
+        watched = [saved for saved in self.tensors.values() if records_writes or saved.values is saved.memory]
+        try:
+            recording = WriteRecorder(watched) if watched else nullcontext()
+            with _eager_mode(), recording:
+                yield
+        finally:
+            for container, content in zip(containers, contents, strict=True):
+                refill(container, content)
+            for saved in [*self.tensors.values(), *unregistered]:
+                saved.restore(is_thorough=False)
+            for parameter, gradient in gradients:
+                parameter.grad = gradient
+
+
+@contextmanager
+def preserve_state(module: nn.Module) -> Iterator[SavedState]:
+    """Afterwards, the module is as it was; see `SavedState`."""
+    with SavedState(module) as state, state.undoing():
+        yield state
 
 
 def has_lazy_tensors(module: nn.Module, recurse: bool = True) -> bool:
@@ -163,23 +209,26 @@ class WriteRecorder(TorchFunctionMode):
                             saved.before_write()
 
 
-def find_state_changes(module: nn.Module, probe: Callable[[], object]) -> StateChanges:
+def find_state_changes(state: SavedState, probe: Callable[[], object]) -> StateChanges:
     """What training will change in the module, judging by forward passes, which leave no trace.
 
     There is a second pass only if the module has more state than its trainable parameters.
 
     Args:
-        module: the model.
+        state: the saved model.
         probe: runs one forward pass. If it fails, as BatchNorm does for one sample, all buffers count as changing.
 
     Raises:
         OptionsError: if the forward pass creates a trainable parameter, or a declared name does not exist.
     """
+    module = state.module
+    saved = state.tensors
     changed = list_declared(module)
-    with preserve_state(module, records_writes=True) as saved, torch.random.fork_rng(devices=[]):
+    with state.undoing(records_writes=True), torch.random.fork_rng(devices=[]):
         if not module.training:
             module.train()
-        trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
+        parameters = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+        trained = set(parameters)
         counts = [_read_counts(module)]
         for _ in range(2):
             try:
@@ -193,7 +242,7 @@ def find_state_changes(module: nn.Module, probe: Callable[[], object]) -> StateC
         changed |= {name for name, old in saved.items() if old.is_changed(current.get(name))}
         changed |= _list_suspects(module, *counts[-2:]) - trained
         exact = {name for name in changed & saved.keys() if not _can_average(saved[name].values, current.get(name))}
-        _check_same_parameters(module, {name: saved[name].tensor for name in trained})
+        _check_same_parameters(module, parameters)
     return StateChanges(frozenset(changed - trained), frozenset(exact - trained), frozenset(changed & trained))
 
 

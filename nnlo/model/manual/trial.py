@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.inspect.state import preserve_state
+from nnlo.model.inspect.trial_modes import differentiable_rnns
 from nnlo.optim.optimizer_set import as_list, describe_unfrozen
 
 
@@ -57,7 +58,8 @@ class TrialStep:
         before = [(parameter, parameter.requires_grad, parameter.grad) for parameter in module.parameters()]
         frozen = {parameter: name for name, parameter in module.named_parameters() if not parameter.requires_grad}
         preservation = nullcontext() if torch.is_grad_enabled() else preserve_state(module)
-        with preservation, torch.enable_grad():
+        recurrence = nullcontext() if module.training else differentiable_rnns(module)  # the step calls backward()
+        with preservation, recurrence, torch.enable_grad():
             try:
                 module.zero_grad()
                 optimizers = self.create_optimizers(module)

@@ -69,13 +69,16 @@ def test_a_loss_may_need_more_samples_than_a_part_has():
         fit(3, build(), loader, loss=hardest, gather_loss=False)
 
 
-def test_a_loss_whose_state_cannot_be_restored_is_gathered_without_a_trial(monkeypatch):
+@pytest.mark.parametrize("wanted", [None, True])
+def test_a_loss_whose_state_cannot_be_restored_is_gathered_without_a_trial(wanted, monkeypatch):
     factors = itertools.repeat(1.0)
-    monkeypatch.delattr("nnlo.manager.setup.loss_trial._LossTrial.run_on_few")
+    monkeypatch.delattr(loss_rule, "TrialPasses")
     model, plain = build(), build()
-    fit(3, model, loss=lambda output, labels: dice(output, labels) * next(factors))
+    history = fit(3, model, loss=lambda output, labels: dice(output, labels) * next(factors), gather_loss=wanted)
     train_plainly(plain, dice)
     assert_same_model(model, plain)
+    names = [("the iterator loss.factors" in text, "gather_loss=True" in text) for text in history.get("warnings", [])]
+    assert names == ([] if wanted else [(True, True)])
 
 
 class WithTemperature(nn.Module):
@@ -194,10 +197,28 @@ def test_a_mean_that_joined_rows_would_change_stays_local(name, log):
     assert not fit(3, kind(*build()), loss=loss, gather_loss=False).get("warnings")
 
 
+WORDS = [f"word {number}" for number in range(1000)]
+
+
+@pytest.mark.parametrize(
+    "vocabulary",
+    [WORDS, set(WORDS), dict.fromkeys(WORDS, 0), torch.zeros(1 << 21), torch.zeros(1 << 21).numpy()],
+    ids=["list", "set", "dict", "tensor", "array"],
+)
+def test_a_vocabulary_does_not_decide_what_the_loss_gets(vocabulary, log):
+    kind, loss, reason = LOCAL["a sum over the part"]
+    model, plain = kind(*build()), kind(*build())
+    model.vocabulary = vocabulary
+    fit(3, model, loss=loss)
+    train_plainly(plain, loss)
+    assert_same_model(model, plain)
+    assert reason in log.text
+
+
 @pytest.mark.parametrize(
     ("loss", "limit", "options", "sizes", "is_warned"),
     [
-        (mean_loss, "_OLD_BYTES", {}, {11}, False),
+        (mean_loss, None, {}, {11}, False),
         (mean_loss, "_MOST_BYTES", {}, {3, 4}, True),
         (mean_loss, "_MOST_BYTES", {"gather_loss": False}, {3, 4}, False),
         (dice, "_MOST_BYTES", {}, {3, 4}, True),
@@ -273,8 +294,9 @@ def test_scalars_strings_and_none_pass_through(can_be_tried):
 
     loader = DataLoader(SAMPLES, 10, collate_fn=with_extras)
     model, plain = WithExtras(), WithExtras()
-    model.names = list(range(1 if can_be_tried else 1000))
-    assert not fit(3, model, loader, loss=loss).get("warnings")
+    model.names = [] if can_be_tried else iter([])
+    warnings = fit(3, model, loader, loss=loss).get("warnings", [])
+    assert ["cannot try the loss" in text for text in warnings] == ([] if can_be_tried else [True])
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)
 
@@ -286,7 +308,7 @@ def test_a_temperature_with_an_axis_gets_its_cure(can_be_tried):
 
     model = WithTemperature()
     model.temperature.data = model.temperature.data.reshape(1)
-    model.names = list(range(1 if can_be_tried else 1000))
+    model.names = [] if can_be_tried else iter([])
     [warning] = fit(3, model, loss=loss)["warnings"]
     assert "as a scalar, by .squeeze()" in warning
     with pytest.raises(OptionsError, match=r"as a scalar, by \.squeeze"):
@@ -380,7 +402,7 @@ def test_labels_that_belong_to_their_part_are_not_joined(name, can_be_tried, log
     collate, loss = COLLATED[name]
     loader = DataLoader(SAMPLES, 10, collate_fn=collate)
     model, plain = build(), build()
-    model.names = list(range(1 if can_be_tried else 1000))
+    model.names = [] if can_be_tried else iter([])
     fit(3, model, loader, loss=loss)
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)

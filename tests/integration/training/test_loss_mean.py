@@ -7,6 +7,7 @@ import h5py
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 import nnlo
@@ -21,7 +22,7 @@ Y = torch.randn(32, 4, generator=GENERATOR)
 def train(model=None, data=(X, Y), ranks=3, **options):
     torch.manual_seed(0)
     model = model or nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout())
-    options |= {"batch": 16, "epochs": 1, "optimizer": "sgd", "lr": 0.1, "seed": 0, "verbose": False}
+    options = {"batch": 16, "epochs": 1, "optimizer": "sgd", "lr": 0.1, "seed": 0, "verbose": False} | options
     nnlo.fit(model, data, synchronous=True, comm=VirtualWorld(ranks), **options)
     return model
 
@@ -153,8 +154,65 @@ def make_iterating_loss():
     return lambda output, labels: next(factors) * mse(output, labels)
 
 
-@pytest.mark.parametrize("make_loss", [make_annealed_loss, make_iterating_loss])
-def test_the_observation_changes_no_result(make_loss, monkeypatch):
+def make_remembering_loss():
+    seen = [1.0] * 1000
+
+    def loss(output, labels):
+        seen.append(float(labels.mean()))
+        return sum(seen[-5:]) * mse(output, labels)
+
+    return loss
+
+
+@pytest.mark.parametrize("make_loss", [make_annealed_loss, make_iterating_loss, make_remembering_loss])
+def test_the_observation_changes_no_result(make_loss):
     observed = train(loss=make_loss())
-    monkeypatch.setattr("nnlo.manager.setup.loss_rule.observe_mean", lambda *arguments, trains: None)
-    torch.testing.assert_close(observed.state_dict(), train(loss=make_loss()).state_dict(), rtol=0, atol=0)
+    unobserved = train(loss=make_loss(), gather_loss=False)
+    torch.testing.assert_close(observed.state_dict(), unobserved.state_dict(), rtol=0, atol=0)
+
+
+def test_a_masked_mean_keeps_its_warning_with_a_vocabulary(caplog):
+    numbers = {f"word {number}": number for number in range(1000)}
+    train(step=lambda model, batch: masked(model(batch[0]), batch[1]) * numbers["word 1"])
+    assert caplog.text.count(WARNING) == 1
+
+
+def test_a_slice_without_any_counted_label_is_a_sign_of_a_mask(caplog):
+    labels = torch.cat([-Y[:15].abs(), Y[15:].abs()])
+    train(data=DataLoader(list(zip(X, labels, strict=True)), 16), batch=None, loss=masked)
+    assert caplog.text.count(WARNING) == 1
+
+
+@pytest.mark.parametrize("wanted", [None, False])
+def test_a_loss_that_cannot_be_tried_gets_a_warning_that_gather_loss_ends(wanted, caplog):
+    train(loss=make_iterating_loss(), gather_loss=wanted)
+    assert caplog.text.count("the iterator loss.factors") == caplog.text.count("gather_loss=False") == (wanted is None)
+
+
+class OwnLoss(nn.Module):
+    """Has each kind of torch's dropout, and a term whose effect shows in the gradient but not in the loss."""
+
+    def __init__(self, term, recomputes):
+        super().__init__()
+        self.term = term
+        self.recomputes = recomputes
+        self.rnn = nn.GRU(4, 4, 2, dropout=0.5, batch_first=True)
+        self.encoder = nn.TransformerEncoderLayer(4, 2, 8, dropout=0.5, batch_first=True)
+        self.norm = nn.BatchNorm1d(4)
+
+    def encode(self, x):
+        x = self.encoder(self.rnn(x[:, None].expand(-1, 3, -1))[0])
+        return nn.functional.scaled_dot_product_attention(x, x, x, dropout_p=0.5 * self.training)[:, 0]
+
+    def forward(self, x, labels):
+        output = self.norm(checkpoint(self.encode, x, use_reentrant=False) if self.recomputes else self.encode(x))
+        assert self.training
+        return {"loss": 1e4 + self.term(output, labels)}
+
+
+@pytest.mark.parametrize("recomputes", [False, True])
+@pytest.mark.parametrize("term", [mse, masked])
+def test_the_gradient_of_an_own_loss_is_compared_in_training_mode_without_dropout(term, recomputes, caplog):
+    torch.manual_seed(0)
+    train(OwnLoss(term, recomputes), {"x": X, "labels": Y})
+    assert caplog.text.count(WARNING) == (term is masked)

@@ -14,7 +14,7 @@ from nnlo.comm.costs import Host
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.model import load_weights
-from nnlo.model.inspect.state import find_state_changes, preserve_state
+from nnlo.model.inspect.state import SavedState, find_state_changes, preserve_state
 from nnlo.tensors.flat import Layout
 from tests.support.jobs import Batches, Built, cut, labelled
 
@@ -277,7 +277,8 @@ def test_only_the_passes_of_training_are_counted():
 
 
 def lay_out(module):
-    return Layout.of(module, find_state_changes(module, lambda: module(torch.from_numpy(X[:4]))))
+    with SavedState(module) as state:
+        return Layout.of(module, find_state_changes(state, lambda: module(torch.from_numpy(X[:4]))))
 
 
 def test_what_never_changes_is_not_sent():

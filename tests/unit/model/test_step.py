@@ -11,7 +11,7 @@ from torch import nn
 from nnlo import Algo, MPIManager
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.checks import check_fit, check_gradient
-from nnlo.model.inspect.state import find_state_changes
+from nnlo.model.inspect.state import SavedState, find_state_changes
 from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metrics import get_metric, get_metrics
 from nnlo.model.step import GradientStep, evaluate
@@ -335,7 +335,8 @@ def test_a_model_that_changes_its_weights_is_detected(module, how):
     before, state = torch.get_rng_state(), [buffer.clone() for buffer in module.buffers()]
     x = torch.rand(4, 6, generator=torch.Generator())
     model = Constrained(how) if how else module
-    assert bool(find_state_changes(model, lambda: model(x)).mutated) is (how is not None)
+    with SavedState(model) as saved:
+        assert bool(find_state_changes(saved, lambda: model(x)).mutated) is (how is not None)
     assert how or torch.equal(torch.get_rng_state(), before)
     assert all(torch.equal(*pair) for pair in zip(module.buffers(), state, strict=True))
 
