@@ -110,6 +110,15 @@ def fit_for_warnings(comm, model, data=(X, Y), **options) -> list[str]:
     return comm.allreduce([call.args[0] % call.args[1:] for call in warn.call_args_list])
 
 
+def body_lazy_layers_get_the_weights_of_one_process(comm: MPI.Intracomm) -> None:
+    def train(world):
+        model = torch.nn.LazyLinear(3, dtype=X.dtype)
+        nnlo.fit(model, (X, Y), step=entropy, batch=6, epochs=1, seed=0, split_batches=True, comm=world, verbose=False)
+        return model.weight
+
+    torch.testing.assert_close(train(comm), train(VirtualWorld(2)))
+
+
 class ShuffledBatches:
     """Has the interface of Keras' PyDataset, whose import takes seconds."""
 

@@ -76,7 +76,8 @@ async def choose_loss_rule(
     """
     if not (_averages(job) or job.step_batches > 1 or job.data.is_full_batch):
         return job
-    own = facts and [asdict(facts), asdict(_try_loss(job, state, data, facts))]
+    worker = job.topology.nodes[transport.rank].worker - 1
+    own = facts and [asdict(facts), asdict(_try_loss(job, state, data, facts, worker))]
     gathered = [entry for entry in await all_gather_object(transport, own) if entry]
     steps = [StepFacts(**step) for step, _ in gathered]
     growth = Observer.growth if Observer.current else 1.0
@@ -129,7 +130,7 @@ def _can_read_one_batch(job: Job) -> bool:
     return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples or job.topology.processes > 1))
 
 
-def _try_loss(job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
+def _try_loss(job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts, worker: int) -> LossFindings:
     """Return what this worker can tell about the loss: from the probe's `facts`, and from the trials that it needs."""
     module = state.module
     may_join = _may_need_batch(job, facts) and _can_read_one_batch(job)
@@ -151,7 +152,7 @@ def _try_loss(job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFa
         if irreversible := find_irreversible(members, module):
             findings = replace(findings, irreversible=irreversible)
         else:
-            passes = TrialPasses(job.loss, state, SavedMembers(members, module))
+            passes = TrialPasses(job.loss, state, SavedMembers(members, module), worker)
             if may_join:
                 samples = count_global_batch(job, data)
                 whole = repeat_samples(data.sample, module, samples) if facts.failure_on_part else None

@@ -80,8 +80,8 @@ def observe_no_mean(job: Job, passes: TrialPasses, data: TrainingDataPlan, gives
     `gives_loss` says that the step computes the loss, which then never sees more than a micro-batch.
     """
     with suppress_unless_io_error("--train-data"):  # a step may need whole batches
-        batches = _list_batches(job, passes.module, data, _count_tried_samples(job) if gives_loss else _MOST_SAMPLES)
-        return bool(batches) and _is_no_mean(passes, passes.run(batches[0]), *batches[1:])
+        batches = _list_batches(job, passes, data, _count_tried_samples(job) if gives_loss else _MOST_SAMPLES)
+        return bool(batches and _is_no_mean(passes, *batches))
     return False
 
 
@@ -94,11 +94,13 @@ def observe_no_mean_gradient(job: Job, passes: TrialPasses, data: TrainingDataPl
     with suppress_unless_io_error("--train-data"):
         part = math.ceil(job.data.batch_size / (job.batch_parts if job.splits_batches else 1))
         most = min(_count_tried_samples(job), max(part, 2))  # a backward pass on more may not fit into memory
-        batches = _list_batches(job, passes.module, data, most) or _read_pair(job, passes.module, most)
-        differentiated = replace(passes, trains=True, differentiates=True)
-        whole = differentiated.run(batches[0]) if batches else None
-        if whole and whole.is_comparable and not whole.draws:
-            return _is_no_mean(differentiated, whole, *batches[1:])
+        batches = _read_pair(job, passes) if most == 2 else []
+        batches = batches or _list_batches(job, passes, data, most)
+        if (
+            batches
+            and (verdict := _is_no_mean(replace(passes, trains=True, differentiates=True), *batches)) is not None
+        ):
+            return verdict
     return observe_no_mean(job, passes, data, gives_loss=True)
 
 
@@ -114,11 +116,12 @@ def _count_tried_samples(job: Job) -> int:
     return min(_MOST_SAMPLES, cutter.most) if cutter else _MOST_SAMPLES
 
 
-def _list_batches(job: Job, module: nn.Module, data: TrainingDataPlan, most: int) -> list[Batch]:
+def _list_batches(job: Job, passes: TrialPasses, data: TrainingDataPlan, most: int) -> list[Batch]:
     """Return a batch of up to `most` samples twice, and then its two slices; [] if there is none that can be cut."""
     if most < 2:
         return []
-    cut = partial(_cut_unevenly, worker=job.data.worker)
+    module = passes.module
+    cut = partial(_cut_unevenly, worker=passes.worker)
     batch = _read_batch(data, parameter_dtype(module))
     if not _is_plain(batch) and (batches := _collate(job, module, min(job.data.batch_size, most), cut)):
         return batches
@@ -128,27 +131,30 @@ def _list_batches(job: Job, module: nn.Module, data: TrainingDataPlan, most: int
     return [whole, whole, *(take_samples(whole, rows) for rows in cut(whole.samples))]
 
 
-def _read_pair(job: Job, module: nn.Module, most: int) -> list[Batch]:
-    """As `_list_batches`, for workers whose parts are single samples. Each takes another pair of the global batch."""
-    if most < 2 or not (job.splits_batches and isinstance(job.data, DatasetData)):
+def _read_pair(job: Job, passes: TrialPasses) -> list[Batch]:
+    """As `_list_batches`, for two samples of a dataset. So few show little, so each worker takes another pair."""
+    if not isinstance(job.data, DatasetData):
         return []
-    rows = job.data.choose_trial_rows(min(job.data.batch_size, job.data.worker + 2))[-2:]
+    rows = job.data.choose_trial_rows(min(job.data.batch_size, passes.worker + 2))[-2:]
     with isolated_rng(0):
-        pair = make_batch(job.data, *split_batch(job.data.read_batch(rows, 0)), parameter_dtype(module), len(rows))
-    return [pair, pair, *(take_samples(pair, rows) for rows in _cut_in_two(2))] if _can_cut(pair) else []
+        pair = make_batch(
+            job.data, *split_batch(job.data.read_batch(rows, 0)), parameter_dtype(passes.module), len(rows)
+        )
+    return [pair, pair, *(take_samples(pair, half) for half in _cut_in_two(2))] if _is_plain(pair) else []
 
 
-def _is_no_mean(passes: TrialPasses, whole: BatchLoss, same: Batch, *slices: Batch) -> bool:
-    """Return True if `whole`, the result for a batch, is not the mean over its `slices`, and chance is not the cause.
+def _is_no_mean(passes: TrialPasses, batch: Batch, same: Batch, *slices: Batch) -> bool | None:
+    """Return whether the result for `batch` differs from the mean over its `slices`; None if they cannot be compared.
 
-    `same` has the samples of that batch. They are run a second time only if something hints at noise.
+    `same` has the samples of `batch`. They are run a second time only if something hints at noise.
     """
+    whole = passes.run(batch)
     repeat = cache(partial(passes.repeat, same))
     if not whole.is_comparable or (whole.draws and _differs(whole.value, [repeat()])):
-        return False
+        return None
     parts = list(map(passes.run, slices))
     if any(part.failure for part in parts):
-        return False
+        return None
     counted = [part for part in parts if part.weight]
     if math.isfinite(whole.value) and any(math.isnan(part.value) for part in counted):  # a mean over no labels
         return math.isfinite(repeat().value)

@@ -81,6 +81,7 @@ class TrialPasses:
         loss: The job's loss, with its step.
         state: The saved model.
         members: The saved values that the user's code reads.
+        worker: The number of this worker, from 0.
         trains: Selects training mode instead of eval mode.
         differentiates: Each pass has a backward pass too, and no dropout. This needs `trains`.
         fixed: Overrides fields of the step's result.
@@ -90,6 +91,7 @@ class TrialPasses:
     loss: Loss
     state: SavedState
     members: SavedMembers
+    worker: int
     trains: bool = False
     differentiates: bool = False
     fixed: Mapping[str, Any] = field(default_factory=dict)
