@@ -16,7 +16,7 @@ from torch.nn.parameter import is_lazy
 
 from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import assign_setting, list_settings
-from nnlo.model.inspect.walker import MOST_ELEMENTS, Member, walk
+from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, walk
 from nnlo.tensors.named import named_tensors
 from nnlo.text.formatting import format_size
 from nnlo.training.job import Job
@@ -74,21 +74,21 @@ class SavedMembers:
     """
 
     def __init__(self, members: Sequence[Member], module: nn.Module) -> None:
-        values = [member.value for member in _select_values(members)]
+        values = [member.value for member in _select_values(members) if type(member.value) not in SCALARS]
         weights = [value for value in values if isinstance(value, nn.Parameter) and _count_bytes(value) > _WEIGHT_BYTES]
         self._state = ObjectState(values, [*weights, *named_tensors(module).values()], MOST_ELEMENTS)
-        self._variables = [
-            member
-            for member in members
-            if inspect.isroutine(member.owner) or isinstance(member.owner, (type, ModuleType))
-        ]
+        owners = {id(member.owner): member.owner for member in members}.values()
+        scopes = [owner for owner in owners if inspect.isroutine(owner) or isinstance(owner, (type, ModuleType))]
+        self._variables = [(scope, _list_constants("", scope)) for scope in scopes]
 
     def restore(self) -> None:
         """Bring that state back. This may be called many times."""
         self._state.restore()
-        for _path, owner, key, value, _writer in self._variables:
-            if list_settings("", owner).get(key, value) is not value:
-                assign_setting(owner, key, None, value)
+        for scope, saved in self._variables:
+            present = list_settings("", scope)
+            for key, value in saved.items():
+                if present.get(key, value) is not value:
+                    assign_setting(scope, key, None, value)
 
 
 def _select_values(members: Sequence[Member]) -> list[Member]:
