@@ -44,7 +44,6 @@ from nnlo.model import user_code
 from nnlo.runtime.rng import has_random_draws
 from nnlo.topology import Node
 from nnlo.training.job import BUFFER_BYTES, Job
-from nnlo.training.readers.watch import SplitReadWatch
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: Smaller validation batches are enlarged to this many samples, as far as they fit into this many bytes.
@@ -150,8 +149,6 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
         sample = await run_on_all(transport, partial(cut_first_batch, data, index, sample, shares, layout))
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
-    if job.splits_batches and not collates_whole and data.num_workers > 1 and data.worker == 0:
-        data.watch = SplitReadWatch(job.config.ranks.fixed_micro_batches)
     if data.sampler:
         plan = await run_on_all(transport, partial(_plan_sampler, job, data, index, sample, reading, transport.rank))
     else:

@@ -15,7 +15,7 @@ from tests.mpi.bodies import bodies_test
 from tests.support import loops, micro_collations, sharded
 from tests.support.loops import Alone, running
 from tests.support.micro_batches import SIZES, STEPS, Network, assert_exact, batches, make_optimizer
-from tests.support.micro_collations import DOUBTFUL, EXACT, load
+from tests.support.micro_collations import EXACT, load
 from tests.support.micro_data import Graphs, X, Y, build_model, graph_loss, join_graphs
 
 test = bodies_test(ranks=(3,), seconds=90, others=())
@@ -184,14 +184,6 @@ def body_two_views_may_be_joined_for_a_mean(comm):
 def body_a_collate_fn_trains_as_in_plain_torch(comm, case):
     collate, step = EXACT[case]
     assert not compare(comm.Split(comm.rank), lambda: [load(collate)], lambda batch: batch, step, 3)
-
-
-@pytest.mark.parametrize("text", DOUBTFUL)
-def body_a_collation_that_may_change_the_training_gets_a_warning(comm, text):
-    collate, step = DOUBTFUL[text]
-    with loops.warnings_of_nnlo() as texts, running(comm.Split(comm.rank), micro_batch=3) as run:
-        train(run, [load(collate)], lambda batch: batch, step)
-    assert [text in warning for warning in texts if "collate_whole" in warning] == [True]
 
 
 @pytest.mark.parametrize("other", ["by numbers", "after many gathers"])

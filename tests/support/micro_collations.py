@@ -75,11 +75,6 @@ def number(samples):
     return {"x": x, "other": x.flip(1), "labels": torch.arange(len(x)), "names": [str(y) for _, y in samples]}
 
 
-def number_beside_table(samples):
-    """Has no row for each sample."""
-    return number(samples) | {"table": torch.zeros(2 * len(samples) + 1)}
-
-
 def contrast(model, batch):
     assert len(batch["names"]) == len(batch["x"])
     first, second, labels = nnlo.gather((model(batch["x"]), model(batch["other"]), batch["labels"]))
@@ -120,9 +115,8 @@ EXACT = {
     "numbered labels": (number, contrast),
     "pairs": (swap_pairs, classify),
 }
-#: These get a warning with that text. All but the last train as in plain torch with `collate_whole`.
-DOUBTFUL = {
-    "batch[0] is padded less": (pad, last_position),
-    "batch[0] has other values": (centre, classify),
-    "compute that entry after nnlo.gather()": (number_beside_table, contrast),
+#: These train as in plain torch only with `collate_whole`.
+NEEDING_WHOLE = {
+    "a model that reads the padding": (pad, last_position),
+    "centred samples": (centre, classify),
 }

@@ -142,15 +142,15 @@ def replace_entries(batch: Any, entries: list[Any]) -> Any:
 
 @dataclass
 class Alignment:
-    """What a batch has in common with its parts. Each list has the entry of the batch, and then those of the parts.
+    """What a batch has in common with its parts.
 
     Attributes:
-        rows: By their places, the arrays and lists that have a row for each sample.
-        numbers: By their places, the numbers and the arrays of one element.
+        rows: The places of the arrays and lists that have a row for each sample.
+        numbers: By their places, the numbers and the arrays of one element: the batch's, and then those of the parts.
         is_complete: Whether all other entries are without samples too, so that the batch can be cut.
     """
 
-    rows: dict[str, list[Any]] = field(default_factory=dict)
+    rows: set[str] = field(default_factory=set)
     numbers: dict[str, list[Any]] = field(default_factory=dict)
     is_complete: bool = False
 
@@ -164,7 +164,7 @@ class Alignment:
     def _add(self, place: str, entries: list[Any], sizes: list[int]) -> bool:
         """Note what these entries of the batch and its parts hold, and return whether they can be cut."""
         if list(map(_count_rows, entries)) == sizes and not _is_sparse(entries[0]):
-            self.rows[place] = entries
+            self.rows.add(place)
             return True
         if all(isinstance(entry, Real) or (is_array(entry) and _is_one_value(entry)) for entry in entries):
             self.numbers[place] = entries

@@ -15,16 +15,14 @@ import torch
 
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
-from nnlo.data.cut import reorder
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches
-from nnlo.data.datasets.reading import Collations, PartKeys, Reading
+from nnlo.data.datasets.reading import Collations, PartKeys, Reading, take_keys
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, join_sides, make_batch, mix_seed
 from nnlo.data.scheduler import BatchLocator, BatchSpan, interleave_shares
 from nnlo.data.shuffle import count_training_batches
-from nnlo.logs import warn_once
 
 #: The batches that are requested ahead from each loader process.
 PREFETCH_FACTOR = 2
@@ -154,18 +152,14 @@ class DatasetLoader(BatchLoader):
         """The indices, or a sampler's keys, of all samples of batch k."""
         return self.order.rows(epoch, self._position(epoch, k))
 
-    def _rows(self, epoch: int, k: int) -> Any:
-        position = self._position(epoch, k)
-        rows = self.order.rows(epoch, position)
-        own = self._own_rows(epoch, k, len(rows), rows)
-        sorting = self.cut.sizes.argsort(rows) if self.cut and self.cut.sizes else None
+    def _own_keys(self, epoch: int, k: int) -> Any:
+        """The keys of this worker's samples in batch k. With a `reading`, they are `PartKeys`, which read by it."""
+        keys = self.list_keys(epoch, k)
+        rows = self._own_rows(epoch, k, len(keys), keys)
+        sorting = self.cut.sizes.argsort(keys) if self.cut and self.cut.sizes else None
         if self.reading is None:
-            return rows[own] if sorting is None else reorder(rows, sorting[own])
-        reading = self.reading
-        if reading.compares and (epoch or position):  # the first batch is enough for a warning
-            reading = replace(reading, compares=False)
-        keys = PartKeys(rows, own, reading, self.order.seed(epoch, position), sorting)
-        return self.data.watch.follow(keys) if self.data.watch and self.locator else keys
+            return take_keys(keys, rows, sorting)
+        return PartKeys(keys, rows, self.reading, self.order.seed(epoch, self._position(epoch, k)), sorting)
 
     def _first_row(self, epoch: int, k: int) -> int:
         if self.cut is None:
@@ -185,18 +179,18 @@ class DatasetLoader(BatchLoader):
     def read(self, epoch: int, k: int) -> Batch | None:
         if k >= self.order.count_batches(epoch):
             return None
-        rows = self._rows(epoch, k)
-        if not len(rows):
+        keys = self._own_keys(epoch, k)
+        if not len(keys):
             return EMPTY_PART
         if self.data.processes.count:
-            return self._receive(rows, self._first_row(epoch, k), self._take_request(epoch, k))
+            return self._receive(keys, self._first_row(epoch, k), self._take_request(epoch, k))
         seed = self._seed(epoch, k) if self.draws_random_numbers else None
         with self._worker_context(epoch, k):
-            collated = self.data.read_batch(rows, seed, epoch if self.locator else None)
-            return self._make_batch(collated, len(rows), self._first_row(epoch, k))
+            collated = self.data.read_batch(keys, seed, epoch if self.locator else None)
+            return self._make_batch(collated, len(keys), self._first_row(epoch, k))
 
     def count_samples(self, epoch: int, k: int) -> int:
-        return len(self._rows(epoch, k))
+        return len(self._own_keys(epoch, k))
 
     def _make_batch(self, collated: Any, samples: int, first_row: int = 0) -> Batch:
         if isinstance(collated, Collations):
@@ -207,8 +201,6 @@ class DatasetLoader(BatchLoader):
     def _join_collations(self, collations: Collations, given: int, first_row: int) -> Batch:
         """The batch of what the user's `collate_fn` has made of `given` samples, some of which it may have left out."""
         assert self.reading is not None
-        if collations.doubt:
-            warn_once(collations.doubt)
         sizes = [rows.stop - rows.start for rows in collations.rows]
         batches = list(map(self._make_batch, collations.batches, sizes))
         batch = batches[0] if batches else EMPTY_PART
@@ -223,9 +215,8 @@ class DatasetLoader(BatchLoader):
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch:
         if not (self.data.processes.count and self.count_samples(epoch, k)):
             return PendingBatch([], partial(self.read, epoch, k))
-        task = submit(
-            partial(self._receive, self._rows(epoch, k), self._first_row(epoch, k), self._take_request(epoch, k))
-        )
+        keys = self._own_keys(epoch, k)
+        task = submit(partial(self._receive, keys, self._first_row(epoch, k), self._take_request(epoch, k)))
         self.preload(upcoming)
         return PendingBatch([task], task.result)
 
@@ -243,7 +234,8 @@ class DatasetLoader(BatchLoader):
         if (epoch, k) in self._requests:
             return self._requests.pop((epoch, k))
         seed = self._seed(epoch, k)
-        return self.data.request_batch(k, self._rows(epoch, k), seed, self.locator(epoch, k) if self.locator else None)
+        info = self.locator(epoch, k) if self.locator else None
+        return self.data.request_batch(k, self._own_keys(epoch, k), seed, info)
 
-    def _receive(self, rows: Any, first_row: int, request: Future[Any]) -> Batch:
-        return self._make_batch(self.data.finish_batch(request.result(), rows), len(rows), first_row)
+    def _receive(self, keys: Any, first_row: int, request: Future[Any]) -> Batch:
+        return self._make_batch(self.data.finish_batch(request.result(), keys), len(keys), first_row)

@@ -33,14 +33,12 @@ class Collations(NamedTuple):
         whole: The whole part, if `Reading.keeps_whole`.
         batches: The micro-batches that have a sample.
         rows: For each, its first row in the part, and as many rows as it has samples.
-        doubt: The warning that `Reading.compares` has led to, if any.
         fallback: If `batches` are rows of the whole part, the micro-batches that were collated apart.
     """
 
     whole: Any
     batches: list[Any]
     rows: list[slice]
-    doubt: str = ""
     fallback: Sequence[Any] = ()
 
 
@@ -56,9 +54,7 @@ class Reading:
         size: The most samples that such a dataset, or the user's `collate_fn`, gets at once; None for the whole part.
         keeps_whole: Whether the whole part is collated in any case, as a custom loop needs it.
         is_fixed: The option `fixed_micro_batches`, with which each micro-batch has to be collated by itself.
-        is_joined: Whether the outputs of the micro-batches are joined for the loss.
         cuts_rows: Whether the micro-batches are the rows of the whole part, if that has a row for each sample.
-        compares: Whether to find out if micro-batches that are collated apart differ from the whole part.
     """
 
     is_seeded: bool
@@ -68,9 +64,7 @@ class Reading:
     size: int | None = None
     keeps_whole: bool = False
     is_fixed: bool = False
-    is_joined: bool = False
     cuts_rows: bool = False
-    compares: bool = False
 
     @property
     def seeds_samples(self) -> bool:
@@ -89,6 +83,11 @@ def has_getitems(dataset: Any) -> bool:
     return bool(getattr(dataset, "__getitems__", None))
 
 
+def take_keys(keys: Any, rows: slice, sorting: Rows | None) -> Any:
+    """These `rows` of a batch's keys. If the batch is sorted by size, they count in the order of `sorting`."""
+    return keys[rows] if sorting is None else reorder(keys, sorting[rows])
+
+
 class PartKeys(list[Any]):
     """The keys of a worker's part of a batch, which can read that part in any process.
 
@@ -101,7 +100,7 @@ class PartKeys(list[Any]):
     """
 
     def __init__(self, keys: Any, rows: slice, reading: Reading, seed: int, sorting: Rows | None = None) -> None:
-        own = keys[rows] if sorting is None else reorder(keys, sorting[rows])
+        own = take_keys(keys, rows, sorting)
         super().__init__(own.tolist() if isinstance(own, np.ndarray) else own)
         self._drawn_rows = range(len(keys))[rows] if sorting is None else sorting[rows].tolist()
         self.reading = reading
@@ -143,26 +142,18 @@ class PartKeys(list[Any]):
         """Collate each group of samples, and also the whole part if the `Reading` has a use for it."""
         reading = self.reading
         present = sum(map(self._count_present, groups, cut))
-        can_join = len(cut) > 1 and present > 0
-        cuts_rows = can_join and reading.cuts_rows
-        # A worker's part differs from the global batch anyway, and `nnlo check` compares all draws of `collate_fn`.
-        compares = can_join and reading.compares and len(self) == self.global_samples and self._watcher is None
-        if not (reading.keeps_whole or cuts_rows or compares):
+        cuts_rows = reading.cuts_rows and len(cut) > 1 and present > 0
+        if not (reading.keeps_whole or cuts_rows):
             return self._collate_apart(collate, groups, cut)
         samples = copy_samples(self._join(groups, get_samples))  # a collate_fn may change its samples
-        if reading.keeps_whole or cuts_rows:
-            whole = self._collate(collate, samples, cut[0])
-            apart = self._collate_apart(collate, groups, cut)
-        else:  # what trains is collated first, so that the comparison takes none of its random numbers
-            apart = self._collate_apart(collate, groups, cut)
-            whole = self._collate(collate, samples, cut[0])
+        whole = self._collate(collate, samples, cut[0])
+        apart = self._collate_apart(collate, groups, cut)
         if reading.keeps_whole:
             return apart._replace(whole=whole)
         collation = WholeCollation(whole, apart.batches, apart.rows)
-        doubt = collation.describe_doubt(reading.is_joined, reading.is_fixed) if compares else ""
-        if cuts_rows and collation.has_rows:
-            return Collations(None, collation.take_rows(), apart.rows, doubt, fallback=apart.batches)
-        return apart._replace(doubt=doubt)
+        if not collation.has_rows:
+            return apart
+        return Collations(None, collation.take_rows(), apart.rows, fallback=apart.batches)
 
     def _collate_apart(self, collate: Collate, groups: list[Any], cut: list[slice]) -> Collations:
         collations = Collations(None, [], [])

@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import torch
@@ -167,16 +167,6 @@ class _MapReader(_Reader):
         return get_items(keys) if get_items else [self.dataset[key] for key in keys]
 
 
-class ReadWatch(Protocol):
-    """Watches what the reads of a worker's parts change in the user's objects."""
-
-    def follow(self, keys: PartKeys) -> PartKeys:
-        """Return the keys to read in the place of `keys`."""
-
-    def receive(self, result: Any) -> Any:
-        """Return the batch in the result of a read."""
-
-
 class DatasetData(Data):
     """A map-style dataset, whose order nnlo or a sampler decides. To splits and folds it is a list of one file.
 
@@ -191,8 +181,6 @@ class DatasetData(Data):
 
     #: Whether `dataset` is a Subset that stands for the sampler of the user's DataLoader.
     is_loaders_subset = False
-    #: Watches the reads of the training, if this worker is to warn of data that depend on who reads them.
-    watch: ReadWatch | None = None
 
     def __init__(
         self,
@@ -253,8 +241,6 @@ class DatasetData(Data):
 
     def finish_batch(self, batch: Any, rows: Any) -> Any:
         """The chosen parts of a batch that has been read, without masks and with any weights of its samples."""
-        if self.watch:
-            batch = self.watch.receive(batch)
         if isinstance(batch, Collations):
             keys = [rows[part] for part in batch.rows]
             batches = list(map(self.finish_batch, batch.batches, keys))

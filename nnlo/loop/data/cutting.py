@@ -34,7 +34,7 @@ class _Piece(NamedTuple):
         samples: Their number.
         rows: The length of the first axis of `value`, which is a multiple of `samples`.
         collated: The micro-batches that the loader's `collate_fn` has made of them, if `value` is unchanged.
-        collation: These micro-batches beside `value`.
+        has_two_forms: Whether they may also be the rows of `value`.
     """
 
     value: Any
@@ -42,7 +42,7 @@ class _Piece(NamedTuple):
     samples: int
     rows: int
     collated: CollatedMicroBatches | None = None
-    collation: WholeCollation | None = None
+    has_two_forms: bool = False
 
 
 class CutBatch(NamedTuple):
@@ -52,13 +52,13 @@ class CutBatch(NamedTuple):
         micro_batches: With several loaders, their sizes and rows are those of the first.
         samples: The size of the batch, 0 for a padding batch; None if it is not known to be from a loader.
         is_proportional: Whether each loader has the same share of its samples in each micro-batch.
-        collations: For each loader whose `collate_fn` has made micro-batches, these beside the whole batch.
+        has_two_forms: Whether some loader's micro-batches may be its batch's rows, or collated apart.
     """
 
     micro_batches: list[MicroBatch]
     samples: int | None
     is_proportional: bool
-    collations: list[WholeCollation]
+    has_two_forms: bool
 
 
 class BatchCutter:
@@ -105,7 +105,7 @@ class BatchCutter:
             assert apart.rows is not None
             collation = WholeCollation(value, apart.batches, apart.rows)
             batches = collation.take_rows() if self._prefers_rows and collation.has_rows else apart.batches
-            return _Piece(value, fetched, size, size, CollatedMicroBatches(batches, apart.rows), collation)
+            return _Piece(value, fetched, size, size, CollatedMicroBatches(batches, apart.rows), collation.has_rows)
         if size and _has_rows(value, size):
             return _Piece(value, fetched, size, size)
         if fetched and fetched.collate and value is fetched.yielded and _keeps_values(value, fetched):
@@ -180,8 +180,7 @@ class BatchCutter:
         micro_batches = [MicroBatch(part, rows.stop - rows.start, first_row + rows.start) for part, rows in parts]
         samples = sum(micro_batch.samples for micro_batch in micro_batches)
         known = None if fetched is None else min(samples, fetched.samples)
-        collations = [piece.collation for piece in pieces if piece.collation]
-        return CutBatch(micro_batches, known, is_proportional, collations)
+        return CutBatch(micro_batches, known, is_proportional, any(piece.has_two_forms for piece in pieces))
 
 
 def _keeps_values(batch: Any, fetched: FetchedBatch) -> bool:

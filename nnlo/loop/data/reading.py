@@ -21,7 +21,7 @@ from nnlo.combinations import OWN_ITERATOR, refuse
 from nnlo.data.cut import ALL_ROWS, reorder
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.reading import PartKeys, Reading
-from nnlo.data.datasets.wrappers import DatasetData, ReadWatch, set_dataset_epoch
+from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
 from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
 from nnlo.loop.data.proxy import hide_proxy
@@ -188,7 +188,6 @@ class BatchReader:
         isolates: Whether each batch gets its own RNG seed also when it is read in this process.
         collates_whole: Whether to read the whole global batch even if the plan has only some of its rows.
         reading: How the loader, which then has a `DatasetProxy`, seeds samples and collates micro-batches, if it does.
-        watch: Watches the reads, if this worker is to warn of data that depend on who reads them.
     """
 
     loader: DataLoader[Any]
@@ -198,7 +197,6 @@ class BatchReader:
     isolates: bool
     collates_whole: bool = False
     reading: Reading | None = None
-    watch: ReadWatch | None = None
 
     def __post_init__(self) -> None:
         self._batches: Iterator[Any] = iter(())
@@ -227,7 +225,7 @@ class BatchReader:
             batch = next(self._batches, _END)
         if batch is _END or not self._requested or self._requested.popleft() is None:
             refuse(OWN_ITERATOR, loader=type(self.loader).__name__)
-        return self.watch.receive(batch) if self.watch else batch
+        return batch
 
     def _needs_seed(self, metadata: BatchMetadata) -> bool:
         """Return whether the loader reads a batch in this process, and has to be given the batch's seed for it."""
@@ -259,8 +257,7 @@ class BatchReader:
             seed = order.batch_seed(metadata.number)
             keys = order.batches[metadata.number]
             sorting = order.sizes.argsort(keys) if order.sizes else None
-            part = PartKeys(keys, metadata.rows or ALL_ROWS, self.reading, seed, sorting)
-            return self.watch.follow(part) if self.watch else part
+            return PartKeys(keys, metadata.rows or ALL_ROWS, self.reading, seed, sorting)
         keys = metadata.keys
         return keys.tolist() if isinstance(keys, np.ndarray) else keys
 

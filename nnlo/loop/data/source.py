@@ -44,7 +44,6 @@ from nnlo.released.batch_groups import Groups
 from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import forget_iterator
-from nnlo.training.readers.watch import SplitReadWatch
 
 #: The key of the first loader that is prepared to train on.
 FIRST = "0"
@@ -155,7 +154,6 @@ class LoaderSource:
         self._copy: tuple[DataLoader[Any], Feed] | None = None
         self._collates_whole = options.collates_whole and find_arrays(loader) is None
         options.has_collation |= self._collates_whole
-        self._watch = SplitReadWatch(bool(options.splitter and options.splitter.fixed_size))
 
     @property
     def is_stream(self) -> bool:
@@ -387,10 +385,7 @@ class LoaderSource:
                     )
                 if collates_whole:
                     return CollatedShard(order, read(alone), worker, splitter, self.batch_size, layout=self._layout)
-                reader = read(info)
-                if worker.rank == 0 and worker.world_size > 1 and is_plain(self.loader):  # a subclass would see notes
-                    reader.watch = self._watch
-                return SplitShard(order, reader, worker, splitter, self.batch_size)
+                return SplitShard(order, read(info), worker, splitter, self.batch_size)
             open_shard = partial(self._open_map_shard, order, read, seed)
         if splitter is None:
             return open_shard(info)

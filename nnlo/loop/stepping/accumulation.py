@@ -137,7 +137,6 @@ class Accumulator:
                 if restore := self._collectives.progress.final_buffers:  # of a training that has stopped
                     restore()
         self._always_gathers &= self._gathered > Gathered.NOTHING
-        self._warn_of_collation(cut)
         if not cut.is_proportional and self._gathered < Gathered.OUTPUTS:
             self._warn(
                 "run.accumulate(): the batches of two loaders do not divide alike among the workers and micro-batches, "
@@ -158,7 +157,7 @@ class Accumulator:
         by_rows = self._always_gathers and self._batches >= _TRUSTED_BATCHES and not self._is_fixed
         cut = self._cutter.cut(batch, reading, by_rows)
         count = len(cut.micro_batches)
-        has_choice = any(collation.has_rows for collation in cut.collations) and not self._is_fixed
+        has_choice = cut.has_two_forms and not self._is_fixed
         is_distributed = bool(self._objects.distributed.roots)
         if is_distributed:  # DDP and FSDP need the same number of forward passes on all workers
             answers = self._collectives.exchange("calls run.accumulate()", [count, has_choice])
@@ -184,16 +183,6 @@ class Accumulator:
         check, self._check_cut = self._check_cut, None
         if check:
             check(gathers)
-
-    def _warn_of_collation(self, cut: CutBatch) -> None:
-        """Warn if the micro-batches may train otherwise than a batch that this worker has read whole."""
-        is_part = self._collectives.fetcher.splitter and self._collectives.driver.worker.world_size > 1
-        if is_part or not is_checked(self._batches):
-            return
-        gathers = self._gathered > Gathered.NOTHING
-        for collation in cut.collations:
-            if doubt := collation.describe_doubt(gathers, self._is_fixed):
-                self._collectives.progress.warnings.warn(doubt)
 
     def _log(self, scores: list[_Score]) -> None:
         """Log the weighted mean of each number over the micro-batches that have reported it."""

@@ -21,8 +21,7 @@ def plan_training_collation(job: Job, plan: TrainingDataPlan) -> TrainingDataPla
     is_joined = job.loss_rule.gathers or job.loss_rule.calls_gather
     # Fixed micro-batches are the same on any ranks only if each is collated from its own samples.
     cuts_rows = is_joined and not job.config.ranks.fixed_micro_batches and _may_have_rows(plan.sample)
-    compares = is_joined or not job.config.ranks.fixed_micro_batches
-    make_loader = _with_reading(plan.make_loader, is_joined=is_joined, cuts_rows=cuts_rows, compares=compares)
+    make_loader = _cut_rows(plan.make_loader) if cuts_rows else plan.make_loader
     make_measured = _for_evaluation(job, plan.accuracy_batches.make_loader, plan.sample)
     measured = replace(plan.accuracy_batches, make_loader=make_measured)
     return replace(plan, make_loader=make_loader, accuracy_batches=measured)
@@ -35,9 +34,8 @@ def plan_validation_collation(job: Job, plan: ValidationDataPlan) -> ValidationD
 
 def _for_evaluation(job: Job, make_loader: LoaderFactory, sample: ProbeBatch | None) -> LoaderFactory:
     micro_batching = job.loss.step.micro_batching
-    if micro_batching is None or not micro_batching.needs_whole:
-        return make_loader
-    return _with_reading(make_loader, cuts_rows=_may_have_rows(sample))
+    needs_whole = micro_batching is not None and micro_batching.needs_whole
+    return _cut_rows(make_loader) if needs_whole and _may_have_rows(sample) else make_loader
 
 
 def _may_have_rows(sample: ProbeBatch | None) -> bool:
@@ -47,13 +45,13 @@ def _may_have_rows(sample: ProbeBatch | None) -> bool:
     return fits(join_sides(sample.x, sample.y), sample.batch.samples)
 
 
-def _with_reading(make_loader: LoaderFactory, **changes: Any) -> LoaderFactory:
-    """Return a factory whose loaders have these changes in their `Reading`, if they read a dataset."""
+def _cut_rows(make_loader: LoaderFactory) -> LoaderFactory:
+    """Return a factory whose loaders take the micro-batches of a dataset from the rows of the whole part."""
 
     def make_changed(dtype: torch.dtype, **keywords: Any) -> BatchLoader:
         loader = make_loader(dtype, **keywords)
         if isinstance(loader, DatasetLoader) and loader.reading:
-            loader.reading = replace(loader.reading, **changes)
+            loader.reading = replace(loader.reading, cuts_rows=True)
         return loader
 
     return make_changed

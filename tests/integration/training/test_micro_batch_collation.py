@@ -13,7 +13,7 @@ from nnlo.data.datasets.whole_collation import WholeCollation
 from nnlo.data.sources import as_data
 from tests.support import loops, micro_collations
 from tests.support.jobs import Built
-from tests.support.micro_collations import DOUBTFUL, EXACT, load
+from tests.support.micro_collations import EXACT, NEEDING_WHOLE, load
 from tests.support.micro_data import BATCH, Damaged, build_model, drop_damaged
 from tests.support.split_cases import assert_same_weights
 
@@ -79,7 +79,7 @@ def test_a_validation_may_count_on_its_longest_sample():
 def test_a_count_is_that_of_the_micro_batch():
     model, history = fit(load(micro_collations.count), step=micro_collations.metered_sum)
     assert_same_weights(model.state_dict(), train_plainly(load(micro_collations.count), micro_collations.metered_sum))
-    assert ["batch[2] is a count for each micro-batch" in warning for warning in history["warnings"]] == [True]
+    assert not history.get("warnings")
 
 
 def test_a_resumed_run_cuts_its_batches_alike(tmp_path):
@@ -103,16 +103,9 @@ def test_a_gathered_loss_goes_on_if_a_worker_has_lost_all_its_samples():
     assert_same_weights(model.state_dict(), train_plainly(loader, step))
 
 
-@pytest.mark.parametrize("text", DOUBTFUL)
-def test_a_collation_that_may_change_the_training_gets_a_warning(text):
-    collate, step = DOUBTFUL[text]
-    _, history = fit(load(collate), step=step)
-    assert [text in warning for warning in history["warnings"] if "collate_whole" in warning] == [True]
-
-
-@pytest.mark.parametrize("text", list(DOUBTFUL)[:-1])
-def test_the_cure_of_the_warning_gives_the_weights_of_plain_torch(text):
-    collate, step = DOUBTFUL[text]
+@pytest.mark.parametrize("case", NEEDING_WHOLE)
+def test_a_whole_collation_gives_the_weights_of_plain_torch(case):
+    collate, step = NEEDING_WHOLE[case]
     model, history = fit(load(collate), step=step, collate_whole=True)
     assert_same_weights(model.state_dict(), train_plainly(load(collate), step))
     assert not history.get("warnings")

@@ -1,1 +1,0 @@
-"""Warns of data that depend on which worker reads them."""
