@@ -40,6 +40,7 @@ from nnlo.resolve.keywords import name_keywords_in_errors
 from nnlo.resolve.training import training_options
 from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.staging import Staging
 
@@ -116,6 +117,7 @@ class Fetcher:
     Attributes:
         first: The first loader that is prepared to train on.
         splitter: Cuts each global batch into the workers' slices, with `split_batches`; else None.
+        gathered_lists: What is known of the lists that the script gathers, which may be those of its batches.
         on_part: Called before the script gets slices of batches, with an ExitStack that closes after their use.
     """
 
@@ -137,6 +139,7 @@ class Fetcher:
         self._resuming: dict[LoaderSource, WeakSet[LoaderIterator]] = {}  # the only ones that may take a saved position
         self._has_trained = False  # since the last fetch
         self.first: LoaderSource | None = None
+        self.gathered_lists = ListMemory()
         self.on_part: Callable[[ExitStack], None] = lambda until: None
         progress.on_start.append(self._follow_start)
         self._driver.at_end.callback(self._iterators.end_processes)
@@ -394,6 +397,8 @@ class Fetcher:
                 batch = self._upload(batch, iterator)
                 entry = iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
                 entry.yielded = batch if iterator.source.trains is not False and torch.is_grad_enabled() else None
+                self.gathered_lists.batches.stacks = iterator.source.stacks
+                self.gathered_lists.batches.note(batch, entry.size)
                 if metadata.micro_batches:
                     micro_batches = CollatedMicroBatches(metadata.micro_batches, metadata.micro_rows)
                     entry.collate = partial(self._upload, micro_batches, iterator)

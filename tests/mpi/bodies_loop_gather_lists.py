@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import nnlo
 from tests.mpi.bodies import bodies_test
-from tests.support.loops import Alone, running
+from tests.support.loops import Alone, running, warnings_of_nnlo
 from tests.support.nested_batches import (
     Detector,
     assert_same_batch,
@@ -49,9 +49,10 @@ def body_a_detector_gets_the_numbers_of_one_process(comm, case):
     as_dicts = case != "tensors"
     options = {"micro_batch": 2} if case == "micro-batches" else {}
     expected = train_detector(Alone(), lambda value: value, plain_layer, as_dicts)
-    with running(comm, split_batches=True, **options) as run:
+    with warnings_of_nnlo() as warnings, running(comm, split_batches=True, **options) as run:
         found = train_detector(run, nnlo.gather, layer, as_dicts, accumulates=bool(options))
     torch.testing.assert_close(found, expected, atol=1e-9, rtol=1e-9)
+    assert not [text for text in warnings if "PerSample" in text]
 
 
 @pytest.mark.parametrize("seed", list(range(6)))

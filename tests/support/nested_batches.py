@@ -123,7 +123,7 @@ class Detector(nn.Module):
     def forward(self, images):
         counts = [1 + int(image[1] * 100) % 3 for image in images]
         parts = zip(self.boxes(images).view(-1, 3, 4), self.scores(images), counts, strict=True)
-        return [{"boxes": boxes[:count], "score": score, "count": count} for boxes, score, count in parts]
+        return nnlo.PerSample({"boxes": boxes[:count], "score": score, "count": count} for boxes, score, count in parts)
 
 
 def detection_loss(detections, targets):

@@ -9,7 +9,7 @@ from typing import Any
 from nnlo.data.base import Data
 from nnlo.data.datasets.layout import BatchLayout, describe_batch, fits
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches, take_micro_batches
-from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.datasets.wrappers import has_lists_of_fields
 from nnlo.data.loader import adopt_batch, join_sides
 from nnlo.tensors.structure import count_samples
 
@@ -35,8 +35,7 @@ class MicroBatchCutter:
 
     @classmethod
     def for_data(cls, most: int, data: Data, run_merged: Callable[..., Any]) -> MicroBatchCutter:
-        has_users_batches = isinstance(data, DatasetData) or data.makes_batches
-        return cls(most, data.stacks_samples or not has_users_batches, run_merged)
+        return cls(most, has_lists_of_fields(data), run_merged)
 
     def list_first_rows(self, x: Any) -> list[int]:
         """See `MicroBatching.list_first_rows`."""

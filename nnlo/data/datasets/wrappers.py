@@ -167,6 +167,11 @@ class _MapReader(_Reader):
         return get_items(keys) if get_items else [self.dataset[key] for key in keys]
 
 
+def has_lists_of_fields(data: Data) -> bool:
+    """Whether a list of arrays in a batch is known to hold fields, since no code of the user's has made it."""
+    return data.stacks_samples or not (isinstance(data, DatasetData) or data.makes_batches)
+
+
 class DatasetData(Data):
     """A map-style dataset, whose order nnlo or a sampler decides. To splits and folds it is a list of one file.
 

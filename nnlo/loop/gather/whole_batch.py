@@ -60,7 +60,7 @@ class BatchGatherer:
         self._fetcher = collectives.fetcher
         self._state = collectives.state
         self._held = HeldPart(collectives)
-        self._lists = collectives.gathered_lists
+        self._lists = collectives.fetcher.gathered_lists
         self._has_checkpoint_gathered = True  # whether the latest call within a reentrant checkpoint has joined rows
 
     def gather(self, value: Any) -> Joined | None:

@@ -60,7 +60,7 @@ class Accumulator:
         warns = worker.rank == (worker.world_size - 1 if self._is_fixed else 0)  # the one with the most micro-batches
         names = list_buffer_names if objects.distributed.is_sharded else None  # FSDP itself writes to its parameters
         self._state = ModelState(lambda: objects.modules, names, self._warn if warns else None)
-        self._lists = collectives.gathered_lists
+        self._lists = collectives.fetcher.gathered_lists
         self._batches = 0
         self._gathered = Gathered.NOTHING
         self._always_gathers = True

@@ -98,11 +98,11 @@ def gather(value: T) -> T:
 
     Args:
         value: A tensor, or any nesting of tuples, lists, dicts and dataclasses. Tensors have the samples along their
-            first axis, and their other axes must be the same on all workers. A list with an item for each sample is
-            joined item by item, and may hold strings, numbers, dicts and tensors of any shapes; so is a tuple with a
-            string for each sample. Other tuples and lists hold fields. Where a list could be either, nnlo warns: write
-            a tuple for fields, or `nnlo.PerSample(items)`. Single scalars, such as a learnt temperature, single strings
-            and None stay as they are.
+            first axis, and their other axes must be the same on all workers. A tuple holds fields, which are
+            gathered one by one. `nnlo.PerSample(items)` is joined item by item, and may hold strings, numbers, dicts
+            and tensors of any shapes; so is a list of the batch itself, or a tuple of strings, with an item for each
+            sample. Any other list gets a warning if it could hold either samples or fields. Single scalars, such as a
+            learnt temperature, single strings and None stay as they are.
 
     Returns:
         The same structure, with the samples of all workers in the order of the batch.

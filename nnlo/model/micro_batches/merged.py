@@ -39,7 +39,7 @@ def run_merged(
         for micro_batch, result in current.results():
             results.append(result if micro_batch is current.last else map_tensors(result, Tensor.detach))
             del result
-    return _merge(results, [samples for _, _, samples in parts], current.has_gathered)
+    return _merge(results, [samples for _, _, samples in parts], current.has_gathered, lists.batches.stacks)
 
 
 def number_micro_batches(parts: Sequence[tuple[Any, int]], first_row: int) -> list[MicroBatch]:
@@ -51,8 +51,11 @@ def number_micro_batches(parts: Sequence[tuple[Any, int]], first_row: int) -> li
     return micro_batches
 
 
-def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> StepResult:
+def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool, stacks: bool) -> StepResult:
     last = results[-1]
+    label_lists = ListMemory(stacks)
+    for result, size in zip(results, sizes, strict=True):
+        label_lists.batches.note(result.labels, size)
     weights = [
         size if has_gathered or result.weight is None else result.weight
         for result, size in zip(results, sizes, strict=True)
@@ -65,7 +68,7 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> S
     states = [result.state for result in results if result.state is not None]
     return StepResult(
         output=join([result.output for result in results]),
-        labels=join([result.labels for result in results]),
+        labels=join([result.labels for result in results], memory=label_lists),
         loss=mean([result.loss for result in results]),
         weight=last.weight if has_gathered or last.weight is None else sum(weights),
         numbers={name: mean([result.numbers[name] for result in results]) for name in last.numbers},
@@ -76,9 +79,15 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool) -> S
     )
 
 
-def join_rows(values: Sequence[Any], sizes: Sequence[int], has_gathered: bool, warns: bool = True) -> Any:
+def join_rows(
+    values: Sequence[Any],
+    sizes: Sequence[int],
+    has_gathered: bool,
+    warns: bool = True,
+    memory: ListMemory | None = None,
+) -> Any:
     """Join structures as a gather does, and average their scalars. What comes from gathered rows is kept once."""
-    memory = ListMemory()
+    memory = memory or ListMemory()
     parts = [Part([Piece(value, [size], memory)]) for value, size in zip(values, sizes, strict=True)]
     joining = Joining([part.outlines for part in parts])
     for doubt in joining.doubts if warns else ():

@@ -361,6 +361,7 @@ class MicroBatchPass:
         self._is_in_step = True
         try:
             batch = map_tensors(micro_batch.batch, _copy)
+            self._lists.batches.note(batch, micro_batch.samples)
             with GatherContext(gather), self._numbers, self._state.running():
                 result = self._step(batch)
         finally:

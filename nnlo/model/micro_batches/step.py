@@ -12,7 +12,7 @@ from torch import Tensor
 
 from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.model.batch_step import StepResult
-from nnlo.model.global_batch.gathered_loss import get_loss_inputs, replace_loss_inputs
+from nnlo.model.global_batch.gathered_loss import get_loss_inputs, note_loss_fields, replace_loss_inputs
 from nnlo.model.global_batch.same_random import restart_step
 from nnlo.model.micro_batches.accumulation import Accumulation
 from nnlo.model.micro_batches.merged import number_micro_batches
@@ -106,6 +106,8 @@ class MicroBatchStep(GradientStep):
         cutter = self.loss.step.micro_batching
         first = self._pass.start(lambda: self._number(x, cutter.cut_fallback(x, samples)))
         detached: StepResult = map_tensors(first, Tensor.detach)
+        if plan.joins_outputs:  # the labels are the batch's, though the join has copied their tensors
+            plan.lists.batches.note(detached.labels, self._pass.samples)
         return detached
 
     def _number(self, x: Any, parts: list[tuple[Any, Any, int]]) -> list[MicroBatch]:
@@ -126,6 +128,7 @@ class MicroBatchStep(GradientStep):
             is_open = self._plan.calls_gather and result.loss is None and not isinstance(self.loss, WeightedLoss)
             return result._replace(loss=self.loss.of(result._replace(penalty=None))) if is_open else result
         weight = torch.tensor([result.weight or 0.0], dtype=torch.float64, device="cpu")
+        note_loss_fields(result, samples, self._plan.lists)
         joined = self._pass.join_micro_batches({"inputs": get_loss_inputs(result), "weights": weight})
         total = None if result.weight is None else float(joined["weights"].sum())
         return replace_loss_inputs(result, joined["inputs"])._replace(weight=total)

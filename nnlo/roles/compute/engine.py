@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Transport
+from nnlo.data.datasets.wrappers import has_lists_of_fields
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import TrainingError
@@ -150,7 +151,7 @@ class GradientEngine:
         self._warns_of_weightless = job.loss.has_weightless_terms
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
-        self._lists = ListMemory()
+        self._lists = ListMemory(has_lists_of_fields(job.data))
         self._accumulation = None if job.loop else _plan_accumulation(job, context, self._lists)
         self._step = self._make_step(job, context)
         self._has_whole_batches = job.batch_parts == 1
@@ -372,6 +373,7 @@ class GradientEngine:
             after(weight)
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
+        self._lists.batches.note((x, y), samples)
         with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
             return self.batch_gradient.start(x, y, samples)
 

@@ -141,6 +141,7 @@ class PausingEngine(GradientEngine):
     # The weight of a batch.
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
+        self._lists.batches.note((x, y), samples)
         if self._weight_index is None or not (self._follows_batches or self._follows_rounds):
             return super()._run_step(x, y, sums, samples)
         step = self.batch_gradient.step

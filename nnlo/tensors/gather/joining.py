@@ -17,7 +17,7 @@ from torch import Tensor
 
 from nnlo.errors import OptionsError
 from nnlo.tensors.gather.parts import Hole, ListMemory, Outline, Part, Place, Slot, find_list, join_fields
-from nnlo.tensors.gather.sample_lists import read_list
+from nnlo.tensors.gather.sample_lists import Holds, read_list
 from nnlo.tensors.structure import map_leaves, map_tensors
 
 
@@ -49,11 +49,12 @@ class Joining:
 
     def _read(self, place: Place, memory: ListMemory | None) -> None:
         lists = [outline.lists[place] for outline in self._outlines]
-        holds_samples, doubt = read_list(lists)
+        holds, doubt = read_list(lists)
+        holds_samples = holds is Holds.SAMPLES
         failure = next((facts.pickled for facts in lists if isinstance(facts.pickled, str)), "")
         if doubt and len(lists) > 1:
             self.doubts.append(doubt)
-        elif doubt and lists[0].container is not tuple:
+        if holds is Holds.EITHER and len(lists) == 1:
             # One part has all samples, and both readings give it its list back. A worker with a padding batch needs
             # that very list, since its own may have another length.
             holds_samples = not failure

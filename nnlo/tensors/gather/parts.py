@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError, describe_error
+from nnlo.tensors.gather.batch_lists import BatchLists, Origin
 from nnlo.tensors.placement import read_on_host
 from nnlo.tensors.rows import Form, digest_rows
 from nnlo.tensors.structure import list_children, map_tensors
@@ -29,12 +30,12 @@ Leaf = tuple[Place, Any]
 class PerSample(list[T]):
     """A list that `nnlo.gather` and a gathered loss join item by item, whatever its length and its items.
 
-    A plain list with an item for each sample is joined like that too, unless it could be a list of fields, such as two
-    images of one shape in a part of two samples. This class settles that case. It also serves for a list that has
-    items for only some samples, or several for each. Every worker has to give one, in the same place.
+    Write it for each list of samples that your step or model makes, since a plain list may as well hold fields, such as
+    the rows of four tasks in a part of four samples. It also serves for a list that has items for only some samples,
+    or several for each. Every worker has to give one, in the same place.
 
     Example:
-        >>> output, boxes = nnlo.gather((model(images), nnlo.PerSample(boxes)))
+        >>> found, boxes = nnlo.gather((nnlo.PerSample(model(images)), batch["boxes"]))
     """
 
 
@@ -78,7 +79,7 @@ class Item(NamedTuple):
 
 
 class ListFacts(NamedTuple):
-    """One worker's view of a list or tuple.
+    """One worker's view of a list, or of a tuple of strings.
 
     Attributes:
         container: Its class.
@@ -89,6 +90,8 @@ class ListFacts(NamedTuple):
         was_fields: Whether it has had this length for a part of another size.
         was_samples: Whether it has been joined item by item.
         has_names: With `items`, whether they are several strings that all differ.
+        has_objects: With `items`, whether they are or hold something that a gather can only join as samples.
+        origin: With `items`, who has made the list.
     """
 
     container: type
@@ -99,6 +102,8 @@ class ListFacts(NamedTuple):
     was_fields: bool = False
     was_samples: bool = False
     has_names: bool = False
+    has_objects: bool = False
+    origin: Origin = Origin.STEP
 
 
 class Outline(NamedTuple):
@@ -111,14 +116,19 @@ class Outline(NamedTuple):
 class ListMemory:
     """What the lists of earlier batches have turned out to be. It only counts through outlines, which all workers see.
 
+    Args:
+        stacks: As in `BatchLists`.
+
     Attributes:
         fields: The key and the length of each list that has not had an item for each sample.
         samples: The key of each list that has been joined item by item.
+        batches: The lists of the batches themselves.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, stacks: bool = False) -> None:
         self.fields: set[tuple[Hashable, int]] = set()
         self.samples: set[Hashable] = set()
+        self.batches = BatchLists(stacks)
 
 
 class Piece:
@@ -130,7 +140,7 @@ class Piece:
         memory: Gives and gets what is known about lists.
 
     Attributes:
-        lists: The lists and tuples that the workers have to compare. Most structures have none.
+        lists: The lists that the workers have to compare. Most structures have none.
         tensors: The tensors that have rows, or lie in a list that may be joined item by item.
         places: Where these tensors lie.
         others: With their places, the lists of numbers and the objects that a gather can only join as samples.
@@ -163,45 +173,37 @@ class Piece:
             return [] if value is None else [(place, value)]
         by_item = [self._walk((*place, number), child) for number, child in enumerate(children)]
         leaves = [leaf for item in by_item for leaf in item]
-        if type(value) in (list, tuple, PerSample):  # other subclasses, such as named tuples, have fields
+        # A tuple holds fields, and so does another subclass of list. But `default_collate` makes tuples of strings.
+        is_strings = type(value) is tuple and bool(value) and all(isinstance(item, str | bytes) for item in value)
+        if is_strings or type(value) in (list, PerSample):
             self._note_list(place, value, by_item, leaves)
         return leaves
 
     def _note_list(self, place: Place, items: Sequence[Any], by_item: list[list[Leaf]], leaves: list[Leaf]) -> None:
         container: type = type(items)
-        first = next((leaf for _, leaf in leaves if isinstance(leaf, Tensor)), None)
-        fits = container is PerSample or len(items) in self._sizes
-        if container is tuple and first is not None:
-            # A tuple stays one of fields, so it is outlined only if it may deserve a warning. A pair of tensors is
-            # the usual argument of a gather.
-            if not fits or (len(items) <= 2 and isinstance(items[0], Tensor)):
-                return
-        elif container is tuple and items and all(isinstance(item, str | bytes) for item in items):
-            container = _Strings
-        elif container is list and items and all(isinstance(item, Number) for item in items):
+        if container is list and items and all(isinstance(item, Number) for item in items):
             self.others.append((place, items))
-
+        first = next((leaf for _, leaf in leaves if isinstance(leaf, Tensor)), None)
         key = (place,) if first is None else (place, first.dtype, first.dim(), first.shape[1:][-1:])
-        if not fits:
+        if container is not PerSample and len(items) not in self._sizes:
             self.memory.fields.add((key, len(items)))
-            if first is None and container is not tuple:  # which stays as it is, and so must be the same everywhere
+            if first is None:  # it stays as it is, and so must be the same everywhere
                 self.lists[place] = ListFacts(container, key, self._digest_values(leaves))
             return
-        described = [self._describe_item(*pair, len(items)) for pair in zip(items, by_item, strict=True)]
-        if container is tuple and first is not None and not are_alike(described):
-            return
+        others = (other for other, _ in self.others if other[: len(place)] == place)
         self.lists[place] = ListFacts(
             container,
             key,
             self._digest_values(leaves),
-            described,
-            b"" if container is tuple else _pickle(items),
-            (key, len(items)) in self.memory.fields,
-            key in self.memory.samples,
-            all(isinstance(item, str) for item in items) and 1 < len(set(items)) == len(items),
+            [self._describe_item(*pair, len(items)) for pair in zip(items, by_item, strict=True)],
+            _pickle(items),
+            was_fields=(key, len(items)) in self.memory.fields,
+            was_samples=key in self.memory.samples,
+            has_names=all(isinstance(item, str) for item in items) and 1 < len(set(items)) == len(items),
+            has_objects=any(not find_list(other, self._open) for other in others),
+            origin=self.memory.batches.find_origin(items) if container is list else Origin.STEP,
         )
-        if container is not tuple:
-            self._open.add(place)
+        self._open.add(place)
 
     def _describe_item(self, item: Any, leaves: list[Leaf], samples: int) -> Item:
         tensors = [tensor for _, tensor in _select_tensors(leaves)]
@@ -220,10 +222,6 @@ class Piece:
     def _digest_values(self, leaves: list[Leaf]) -> int:
         values = [leaf for place, leaf in leaves if np.isscalar(leaf) and not find_list(place, self._open)]
         return zlib.crc32(repr(values).encode()) if values else 0
-
-
-class _Strings:
-    """Stands for the class of a tuple of strings, which is how `default_collate` batches a string of tuple samples."""
 
 
 class Part:
@@ -267,11 +265,6 @@ def join_fields(pieces: Sequence[list[Tensor]]) -> list[Tensor]:
 def find_list(place: Place, lists: Collection[Place]) -> list[Place]:
     """Those of the places `lists` that lie around `place`, or are that place."""
     return [place[:depth] for depth in range(len(place) + 1) if place[:depth] in lists] if lists else []
-
-
-def are_alike(items: Sequence[Item]) -> bool:
-    """Whether these items could all be samples of one dataset."""
-    return len({item.kind for item in items} - {None}) <= 1
 
 
 def _select_tensors(leaves: list[Leaf]) -> list[tuple[Place, Tensor]]:

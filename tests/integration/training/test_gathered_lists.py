@@ -121,6 +121,24 @@ def test_a_step_gets_random_batches_back(workers, micro_batch):
     assert_same_model(model, plain)
 
 
+@pytest.mark.parametrize(("workers", "options"), [(2, {}), (1, {"micro_batch": 4})])
+@pytest.mark.parametrize("container", [tuple, list])
+def test_as_many_tasks_as_samples_train_in_a_tuple_and_get_a_warning_in_a_list(container, workers, options):
+    def task_loss(output, y):
+        errors = nnlo.gather(container((output - y)[y[:, task] > -0.5, task] for task in range(4)))
+        return sum(error.square().sum() / max(1, len(error)) for error in errors)
+
+    x, y = torch.randn(2, 16, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    loader = DataLoader(torch.utils.data.TensorDataset(x, y), 8)
+    model, plain = (nn.Linear(4, 4).double() for _ in range(2))
+    plain.load_state_dict(model.state_dict())
+    history = fit(workers, model, loader, step=lambda model, batch: task_loss(model(batch[0]), batch[1]), **options)
+    assert ("gathered list" in str(history.get("warnings"))) == (container is list)
+    if container is tuple:
+        train_plainly(plain, task_loss, loader)
+        assert_same_model(model, plain)
+
+
 class TwoOutputs(nn.Sequential):
     def forward(self, x):
         return [super().forward(x), super().forward(x.flip(1))]

@@ -54,7 +54,14 @@ def rows(*lengths, width=4):
         (rows(2, 2), rows(2, 2), 2, "takes them for fields"),
         (rows(0, 2), rows(1, 1), 2, "takes them for fields"),
         (["size", "age"], ["size", "age"], 2, "takes them for fields"),
-        (["train", "train"], ["train", "train"], 4, ""),
+        (["train", "train"], ["train", "train"], 4, "takes them for samples"),
+        (["a", "b"], ["c", "d"], 4, ""),
+        ([0, 1], [0, 1], 4, ""),
+        ([*rows(3), *rows(3, width=5)], [*rows(3, width=6), *rows(3)], 4, ""),
+        (rows(5, 5), rows(5, 5, width=7), 4, "takes them for samples"),
+        ([torch.rand(3), torch.rand(3, 4)], [torch.rand(5), torch.rand(5, 4)], 2, "takes them for fields"),
+        (("size", "age"), ("size", "age"), 2, ""),
+        (("a",), ("b", "c"), 1, ""),
         (rows(2, 8), rows(2, 8), 2, "takes them for fields"),
         (rows(5, 5), rows(7, 7), 2, "takes them for fields"),
         ([torch.rand(2, 3), torch.ones(2).long()], [torch.rand(2, 3), torch.ones(2).long()], 2, ""),
@@ -80,18 +87,59 @@ def test_one_part_of_another_size_shows_fields():
     assert (list(map(len, batch)), doubts) == ([5, 5], [])
 
 
-def test_a_tuple_with_the_boxes_of_each_sample_gets_a_warning():
+#: Each gives the items of a list with as many as a part has samples, which may be tasks as well as samples.
+AMBIGUOUS = {
+    "tensors": lambda size, part: rows(*range(5 + part, 5 + part + size)),
+    "dicts with counts": lambda size, part: [{"rows": torch.rand(7 + part), "count": part} for _ in range(size)],
+    "an empty one": lambda size, part: [*rows(*range(7, 6 + size)), *(rows(9) if part else [torch.tensor([])])],
+}
+
+
+@pytest.mark.parametrize("size", [4, 1, 2, 3, 16])
+@pytest.mark.parametrize("items", AMBIGUOUS)
+def test_only_a_plain_list_of_the_step_gets_a_warning_at_any_size(items, size):
+    parts = [AMBIGUOUS[items](size, part) for part in range(2)]
+    (batch, _), doubts = join(parts, [size, size])
+    assert (len(batch), len(doubts)) == (2 * size, 1)
+    assert not join(list(map(PerSample, parts)), [size, size])[1]
+    memory = ListMemory()
+    for part in parts:
+        memory.batches.note({"labels": part}, size)
+    (batch, _), doubts = join(parts, [size, size], memory)
+    assert (len(batch), doubts) == (2 * size, [])
+
+
+def test_a_tuple_holds_fields_without_a_warning():
     (batch, _), doubts = join([tuple(rows(1, 2, 3)), tuple(rows(4, 2, 1))], [3, 3])
-    assert list(map(len, batch)) == [5, 4, 4]
-    assert "a tuple holds fields" in doubts[0]
+    assert (list(map(len, batch)), doubts) == ([5, 4, 4], [])
 
 
-@pytest.mark.parametrize(("earlier", "later", "length"), [((9, 5), (1, 3), 2), ((1, 2, 3), (2, 2), 4)])
-def test_earlier_batches_settle_a_list(earlier, later, length):
+def test_a_list_that_the_step_makes_of_the_batchs_tensors_is_not_the_batchs_own():
+    memory = ListMemory()
+    parts = [rows(1, 2, 3), rows(4, 2, 1)]
+    for part in parts:
+        memory.batches.note(dict(enumerate(part)), 3)
+    assert len(join(parts, [3, 3], memory)[1]) == 1
+
+
+@pytest.mark.parametrize(("stacks", "warnings"), [(True, 0), (False, 1)])
+def test_a_batchs_list_of_one_shape_is_certain_only_from_the_default_collation(stacks, warnings):
+    memory = ListMemory(stacks)
+    parts = [rows(2, 2), rows(2, 2)]
+    for part in parts:
+        memory.batches.note(part, 2)
+    (batch, _), doubts = join(parts, [2, 2], memory)
+    assert (list(map(len, batch)), len(doubts)) == ([4, 4], warnings)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "length", "warnings"), [((9, 5), (1, 3), 2, 0), ((1, 2, 3), (2, 2), 4, 1)]
+)
+def test_earlier_batches_settle_a_list(earlier, later, length, warnings):
     memory = ListMemory()
     join([rows(*earlier), rows(*earlier)], [3, 3], memory)
     (batch, _), doubts = join([rows(*later), rows(*later)], [2, 2], memory)
-    assert (len(batch), doubts) == (length, [])
+    assert (len(batch), len(doubts)) == (length, warnings)
 
 
 def test_a_structure_without_such_lists_sends_only_its_tensors():
