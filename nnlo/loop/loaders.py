@@ -118,6 +118,7 @@ class Fetcher:
         first: The first loader that is prepared to train on.
         splitter: Cuts each global batch into the workers' slices, with `split_batches`; else None.
         gathered_lists: What is known of the lists that the script gathers, which may be those of its batches.
+        has_own_collation: Whether the user's code makes the batches of some loader that may be trained on.
         on_part: Called before the script gets slices of batches, with an ExitStack that closes after their use.
     """
 
@@ -140,6 +141,7 @@ class Fetcher:
         self._has_trained = False  # since the last fetch
         self.first: LoaderSource | None = None
         self.gathered_lists = ListMemory()
+        self.has_own_collation = False
         self.on_part: Callable[[ExitStack], None] = lambda until: None
         progress.on_start.append(self._follow_start)
         self._driver.at_end.callback(self._iterators.end_processes)
@@ -162,6 +164,7 @@ class Fetcher:
         source.follow_group(self._driver.worker.world_size, is_scripts=self._driver.has_scripts_group)
         source.share_generator(self._iterators.sources.values(), self._gather_states)
         self._iterators.add_source(source)
+        self.has_own_collation |= trains is not False and not source.stacks
         return PreparedLoader(source, self)
 
     def sort_by_size(self, loader: PreparedLoader, sizes: SampleSizes) -> None:

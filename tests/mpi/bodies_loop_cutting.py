@@ -15,7 +15,7 @@ from tests.mpi.bodies import bodies_test
 from tests.support import loops, micro_collations, sharded
 from tests.support.loops import Alone, running
 from tests.support.micro_batches import SIZES, STEPS, Network, assert_exact, batches, make_optimizer
-from tests.support.micro_collations import EXACT, load
+from tests.support.micro_collations import EXACT, FAILING_LATE, load
 from tests.support.micro_data import Graphs, X, Y, build_model, graph_loss, join_graphs
 
 test = bodies_test(ranks=(3,), seconds=90, others=())
@@ -184,6 +184,31 @@ def body_two_views_may_be_joined_for_a_mean(comm):
 def body_a_collate_fn_trains_as_in_plain_torch(comm, case):
     collate, step = EXACT[case]
     assert not compare(comm.Split(comm.rank), lambda: [load(collate)], lambda batch: batch, step, 3)
+
+
+@pytest.mark.parametrize("micro_batch", [2, 4])
+@pytest.mark.parametrize("case", FAILING_LATE)
+def body_all_workers_begin_again_if_a_function_fails_after_a_gather(comm, case, micro_batch):
+    collate, step = EXACT[case]
+    assert not compare(comm, lambda: [load(collate)], lambda batch: batch, step, micro_batch)
+
+
+def body_a_worker_with_a_single_micro_batch_begins_again_with_its_state_and_numbers(comm):
+    """The parts have 5, 5 and 4 samples."""
+    draws = set()
+
+    def step(model, batch):
+        model.steps += 1
+        with nnlo.same_random():
+            draws.add(torch.rand(()).item())
+        return micro_collations.gathered_tags(model, batch)
+
+    model = build_model()
+    model.register_buffer("steps", torch.zeros(()))
+    with running(comm, split_batches=True, micro_batch=4) as run:
+        train(run, [load(micro_collations.pad)], lambda batch: batch, step, model)
+    assert model.steps == len(draws) == 4
+    assert comm.allgather(draws) == [draws] * 3
 
 
 @pytest.mark.parametrize("other", ["by numbers", "after many gathers"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 import torch.nn.functional as F
-from torch.nn.utils.rnn import pad_sequence
+from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence, pad_sequence
 from torch.utils.data import DataLoader, default_collate
 
 import nnlo
@@ -57,6 +57,21 @@ def pooled_mean(model, batch):
 
 def pooled_and_gathered(model, batch):
     return F.cross_entropy(*nnlo.gather(pool(model, batch)))
+
+
+def gathered_tags(model, batch):
+    """Its outputs are as wide as its longest sample, which shows only in the loss."""
+    x, y = batch
+    packed = pack_padded_sequence(x, (y >= 0).sum(1), batch_first=True, enforce_sorted=False)
+    output, _ = pad_packed_sequence(packed._replace(data=model(packed.data)), batch_first=True)
+    return F.cross_entropy(*nnlo.gather((output.flatten(0, 1), y.flatten())))
+
+
+def two_towers(model, batch):
+    """Only the second counts on its longest sample. Its samples are sorted, so the first has to gather again."""
+    first = nnlo.gather(model(batch["x"][:, 0]))
+    second = nnlo.gather(pool(model, batch)[0])
+    return F.cross_entropy(first @ second.T, torch.arange(len(first)))
 
 
 def count(samples):
@@ -112,9 +127,13 @@ EXACT = {
     "padding and a mask": (pad_with_mask, masked_tokens),
     "sorted samples": (pad_sorted, pooled_mean),
     "a mask of the longest sample": (pad_sorted, pooled_and_gathered),
+    "packed tags": (pad, gathered_tags),
+    "two towers": (pad_sorted, two_towers),
     "numbered labels": (number, contrast),
     "pairs": (swap_pairs, classify),
 }
+#: Those of `EXACT` that fail on rows of the whole batch after they have gathered.
+FAILING_LATE = ["packed tags", "two towers"]
 #: These train as in plain torch only with `collate_whole`.
 NEEDING_WHOLE = {
     "a model that reads the padding": (pad, last_position),

@@ -173,14 +173,17 @@ class BatchCutter:
         is_proportional = len(shares) == 1 and not any(rows.start * size % largest for rows in cut for size in sizes)
         return self._number(list(pieces.values()), parts, is_proportional)
 
-    @staticmethod
-    def _number(pieces: list[_Piece], parts: list[tuple[Any, slice]], is_proportional: bool) -> CutBatch:
+    def _number(self, pieces: list[_Piece], parts: list[tuple[Any, slice]], is_proportional: bool) -> CutBatch:
         fetched = pieces[0].fetched
         first_row = fetched.rows.start if fetched else 0
-        micro_batches = [MicroBatch(part, rows.stop - rows.start, first_row + rows.start) for part, rows in parts]
+        has_two_forms = any(piece.has_two_forms for piece in pieces)
+        is_cut = has_two_forms and self._prefers_rows
+        micro_batches = [
+            MicroBatch(part, rows.stop - rows.start, first_row + rows.start, is_cut) for part, rows in parts
+        ]
         samples = sum(micro_batch.samples for micro_batch in micro_batches)
         known = None if fetched is None else min(samples, fetched.samples)
-        return CutBatch(micro_batches, known, is_proportional, any(piece.has_two_forms for piece in pieces))
+        return CutBatch(micro_batches, known, is_proportional, has_two_forms)
 
 
 def _keeps_values(batch: Any, fetched: FetchedBatch) -> bool:

@@ -15,11 +15,13 @@ from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.cutting import BatchCutter, CutBatch
 from nnlo.loop.gather.held_part import HeldPart
+from nnlo.loop.group import GATHER
 from nnlo.loop.stepping.base import Stepping
 from nnlo.loop.stepping.meters import Entries, Gathered, has_rows, merge_entries, read_entries
 from nnlo.model.batch_step import StepResult, read_result
 from nnlo.model.global_batch.step_group import GatherContext, find_gather
 from nnlo.model.micro_batches.accumulation import Accumulation, average
+from nnlo.model.micro_batches.attempts import run_uncut
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, Recut, is_checked
 from nnlo.model.micro_batches.state import ModelState, list_buffer_names
 from nnlo.observer import Observer
@@ -28,7 +30,8 @@ from nnlo.tensors.gather.joining import Joined
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import count_samples, list_arrays, map_tensors
 
-#: If the functions of so many batches have all gathered, the next is expected to. A loop may have several functions.
+#: If the functions of so many batches have all gathered, or none, the next is expected to do the same. A loop may have
+#: several functions.
 _TRUSTED_BATCHES = 8
 
 
@@ -64,6 +67,8 @@ class Accumulator:
         self._batches = 0
         self._gathered = Gathered.NOTHING
         self._always_gathers = True
+        self._never_gathers = True
+        self._calls = 0  # the same on all workers, unlike the `_batches` that have had micro-batches
         self._check_cut: Callable[[bool], None] | None = None
 
     def __call__(self, function: Callable[[Any], Any], batch: Any, return_dict: bool) -> Any:
@@ -119,9 +124,11 @@ class Accumulator:
         cut, fallback = self._cut(batch)
         micro_batches = cut.micro_batches
         samples = 0 if named is None and self._is_padding(batch) else cut.samples
+        share_failure = self._share_failure if self._may_recut else None
         with self._stepping.accumulating(samples):
             if len(micro_batches) == 1 and not self._is_fixed:
-                result = step(micro_batches[0].batch)
+                part = micro_batches[0].batch
+                result = run_uncut(step, part, self._state, share_failure) if share_failure else step(part)
                 loss = self._backward(
                     result, samples if result.weight is None or samples == 0 else result.weight, named
                 )
@@ -129,7 +136,9 @@ class Accumulator:
             else:
                 self._batches += 1
                 checks = is_checked(self._batches)
-                current = MicroBatchPass(step, micro_batches, self._state, self._lists, self._is_fixed, checks)
+                current = MicroBatchPass(
+                    step, micro_batches, self._state, self._lists, self._is_fixed, checks, share_failure=share_failure
+                )
                 learner = _LoopLearner(self._collectives, self._stepping, samples, fallback)
                 with closing(current):
                     loss = learner.run(current, named, len(micro_batches), self._most, self._batches == 1)
@@ -137,12 +146,28 @@ class Accumulator:
                 if restore := self._collectives.progress.final_buffers:  # of a training that has stopped
                     restore()
         self._always_gathers &= self._gathered > Gathered.NOTHING
+        self._never_gathers &= self._gathered is Gathered.NOTHING
+        self._calls += 1
         if not cut.is_proportional and self._gathered < Gathered.OUTPUTS:
             self._warn(
                 "run.accumulate(): the batches of two loaders do not divide alike among the workers and micro-batches, "
                 "so their losses are weighted only roughly: give each loader's loss its own run.accumulate()"
             )
         return loss, scores
+
+    @property
+    def _may_recut(self) -> bool:
+        """Whether some worker may have to begin again after a gather. All workers have the same answer."""
+        collectives = self._collectives
+        if self._is_fixed or collectives.options.get("collate_whole") or self._objects.distributed.roots:
+            return False
+        may_gather = not self._never_gathers or self._calls < _TRUSTED_BATCHES
+        has_others = self._stepping.is_lockstep and collectives.driver.worker.world_size > 1
+        return may_gather and has_others and collectives.fetcher.has_own_collation
+
+    def _share_failure(self, own: Tensor) -> Tensor:
+        """The `ShareFailure` of a loop. Unlike `nnlo.gather`, it also hears a worker with a padding batch."""
+        return torch.cat([answer.value for answer in self._collectives.exchange(GATHER, own)])
 
     def _cut(self, batch: Any) -> tuple[CutBatch, Callable[[], list[MicroBatch]]]:
         """Cut the batch for the function, whose first run shows which micro-batches it needs.

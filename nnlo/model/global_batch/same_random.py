@@ -117,6 +117,21 @@ def restart_step() -> None:
         numbers.restart()
 
 
+def mark_same_numbers() -> Callable[[], None]:
+    """Return a function after whose call `same_random` repeats the numbers that it gives from now on."""
+    numbers = _find_numbers()
+    if numbers is None:
+        return lambda: None
+    step = numbers._step
+    counts = numbers._counts.copy()
+
+    def rewind() -> None:
+        numbers._step = step
+        numbers._counts = counts.copy()
+
+    return rewind
+
+
 def has_own_numbers() -> bool:
     """Return whether the global RNGs now differ between workers by design: on a split batch, outside `same_random`."""
     numbers = _find_numbers()

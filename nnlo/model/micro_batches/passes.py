@@ -19,11 +19,12 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch import Tensor
 
-from nnlo.errors import OptionsError
+from nnlo.errors import NnloError, OptionsError
 from nnlo.logs import warn_once
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.same_random import RepeatedNumbers
 from nnlo.model.global_batch.step_group import GatherContext, check_untransformed, find_gather
+from nnlo.model.micro_batches.attempts import CUT_ROWS, Attempts, ShareFailure
 from nnlo.model.micro_batches.state import ModelState
 from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.tensors.gather.joining import Joined, Joining, join_alone
@@ -43,11 +44,13 @@ class MicroBatch(NamedTuple):
         batch: What the step gets.
         samples: Its size; 0 for one that is only run because other workers have more micro-batches.
         first_row: The place of its first sample, from which its seed follows.
+        is_cut: Whether it is rows of a batch that the user's `collate_fn` has made, in the place of its own collation.
     """
 
     batch: Any
     samples: int
     first_row: int
+    is_cut: bool = False
 
 
 @dataclass(eq=False)
@@ -104,6 +107,7 @@ class MicroBatchPass:
         is_fixed: Whether the seeds are the same on all workers, as `first_row` is then a place in the global batch.
         checks: Whether to verify what the second pass relies on. That makes the host wait for a GPU.
         trains: False for a trial, whose backward pass only has to show which parameters it reaches.
+        share_failure: As in `Attempts`.
 
     Attributes:
         samples: The size of the batch.
@@ -118,6 +122,7 @@ class MicroBatchPass:
         is_fixed: bool = False,
         checks: bool = False,
         trains: bool = True,
+        share_failure: ShareFailure | None = None,
     ) -> None:
         self._step = step
         self._micro_batches = micro_batches
@@ -125,7 +130,7 @@ class MicroBatchPass:
         self._lists = lists
         self._checks = checks
         self._trains = trains
-        self._gather = find_gather()
+        self._attempts = Attempts(share_failure)
         self._numbers = RepeatedNumbers(is_fixed)
         self._row = 0  # the first row of the micro-batch that `results` has yielded
         self._calls: list[_Call] = []
@@ -133,7 +138,6 @@ class MicroBatchPass:
         self._is_complete = False  # whether all calls are known
         self._first: list[StepResult] = []  # the result of `start`, until it is used
         self.samples = sum(micro_batch.samples for micro_batch in micro_batches)
-        self._has_joined = False
         self._is_in_step = False
         state.begin(checks)
 
@@ -170,21 +174,23 @@ class MicroBatchPass:
 
         Args:
             fallback: Returns the same samples in another form, if there is one. The pass begins again with these if
-                the step fails before anything has been gathered, since no other worker has noticed it until then.
+                the step fails.
         """
+        fallbacks = [fallback]
+
+        def recut() -> bool:
+            micro_batches = fallbacks.pop()() if fallbacks else ()
+            self._micro_batches = micro_batches or self._micro_batches
+            return bool(micro_batches)
+
         with RngState():
-            try:
-                result = self._find_calls()
-            except Exception:
-                if self._has_joined or not (micro_batches := fallback()):
-                    raise
-                self._micro_batches = micro_batches
-                result = self._find_calls()
+            result = self._attempts.run(self._find_calls, recut)
         self._is_complete = True
         self._first = [result] if self.needs_row_gradients or not self._calls else []
         return result
 
     def _find_calls(self) -> StepResult:
+        self._calls = []
         result = None
         while result is None:
             try:
@@ -219,7 +225,6 @@ class MicroBatchPass:
         if len(call.pieces) < len(self._micro_batches):
             raise _Pause
         self._is_in_step = False
-        self._has_joined = True
         result = self._join(call.pieces)
         call.joined = list(result.tensors)
         call.given = [tensor.detach().requires_grad_(tensor.requires_grad) for tensor in call.joined]
@@ -233,7 +238,7 @@ class MicroBatchPass:
         counted = [piece for piece, one in zip(pieces, self._micro_batches, strict=True) if one.samples]
         with torch.enable_grad():
             part = Part(counted or pieces[-1:])
-        if not self._is_local and (joined := self._gather(part)):
+        if not self._is_local and (joined := self._attempts.gather(part)):
             return joined
         with torch.enable_grad():
             joined = join_alone(part)
@@ -364,6 +369,10 @@ class MicroBatchPass:
             self._lists.batches.note(batch, micro_batch.samples)
             with GatherContext(gather), self._numbers, self._state.running():
                 result = self._step(batch)
+        except Exception as error:
+            if micro_batch.is_cut and not isinstance(error, NnloError):
+                error.add_note(CUT_ROWS)
+            raise
         finally:
             self._is_in_step = False
         if made < len(calls):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,7 +15,9 @@ from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.gathered_loss import get_loss_inputs, note_loss_fields, replace_loss_inputs
 from nnlo.model.global_batch.same_random import restart_step
+from nnlo.model.global_batch.step_group import Gather, find_gather
 from nnlo.model.micro_batches.accumulation import Accumulation
+from nnlo.model.micro_batches.attempts import run_uncut
 from nnlo.model.micro_batches.merged import number_micro_batches
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, is_checked
 from nnlo.model.micro_batches.state import ModelState
@@ -35,6 +38,7 @@ class AccumulationPlan:
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
         is_weighted: Whether batches count by their weights, such as tokens, and not by their samples.
         is_fixed: The option `fixed_micro_batches`.
+        may_recut: Whether the step gathers from other workers, and some of them may have two forms of micro-batches.
         first_row: The place of the current batch's first sample in the global batch, with that option.
         around: Gives a context for the forward pass on a micro-batch of so many samples.
     """
@@ -45,6 +49,7 @@ class AccumulationPlan:
     calls_gather: bool
     is_weighted: bool
     is_fixed: bool
+    may_recut: bool
     first_row: int = 0
     around: Callable[[int], AbstractContextManager[object]] = nullcontext
 
@@ -58,6 +63,12 @@ def _compute_criterion(result: StepResult) -> StepResult:
     if result.loss is not None or result.criterion is None:
         return result
     return result._replace(loss=result.criterion.function(*result.criterion.arguments))
+
+
+def _share_failure(gather: Gather, own: Tensor) -> Tensor:
+    """The `ShareFailure` of `fit`. It is a gather, which workers without samples know how to follow."""
+    joined = gather(own)
+    return joined.tensors[0] if joined else own
 
 
 class MicroBatchStep(GradientStep):
@@ -94,21 +105,38 @@ class MicroBatchStep(GradientStep):
         plan = self._plan
         parts = self.loss.step.micro_batching.cut(x, y, samples)
         self._total = self._divisor = None
+        share_failure = partial(_share_failure, find_gather()) if plan.may_recut else None
         if len(parts) == 1 and parts[0][0] is x and not plan.is_fixed:
-            return super().start(x, y)
+            if share_failure is None:
+                return super().start(x, y)
+            self._started = run_uncut(self._start_uncut, (x, y), plan.state, share_failure)
+            return self._started
         if not self.module.training:
             self.module.train()
         restart_step()
         self._batches += 1
-        micro_batches = self._number(x, parts)
+        fallback = self._number(x, self.loss.step.micro_batching.cut_fallback(x, samples))
+        micro_batches = [one._replace(is_cut=bool(fallback)) for one in self._number(x, parts)]
         checks = is_checked(self._batches)
-        self._pass = MicroBatchPass(self._compute, micro_batches, plan.state, plan.lists, plan.is_fixed, checks)
-        cutter = self.loss.step.micro_batching
-        first = self._pass.start(lambda: self._number(x, cutter.cut_fallback(x, samples)))
+        self._pass = MicroBatchPass(
+            self._compute, micro_batches, plan.state, plan.lists, plan.is_fixed, checks, share_failure=share_failure
+        )
+        first = self._pass.start(lambda: fallback)
         detached: StepResult = map_tensors(first, Tensor.detach)
         if plan.joins_outputs:  # the labels are the batch's, though the join has copied their tensors
             plan.lists.batches.note(detached.labels, self._pass.samples)
         return detached
+
+    def _start_uncut(self, sides: tuple[Any, Any]) -> StepResult:
+        return self._add_loss(super().start(*sides))
+
+    def _add_loss(self, result: StepResult) -> StepResult:
+        """Compute the loss now if it may gather, which it has to do within the step's attempt."""
+        plan = self._plan
+        is_open = result.loss is None and not (plan.joins_outputs or isinstance(self.loss, WeightedLoss))
+        if not (is_open and plan.calls_gather):
+            return result
+        return result._replace(loss=self.loss.of(result._replace(penalty=None)))
 
     def _number(self, x: Any, parts: list[tuple[Any, Any, int]]) -> list[MicroBatch]:
         """The micro-batches that have been cut from `x`, each with its place in the global batch."""
@@ -124,9 +152,8 @@ class MicroBatchStep(GradientStep):
         x, y, samples = part
         with self._plan.around(samples):
             result = self._forward(x, y)
-        if not self._plan.joins_outputs:  # the loss may gather, which it has to do within the pass
-            is_open = self._plan.calls_gather and result.loss is None and not isinstance(self.loss, WeightedLoss)
-            return result._replace(loss=self.loss.of(result._replace(penalty=None))) if is_open else result
+        if not self._plan.joins_outputs:
+            return self._add_loss(result)
         weight = torch.tensor([result.weight or 0.0], dtype=torch.float64, device="cpu")
         note_loss_fields(result, samples, self._plan.lists)
         joined = self._pass.join_micro_batches({"inputs": get_loss_inputs(result), "weights": weight})

@@ -94,6 +94,8 @@ def _plan_accumulation(job: Job, context: RankContext, lists: ListMemory) -> Acc
     is_fixed = job.config.ranks.fixed_micro_batches
     # The worker with the most micro-batches warns.
     warns = context.train_data.locator.worker == job.topology.workers - 1 if is_fixed else context.local_state.warns
+    has_own_collation = not (has_lists_of_fields(job.data) or job.data.makes_batches)
+    has_two_forms = has_own_collation and not (is_fixed or job.config.ranks.collate_whole)
     return AccumulationPlan(
         ModelState(lambda: [module], lambda _: changing, LOG.warning if warns else None, lambda _: changing),
         lists,
@@ -101,6 +103,7 @@ def _plan_accumulation(job: Job, context: RankContext, lists: ListMemory) -> Acc
         calls_gather=job.loss_rule.calls_gather,
         is_weighted=job.weight_index is not None,
         is_fixed=is_fixed,
+        may_recut=has_two_forms and job.loss_rule.calls_gather and job.batch_parts > 1,
     )
 
 

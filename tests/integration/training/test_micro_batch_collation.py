@@ -13,7 +13,7 @@ from nnlo.data.datasets.whole_collation import WholeCollation
 from nnlo.data.sources import as_data
 from tests.support import loops, micro_collations
 from tests.support.jobs import Built
-from tests.support.micro_collations import EXACT, NEEDING_WHOLE, load
+from tests.support.micro_collations import EXACT, FAILING_LATE, NEEDING_WHOLE, load
 from tests.support.micro_data import BATCH, Damaged, build_model, drop_damaged
 from tests.support.split_cases import assert_same_weights
 
@@ -74,6 +74,28 @@ def test_a_validation_may_count_on_its_longest_sample():
     model, history = fit(loader, val_loader, step=micro_collations.pooled_and_gathered)
     expected = micro_collations.pooled_mean(model, next(iter(val_loader))).item()
     assert history["validations"][-1]["val_loss"] == pytest.approx(expected, rel=1e-6)
+
+
+@pytest.mark.parametrize(("workers", "micro_batch"), [(3, 2), (3, 4), (5, 2)])
+@pytest.mark.parametrize("case", FAILING_LATE)
+def test_all_workers_begin_again_if_a_step_fails_after_a_gather(case, workers, micro_batch):
+    collate, step = EXACT[case]
+    options = {"comm": VirtualWorld(1 + workers), "split_batches": True, "micro_batch": micro_batch}
+    model, _ = fit(load(collate), step=step, **options)
+    assert_same_weights(model.state_dict(), train_plainly(load(collate), step))
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_a_step_that_fails_in_both_forms_raises_its_first_error_with_the_cure(workers):
+    def step(model, batch):
+        output, y = nnlo.gather((model(batch[0]).flatten(0, 1), batch[1].flatten()))
+        if not torch.equal(model.state_dict()[name], first):
+            raise KeyError("a bug")
+        return F.cross_entropy(output, y)
+
+    name, first = next(iter(build_model().state_dict().items()))
+    with pytest.raises(Exception, match=r"(?s)a bug.*with micro_batch.*total_length"):
+        fit(load(micro_collations.pad), step=step, comm=VirtualWorld(1 + workers), split_batches=True, micro_batch=1)
 
 
 def test_a_count_is_that_of_the_micro_batch():
