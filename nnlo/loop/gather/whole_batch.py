@@ -83,7 +83,7 @@ class BatchGatherer:
         joining = exchanged.joining
         joining.check(part)
         warn = self._collectives.progress.warnings.warn
-        for text in list_warnings(joining, exchanged.own, min({samples, *sizes})):
+        for text in list_warnings(joining, exchanged.parts, min({samples, *sizes})):
             warn(text)
         is_certain = held.evaluation or (held.has_training_batch and held.is_trained_on)
         if not is_certain and exchanged.are_copies:

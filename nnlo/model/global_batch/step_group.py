@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
+from itertools import compress
 from typing import Any, Protocol, Self, TypeVar
 
 import torch
@@ -13,6 +14,7 @@ from nnlo.errors import OptionsError
 from nnlo.observer import Observer
 from nnlo.tensors.gather.joining import Joined, Joining, join_alone
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
+from nnlo.tensors.gather.rows import TensorParts
 from nnlo.torch_compat import is_in_vmap, is_transformed, outside_compiler
 
 T = TypeVar("T")
@@ -142,17 +144,21 @@ def check_untransformed(tensors: Sequence[Tensor], is_unreadable: Callable[[Tens
         )
 
 
-def list_warnings(joining: Joining, packed: Sequence[Tensor], samples: int) -> list[str]:
-    """Return the warnings about a gather of a part of so many `samples`, whose tensors are `packed`."""
-    fields = packed[: len(packed) - joining.columns]
-    if samples > 1 and (single := next(filter(_is_single_value, fields), None)) is not None:
+def list_warnings(joining: Joining, parts: Sequence[TensorParts], samples: int) -> list[str]:
+    """Return the warnings about a gather with these `parts` of each packed tensor. This worker has `samples`."""
+    fields = parts[: len(parts) - joining.columns]
+    if samples > 1 and (single := next(filter(_is_one_number, fields), None)) is not None:
         return [
             *joining.doubts,
-            f"nnlo.gather() takes a tensor of the shape {tuple(single.shape)} for a row of each worker: if it is a "
-            "temperature or another number for the whole batch, make it a scalar by .squeeze()",
+            f"nnlo.gather() takes a tensor of the shape {(1, *single.row_shapes[0])} for a row of each worker: if it "
+            "is a temperature or another number for the whole batch, make it a scalar by .squeeze()",
         ]
     return joining.doubts
 
 
-def _is_single_value(tensor: Tensor) -> bool:
-    return tensor.numel() == 1 and tensor.is_floating_point()
+def _is_one_number(parts: TensorParts) -> bool:
+    """Whether all workers have given the same single float. The rows of a task may be a single one by chance."""
+    rows = list(compress(parts.rows, parts.counts))
+    if len(rows) < 2 or not all(row.numel() == 1 and row.is_floating_point() for row in rows):
+        return False
+    return len({row.item() for row in rows}) == 1

@@ -201,9 +201,10 @@ class PausingEngine(GradientEngine):
         joining = parts.joining
         joining.check(part)
         own = joining.pack_own(part)
-        for text in list_warnings(joining, own, self.step_samples):
+        by_tensor = parts.by_tensor()
+        for text in list_warnings(joining, by_tensor, self.step_samples):
             self._warn(text)
-        return Joined(joining, join_with_gradients(parts.by_tensor(), own, self._make_backflow()))
+        return Joined(joining, join_with_gradients(by_tensor, own, self._make_backflow()))
 
     def _follow_gather(self, dummy: Part) -> Joined:
         """Take part with a batch that does not count. It stays as it is, unless the others have lists of samples."""

@@ -135,6 +135,7 @@ def test_as_many_tasks_as_samples_train_in_a_tuple_and_get_a_warning_in_a_list(c
     history = fit(workers, model, loader, step=lambda model, batch: task_loss(model(batch[0]), batch[1]), **options)
     assert ("gathered list" in str(history.get("warnings"))) == (container is list)
     if container is tuple:
+        assert not history.get("warnings")
         train_plainly(plain, task_loss, loader)
         assert_same_model(model, plain)
 
