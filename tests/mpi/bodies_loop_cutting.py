@@ -15,7 +15,7 @@ from tests.mpi.bodies import bodies_test
 from tests.support import loops, micro_collations, sharded
 from tests.support.loops import Alone, running
 from tests.support.micro_batches import SIZES, STEPS, Network, assert_exact, batches, make_optimizer
-from tests.support.micro_collations import DOUBTFUL, EXACT, load
+from tests.support.micro_collations import EXACT, FAILING_LATE, load
 from tests.support.micro_data import Graphs, X, Y, build_model, graph_loss, join_graphs
 
 test = bodies_test(ranks=(3,), seconds=90, others=())
@@ -186,12 +186,29 @@ def body_a_collate_fn_trains_as_in_plain_torch(comm, case):
     assert not compare(comm.Split(comm.rank), lambda: [load(collate)], lambda batch: batch, step, 3)
 
 
-@pytest.mark.parametrize("text", DOUBTFUL)
-def body_a_collation_that_may_change_the_training_gets_a_warning(comm, text):
-    collate, step = DOUBTFUL[text]
-    with loops.warnings_of_nnlo() as texts, running(comm.Split(comm.rank), micro_batch=3) as run:
-        train(run, [load(collate)], lambda batch: batch, step)
-    assert [text in warning for warning in texts if "collate_whole" in warning] == [True]
+@pytest.mark.parametrize("micro_batch", [2, 4])
+@pytest.mark.parametrize("case", FAILING_LATE)
+def body_all_workers_begin_again_if_a_function_fails_after_a_gather(comm, case, micro_batch):
+    collate, step = EXACT[case]
+    assert not compare(comm, lambda: [load(collate)], lambda batch: batch, step, micro_batch)
+
+
+def body_a_worker_with_a_single_micro_batch_begins_again_with_its_state_and_numbers(comm):
+    """The parts have 5, 5 and 4 samples."""
+    draws = set()
+
+    def step(model, batch):
+        model.steps += 1
+        with nnlo.same_random():
+            draws.add(torch.rand(()).item())
+        return micro_collations.gathered_tags(model, batch)
+
+    model = build_model()
+    model.register_buffer("steps", torch.zeros(()))
+    with running(comm, split_batches=True, micro_batch=4) as run:
+        train(run, [load(micro_collations.pad)], lambda batch: batch, step, model)
+    assert model.steps == len(draws) == 4
+    assert comm.allgather(draws) == [draws] * 3
 
 
 @pytest.mark.parametrize("other", ["by numbers", "after many gathers"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 import torch.nn.functional as F
-from torch.nn.utils.rnn import pad_sequence
+from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence, pad_sequence
 from torch.utils.data import DataLoader, default_collate
 
 import nnlo
@@ -59,6 +59,21 @@ def pooled_and_gathered(model, batch):
     return F.cross_entropy(*nnlo.gather(pool(model, batch)))
 
 
+def gathered_tags(model, batch):
+    """Its outputs are as wide as its longest sample, which shows only in the loss."""
+    x, y = batch
+    packed = pack_padded_sequence(x, (y >= 0).sum(1), batch_first=True, enforce_sorted=False)
+    output, _ = pad_packed_sequence(packed._replace(data=model(packed.data)), batch_first=True)
+    return F.cross_entropy(*nnlo.gather((output.flatten(0, 1), y.flatten())))
+
+
+def two_towers(model, batch):
+    """Only the second counts on its longest sample. Its samples are sorted, so the first has to gather again."""
+    first = nnlo.gather(model(batch["x"][:, 0]))
+    second = nnlo.gather(pool(model, batch)[0])
+    return F.cross_entropy(first @ second.T, torch.arange(len(first)))
+
+
 def count(samples):
     return *default_collate(samples), len(samples)
 
@@ -73,11 +88,6 @@ def metered_sum(model, batch):
 def number(samples):
     x, _ = default_collate(samples)
     return {"x": x, "other": x.flip(1), "labels": torch.arange(len(x)), "names": [str(y) for _, y in samples]}
-
-
-def number_beside_table(samples):
-    """Has no row for each sample."""
-    return number(samples) | {"table": torch.zeros(2 * len(samples) + 1)}
 
 
 def contrast(model, batch):
@@ -117,12 +127,15 @@ EXACT = {
     "padding and a mask": (pad_with_mask, masked_tokens),
     "sorted samples": (pad_sorted, pooled_mean),
     "a mask of the longest sample": (pad_sorted, pooled_and_gathered),
+    "packed tags": (pad, gathered_tags),
+    "two towers": (pad_sorted, two_towers),
     "numbered labels": (number, contrast),
     "pairs": (swap_pairs, classify),
 }
-#: These get a warning with that text. All but the last train as in plain torch with `collate_whole`.
-DOUBTFUL = {
-    "batch[0] is padded less": (pad, last_position),
-    "batch[0] has other values": (centre, classify),
-    "compute that entry after nnlo.gather()": (number_beside_table, contrast),
+#: Those of `EXACT` that fail on rows of the whole batch after they have gathered.
+FAILING_LATE = ["packed tags", "two towers"]
+#: These train as in plain torch only with `collate_whole`.
+NEEDING_WHOLE = {
+    "a model that reads the padding": (pad, last_position),
+    "centred samples": (centre, classify),
 }

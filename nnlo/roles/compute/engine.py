@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Transport
+from nnlo.data.datasets.wrappers import has_lists_of_fields
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import TrainingError
@@ -93,6 +94,8 @@ def _plan_accumulation(job: Job, context: RankContext, lists: ListMemory) -> Acc
     is_fixed = job.config.ranks.fixed_micro_batches
     # The worker with the most micro-batches warns.
     warns = context.train_data.locator.worker == job.topology.workers - 1 if is_fixed else context.local_state.warns
+    has_own_collation = not (has_lists_of_fields(job.data) or job.data.makes_batches)
+    has_two_forms = has_own_collation and not (is_fixed or job.config.ranks.collate_whole)
     return AccumulationPlan(
         ModelState(lambda: [module], lambda _: changing, LOG.warning if warns else None, lambda _: changing),
         lists,
@@ -100,6 +103,7 @@ def _plan_accumulation(job: Job, context: RankContext, lists: ListMemory) -> Acc
         calls_gather=job.loss_rule.calls_gather,
         is_weighted=job.weight_index is not None,
         is_fixed=is_fixed,
+        may_recut=has_two_forms and job.loss_rule.calls_gather and job.batch_parts > 1,
     )
 
 
@@ -150,7 +154,7 @@ class GradientEngine:
         self._warns_of_weightless = job.loss.has_weightless_terms
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
-        self._lists = ListMemory()
+        self._lists = ListMemory(has_lists_of_fields(job.data))
         self._accumulation = None if job.loop else _plan_accumulation(job, context, self._lists)
         self._step = self._make_step(job, context)
         self._has_whole_batches = job.batch_parts == 1
@@ -372,6 +376,7 @@ class GradientEngine:
             after(weight)
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
+        self._lists.batches.note((x, y), samples)
         with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
             return self.batch_gradient.start(x, y, samples)
 
