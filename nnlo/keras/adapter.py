@@ -48,7 +48,6 @@ class KerasAdapter(ModelAdapter):
     rewind_names = staticmethod(trials.rewind_names)
     save_layer = staticmethod(trials.save_layer)
     copy_model = staticmethod(trials.copy_model)
-    describe_loss = staticmethod(trials.describe_loss)
     compile_as_trained = staticmethod(trials.compile_as_trained)
 
     def __init__(self, module: KerasModule) -> None:

@@ -80,15 +80,6 @@ def copy_model(model: Any) -> Any:
         return copy.deepcopy(model)
 
 
-def describe_loss(model: Any) -> list[Any]:
-    """What the model's loss consists of: the losses and weights of `compile()`, and the kinds of regularisers."""
-    regularizers = [variable.regularizer for variable in model.trainable_weights]
-    regularizers += [layer.activity_regularizer for layer in model._flatten_layers()]
-    compiled = model._compile_config.config if model.compiled else {}
-    losses = import_keras().tree.flatten(compiled.get("loss"))
-    return [*losses, str(compiled.get("loss_weights")), *filter(None, regularizers)]
-
-
 def compile_as_trained(model: Any, spec: OptimizerSpec | None, loss: Any) -> None:
     """Give a new model the optimizer that `spec` describes, and a `loss` of Keras unless that is None."""
     arguments = dict(model._compile_config.config) if model.compiled else {}

@@ -26,7 +26,6 @@ from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
 from nnlo.reporting.advice import announce_server_wait
 from nnlo.reporting.files import OutputFiles
-from nnlo.reporting.loggers.learning_check import LearningCheck
 from nnlo.reporting.loggers.progress import ProgressLogger
 from nnlo.reporting.loggers.run_log import RunLogger
 from nnlo.reporting.profiling.session import ProfilingSession
@@ -123,15 +122,13 @@ async def _train(
     progress = [make_progress(job.epochs, context.train_data.samples)] if job.config.verbose else []
     _warn_of_hazards(job, context, history)
     warn_of_separate_states(job)
-    check = LearningCheck(job, is_resumed=context.restored is not None)
-    callbacks = CallbackList([*reporting.callbacks, log, check, *progress])
+    callbacks = CallbackList([*reporting.callbacks, log, *progress])
     coordinator = make_coordinator(job, context, Observers(callbacks, state, history))
     model = coordinator.validation.model.module
     for trainer in list_stand_ins(model):
         trainer.locate = partial(_locate_callbacks, coordinator, context.train_data)
     state.model = model
     state.recorder = coordinator.recorder
-    coordinator.recorder.trend = check.trend
     state.restored = context.restored is not None
     state.controller = coordinator.controller
     with coordinator.controller.follow_callbacks():

@@ -29,7 +29,6 @@ from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES, as_space, read_space
 from nnlo.optimize.training.binding import FunctionArguments
-from nnlo.optimize.training.checks import CheckingCallback, TrialChecks
 from nnlo.optimize.training.costs import CostFunction, CostMeter, is_taken
 from nnlo.optimize.training.cross_validation import fold_groups
 from nnlo.optimize.training.first_model import list_probe_points
@@ -145,7 +144,6 @@ class SearchConfig:
             self.resolved = self.resolved.with_options(self._option_set, self._options | selection)
         default = self.source.figure_of_merit or DEFAULT_OBJECTIVE
         self.objective = choose_objectives(self._options, default, self._parse_objective)
-        self._checks = TrialChecks(self.objective)
         check_fold_data(self.search, self.resolved, self._options)
         if self.rank == 0 and self.search.n_fold > 1 and self.resolved.has_separate_validation:
             LOG.warning(
@@ -327,11 +325,6 @@ class SearchConfig:
         manager.after_trial.callback(self._shared.restore)
         if is_keras(self.resolved.train_set, "PyDataset"):
             manager.job = replace(manager.job, seeds_batches=self._seeds_batches())
-        values = self.space.decode(
-            {name: parameters[name] for name in self._names.list_varying() if name in parameters}
-        )
-        scheduled = [name for name in values if "scheduler" in self._names.find_takers(name)]
-        manager.callbacks.append(CheckingCallback(self._checks, values, scheduled))
         if costs := self._choose_costs():
             manager.callbacks.append(CostMeter(costs))
         return manager
@@ -418,10 +411,8 @@ class SearchConfig:
 
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
-        checks = SpaceChecks(self.trial_options)
-        for name in checks.find_loss_names(self._checks.loss_objective or self.objective):
-            self._checks.report_different_losses(f"the searched {name}", warns=self.rank == 0)
         if self.rank == 0:
+            checks = SpaceChecks(self.trial_options)
             checks.warn_of_ambiguous_names()
             checks.warn_of_model_only_names()
             checks.warn_of_hidden_settings()

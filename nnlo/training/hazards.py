@@ -34,7 +34,7 @@ def estimate_staleness(job: Job) -> float:
     return updates / (options.aggregate or 1)
 
 
-def advise_synchronous(job: Job) -> str:
+def _advise_synchronous(job: Job) -> str:
     """What to write to make a job's asynchronous steps synchronous."""
     flags = [flag for flag in map(flag_of, ASYNCHRONOUS_OPTIONS) if job.config.facts.get(flag)]
     return "give --synchronous" + (f" in place of {' and '.join(flags)}" if flags else "")
@@ -53,7 +53,7 @@ def warn_of_stale_momentum(job: Job, group: Mapping[str, Any], is_resumed: bool)
         limit *= _DIVISOR_GAIN
     if not momentum or staleness * momentum < limit * (1 - momentum):
         return
-    cure = advise_synchronous(job)
+    cure = _advise_synchronous(job)
     if is_resumed:
         cure = f"start a new run from these --weights, and {cure}"
     LOG.warning(

@@ -10,7 +10,6 @@ from typing import Any
 
 from nnlo.model.metric_sums import compute_means, has_weights, with_unit_weights
 from nnlo.model.tracker import MetricTracker
-from nnlo.training.loss_trend import LossTrend
 
 Entry = dict[str, Any]
 
@@ -59,11 +58,9 @@ class EpochRecorder:
         tracker: Computes the model's own metrics from the last of the sums.
 
     Attributes:
-        trend: Is given the loss of each step; None if nobody follows it.
         total_steps: The steps of all epochs.
     """
 
-    trend: LossTrend | None = None
     total_steps = 0
 
     def __init__(
@@ -75,8 +72,6 @@ class EpochRecorder:
         self.seconds = clock
         self._indices = range(len(self.metric_names))
         self._is_weighted = has_weights(self.metric_names)
-        self._step_loss = 0.0
-        self._step_samples = 0
         self._reset()
 
     def _reset(self) -> None:
@@ -145,11 +140,6 @@ class EpochRecorder:
         totals = tally.sums
         for index in self._indices:
             totals[index] += sums[index]
-        if self._is_weighted:
-            self._step_loss += samples * compute_means(self.metric_names, sums, samples)["loss"]
-        else:
-            self._step_loss += sums[0]
-        self._step_samples += samples
         delays = self._staleness_counts
         delays[delay] = delays.get(delay, 0) + 1
 
@@ -177,10 +167,6 @@ class EpochRecorder:
         """Count a step of the centre weights, which combines one or more updates."""
         self._steps += 1
         self.total_steps += 1
-        if self.trend and self._step_samples:
-            self.trend.add(self._step_loss / self._step_samples)
-        self._step_loss = 0.0
-        self._step_samples = 0
 
     def record_refused(self, worker: int, samples: int) -> None:
         """Count an update of `worker` that was not applied because it, or its sum with others, was not finite.

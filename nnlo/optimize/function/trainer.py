@@ -27,7 +27,6 @@ from nnlo.optimize.function.trial import Trial
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer
-from nnlo.optimize.training.shared_objects import find_modules, warn_if_trained
 from nnlo.optimize.trial import Status
 from nnlo.runtime.clock import running_time
 from nnlo.runtime.rng import RngState
@@ -62,9 +61,6 @@ class FunctionTrainer(TrialTrainer):
     folder: Path
     seed: int
     signals: SignalCatcher
-
-    def __post_init__(self) -> None:
-        self._outside_modules = find_modules([self.function])
 
     async def train(
         self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
@@ -105,11 +101,10 @@ class FunctionTrainer(TrialTrainer):
         ending = RankEnding()
         if call is not None:
             call.on_wait.append(interrupter.raise_if_due)
-        shared = self._outside_modules if link else []
         # The function builds models and datasets, which must be the same in the trials after a resume.
         RngState.seed(self.seed, later_devices=True, as_stored=True)
         try:
-            with warn_if_trained(shared), scope, outside_job(), chdir(Path.cwd()), self.end_runs():
+            with scope, outside_job(), chdir(Path.cwd()), self.end_runs():
                 reports.began = running_time()
                 returned = interrupter.call(partial(self.function, trial))
                 reports.release()

@@ -31,7 +31,6 @@ from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.python.keywords import check_costs, check_space, translate_keywords
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES
-from nnlo.optimize.training.checks import describe_model_loss
 from nnlo.optimize.training.costs import CostFunction, refuse_taken_names
 from nnlo.optimize.training.first_model import list_probe_points
 from nnlo.optimize.training.options import TrialOptions
@@ -143,8 +142,6 @@ class PythonSearchConfig(SearchConfig):
         super().__init__(option_set, options, comm, source)
         if self.search.opt_restore and self.folder is None:
             raise OptionsError("opt_restore needs the folder of the search: give checkpoint= or output=")
-        if self._model_loss is not None:
-            self._checks.compare_loss(self._model_loss)
 
     def _make_source(self, keywords: Mapping[str, Any]) -> ModelSpec:
         name = getattr(self._build.func, "__name__", "")
@@ -170,7 +167,6 @@ class PythonSearchConfig(SearchConfig):
         self._is_of_keras = False
         self._is_compiled = False
         self._model_summary: dict[str, Any] = {}
-        self._model_loss: set[str] | None = None
         for point in map(self._given_space.decode, list_probe_points(self._given_space)):
             with suppress(Hung), self._trying_model(seconds):
                 self._try_model({name: value for name, value in point.items() if name in source.parameters}, point)
@@ -201,8 +197,6 @@ class PythonSearchConfig(SearchConfig):
         self._is_of_keras = adapter_of(model).is_keras
         self._is_compiled = adapter_of(model).compiled.get("optimizer") is not None
         self._model_summary = _summarize_model(model)
-        if not any(map(is_lazy, model.parameters())):  # Keras creates regularisers along with the weights
-            self._model_loss = describe_model_loss(model)
 
     # Where Python can give more than a command line.
 

@@ -78,10 +78,6 @@ class SearchedNames:
         choices = (FunctionArguments(self.source, one, {name: None}, unknown) for one in self.list_function_choices())
         return {role for arguments in choices for role in arguments.takers(name)}
 
-    def list_varying(self) -> list[str]:
-        """The names that have more than one value."""
-        return [dimension.name for dimension in self.space.dimensions if dimension.size != 1]
-
     def function_arguments(self, parameters: Parameters) -> FunctionArguments:
         """The values of a point, as arguments of the user's functions."""
         values = self.space.decode(parameters)

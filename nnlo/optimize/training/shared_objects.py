@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import copy
-import math
 import sys
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -15,11 +14,9 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from nnlo.adapter import adapter_of, is_keras, keras_adapter
-from nnlo.logs import warn_once
 from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import list_settings
 from nnlo.model.inspect.walker import walk
-from nnlo.tensors.sharded import is_sharded
 
 
 class SharedObjects:
@@ -29,7 +26,7 @@ class SharedObjects:
     """
 
     def __init__(self, functions: Iterable[Any]) -> None:
-        self._modules = find_modules(functions)
+        self._modules = _find_modules(functions)
         self._name_counts = keras_adapter().count_names() if _has_keras() else {}
         self._rewinds_layers = False
         self._undo = ExitStack()
@@ -67,28 +64,10 @@ class SharedObjects:
         self._undo.pop_all()
 
 
-def find_modules(functions: Iterable[Any]) -> list[nn.Module]:
+def _find_modules(functions: Iterable[Any]) -> list[nn.Module]:
     """The modules that functions refer to by their arguments, closures and global variables."""
     found = {id(member.value): member.value for member in walk(dict(enumerate(functions)), _list_outside_modules)}
     return [value for value in found.values() if isinstance(value, nn.Module)]
-
-
-@contextmanager
-def warn_if_trained(modules: Sequence[nn.Module]) -> Iterator[None]:
-    """A context for a trial whose changes to shared modules stay, since a function may have meant them."""
-    sums = list(map(_sum_weights, modules))
-    yield
-    for module, before in zip(modules, sums, strict=True):
-        if math.isfinite(before) and not math.isclose(_sum_weights(module), before, rel_tol=1e-12):
-            warn_once(
-                f"a trial has changed the weights of a {type(module).__name__} from outside the function, so later "
-                "trials start from these: build it within the function, or train a copy.deepcopy() of it"
-            )
-
-
-def _sum_weights(module: nn.Module) -> float:
-    weights = [one.detach() for one in module.parameters() if not (is_lazy(one) or one.is_meta or is_sharded(one))]
-    return sum(one.cpu().abs().sum(dtype=torch.float64).item() for one in weights)
 
 
 def _has_keras() -> bool:

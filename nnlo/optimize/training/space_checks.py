@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import product
 
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optim.spec import MODEL_OPTIMIZER, takes_setting
-from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.reporting.progress import format_value
 from nnlo.optimize.space import Condition, Dimension
 from nnlo.optimize.training.names import list_combinations
@@ -107,15 +106,6 @@ class SpaceChecks:
         if setting := self._names.find_setting(name):
             return setting[1] in options.get(setting[0], {})
         return name in options
-
-    def find_loss_names(self, objective: FigureOfMerit) -> Iterator[str]:
-        """The searched names that change how the loss that ranks the trials is computed."""
-        roles = {"loss", "step", "class_weights", "ignore_label"}
-        if objective.name != "loss":
-            roles = {"validation_step"} if self._source.validation_step else roles | {"validation_step"}
-        for name in self._names.list_varying():
-            if (name in roles and not self._names.find_setting(name)) or self._names.find_takers(name) & roles:
-                yield name
 
     def warn_of_model_only_names(self) -> None:
         """Say so if a parameter of the model has the name of an option such as batch, and does not set that option."""

@@ -17,15 +17,7 @@ import nnlo
 from nnlo.comm.costs import Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
-from nnlo.reporting.loggers import learning_check
 from tests.support.manual_steps import X, assert_same, fit, get_optimizers, make_model, plain_loop, step, step_by_data
-
-
-@pytest.mark.slow
-def test_a_loss_that_does_not_fall_is_no_fault(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
-    monkeypatch.setattr(learning_check, "_GRACE_BATCHES", 1)
-    fit(2, mode="allreduce", lr=1e-9)
-    assert "do not seem to learn" not in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import shlex
 from functools import partial
 from pathlib import Path
@@ -320,30 +319,3 @@ def test_a_replay_has_the_scale_of_its_record(scale: str | None, tmp_path: Path)
     if scale is None:
         with pytest.raises(OptionsError, match="scale was"):
             learn(8, {"scale": "off"}, replay=record)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("workers", "rate", "warnings"), [(8, 0.0, 1), (8, 0.05, 0), (2, 0.0, 1)])
-def test_workers_that_do_not_learn_are_told_once(
-    workers: int, rate: float, warnings: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    x, y = labelled(4)
-    data = Batches([(x, y)] * 250)
-    run = train_here(VirtualWorld(workers + 1), data, Algo(lr=rate), partial(nn.Linear, 8, 4), epochs=3)
-    assert math.isfinite(run.last["loss"])
-    said = [message for message in caplog.messages if "do not seem to learn" in message]
-    assert len(said) == warnings
-    assert all("steps of epoch 2" in message and "give --synchronous" in message for message in said)
-
-
-@pytest.mark.parametrize(("rate", "epochs", "warnings"), [(0.0, 5, 1), (0.01, 5, 0), (0.0, 2, 0)])
-def test_a_short_run_is_judged_at_its_end(rate, epochs, warnings, caplog: pytest.LogCaptureFixture) -> None:
-    run = train_here(
-        VirtualWorld(9),
-        Rows(*labelled(32), 4),
-        Algo(mode="allreduce", lr=rate),
-        partial(nn.Linear, 8, 4),
-        epochs=epochs,
-    )
-    assert run.losses[-1] > 0.95 * run.losses[0]
-    assert sum("do not seem to learn" in message for message in caplog.messages) == warnings

@@ -1,4 +1,4 @@
-"""Searched values take effect or are warned of, and trials leave nothing behind."""
+"""Searched values take effect, and trials leave nothing behind."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
-from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, StepLR
+from torch.optim.lr_scheduler import OneCycleLR, StepLR
 
 import nnlo
 from nnlo.logs import LOG
@@ -74,7 +74,7 @@ class ScaledLoss(nn.Module):
 )
 def test_a_name_goes_to_the_function_that_takes_it(option, given, name, fixed, warnings):
     result = search(build, {name: [0.3, 0.6]}, **{option: given})
-    assert ["compute it differently" in text for text in warnings] == [True] * (option in ("loss", "step"))
+    assert warnings == []
     seed_construction(0)
     expected = nnlo.fit(build(), **COMMON, **{option: fixed})["epochs"][-1]["val_loss"]
     values = {trial[name]: trial["value"] for trial in result.trials}
@@ -98,44 +98,24 @@ def test_only_the_searched_functions_that_take_a_name_use_it():
     assert len(set(column(result, "value")) - {None}) == 3
 
 
-class SetRate(nnlo.Callback):
-    def on_epoch_begin(self, epoch, logs):
-        self.manager.lr = 0.1
-
-
 def cycle(optimizer):
     return OneCycleLR(optimizer, 0.1, total_steps=4)
-
-
-def make_cycling_sgd(model, lr):
-    optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
-    return [optimizer], [{"scheduler": cycle(optimizer), "interval": "step"}]
 
 
 BY_STEP = {"optimizer": "momentum", "scheduler_interval": "step"}
 
 
 @pytest.mark.parametrize(
-    ("name", "options", "is_overwritten"),
+    ("scheduler", "is_overwritten"),
     [
-        ("lr", {"scheduler": cycle, **BY_STEP}, True),
-        ("momentum", {"scheduler": cycle, **BY_STEP}, True),
-        ("lr", {"optimizer": make_cycling_sgd}, True),
-        ("lr", {"callbacks": [SetRate()]}, True),
-        ("lr", {"scheduler": lambda one: LambdaLR(one, lambda epoch: epoch)}, False),
-        ("lr", {"scheduler": lambda one, lr: OneCycleLR(one, lr, total_steps=4), **BY_STEP}, False),
-        ("lr", {"scheduler": lambda one: OneCycleLR(one, one.defaults["lr"], total_steps=4), **BY_STEP}, False),
+        (cycle, True),
+        (lambda one, lr: OneCycleLR(one, lr, total_steps=4), False),
+        (lambda one: OneCycleLR(one, one.defaults["lr"], total_steps=4), False),
     ],
 )
-def test_an_overwritten_setting_is_noticed(name, options, is_overwritten, warnings):
-    first, second = column(search(build, {name: [0.1, 0.2]}, **options), "value")
+def test_a_searched_rate_reaches_a_scheduler_that_takes_it(scheduler, is_overwritten):
+    first, second = column(search(build, {"lr": [0.1, 0.2]}, scheduler=scheduler, **BY_STEP), "value")
     assert (first == second) == is_overwritten
-    assert sum(text.startswith(f"{name} is searched, but") for text in warnings) == is_overwritten
-
-
-def test_one_trial_shows_that_a_scheduler_ignores_the_rate(warnings):
-    search(build, {"lr": (0.1, 0.2)}, hyper_opt="random", trials=1, scheduler=cycle, **BY_STEP)
-    assert [text.partition(",")[0] for text in warnings] == ["lr is searched"]
 
 
 @pytest.mark.parametrize("wrap", [nn.Sequential, lambda model: model])

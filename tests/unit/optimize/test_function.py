@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 import os
 import queue
 import signal
 import time
 from contextlib import closing, suppress
-from functools import partial
 
 import numpy as np
 import pytest
@@ -16,7 +14,6 @@ import torch
 
 import nnlo
 from nnlo.errors import OptionsError, Preempted, TrainingError
-from nnlo.logs import WARNED_ONCE, warn_once
 from nnlo.optimize.function import interrupter
 from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from tests.support.loops import Alone, batches, classify, dataset, network, train, warnings_of_nnlo
@@ -137,18 +134,6 @@ def test_the_files_of_a_running_search_are_not_overwritten(tmp_path):
     ):
         search(lambda trial: 0, checkpoint=tmp_path, overwrite=True)
     assert result.best_folder.is_dir()
-
-
-@pytest.mark.parametrize("is_copied", [True, False])
-def test_a_model_that_trials_train_in_turn_is_named(is_copied, caplog):
-    def objective(trial, data):
-        train(Alone(), copy.deepcopy(data[0]) if is_copied else data[0], batches(45))
-        return 0
-
-    warn_once.cache_clear()
-    WARNED_ONCE.clear()
-    search(partial(objective, data=[network()]))
-    assert ("Sequential from outside the function" in caplog.text) != is_copied
 
 
 def test_reports_may_be_keywords_and_too_many_are_named(caplog):
