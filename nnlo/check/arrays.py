@@ -5,17 +5,18 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch.nn.utils.rnn import PackedSequence, pad_packed_sequence
 
 from nnlo.tensors.named import as_real
 from nnlo.tensors.sharded import is_sharded
-from nnlo.tensors.structure import list_arrays, map_leaves
+from nnlo.tensors.structure import is_array, map_leaves
 
 Numbers = NDArray[np.float64]
 
@@ -37,12 +38,14 @@ class Summary:
         sums: A checksum for each row: the sum of a nonlinear function of the row's elements.
         values: The array itself, if it is a scalar or may hold indices.
         is_used: Whether a gradient has flowed through the tensor; tracked only for scalars and gathered tensors.
+        ends: By axis, the checksums of only the first and only the last position on it. One of these is no padding.
     """
 
     shape: tuple[int, ...]
     sums: Numbers
     values: NDArray[Any] | None = None
     is_used: bool = False
+    ends: dict[int, tuple[Numbers, Numbers]] = field(default_factory=dict)
 
     @property
     def is_scalar(self) -> bool:
@@ -64,7 +67,7 @@ class Match(Enum):
     SCALARS = auto()
     #: The shapes do not add up, as when each rank pads its part of the batch to another length.
     SHAPES = auto()
-    #: The shapes fit, but the values differ.
+    #: The values differ, and the shapes fit, or differ only by padding.
     VALUES = auto()
 
 
@@ -105,8 +108,33 @@ def sketch(tensors: Sequence[Any]) -> Numbers:
 
 
 def list_summarised(structure: Any) -> list[Any]:
-    """Return the arrays in a nested structure that `summarise` covers: all but nested and sharded tensors."""
-    return [array for array in list_arrays(structure) if not (getattr(array, "is_nested", False) or is_sharded(array))]
+    """Return the arrays in a nested structure that `summarise` covers: all but nested and sharded tensors.
+
+    A `PackedSequence` becomes one array with a row for each sample.
+    """
+    found: list[Any] = []
+
+    def collect(part: Any) -> Any:
+        found.append(_pool_steps(part) if isinstance(part, PackedSequence) else part)
+        return part
+
+    map_leaves(structure, lambda part: is_array(part) or isinstance(part, PackedSequence), collect)
+    return [array for array in found if not (getattr(array, "is_nested", False) or is_sharded(array))]
+
+
+def _pool_steps(packed: PackedSequence) -> torch.Tensor:
+    """Return checksums over the steps of each sequence. Its own tensors are ordered by time, and not by sample."""
+    terms = torch.from_numpy(_make_terms(read_values(packed.data)))
+    rows, _ = pad_packed_sequence(PackedSequence(terms, packed.batch_sizes), batch_first=True)
+    return rows.sum(1) if packed.unsorted_indices is None else rows.sum(1)[packed.unsorted_indices.cpu()]
+
+
+def _make_terms(values: Numbers) -> Numbers:
+    return np.asarray(np.sin(np.arcsinh(np.nan_to_num(np.atleast_1d(values))) + 1))
+
+
+def _sum_rows(terms: Numbers) -> Numbers:
+    return np.asarray(terms.sum(tuple(range(1, terms.ndim))))
 
 
 def summarise(structure: Any, is_batch: bool = False) -> list[Summary]:
@@ -118,8 +146,10 @@ def summarise(structure: Any, is_batch: bool = False) -> list[Summary]:
     summaries = []
     for array in list_summarised(structure):
         values = read_values(array)
-        terms = np.sin(np.arcsinh(np.nan_to_num(np.atleast_1d(values))) + 1)
-        summary = Summary(tuple(array.shape), terms.sum(tuple(range(1, terms.ndim))))
+        terms = _make_terms(values)
+        summary = Summary(tuple(array.shape), _sum_rows(terms))
+        for axis in range(1, values.ndim if values.size else 0):
+            summary.ends[axis] = _sum_rows(terms.take(0, axis)), _sum_rows(terms.take(-1, axis))
         may_be_indices = (is_batch or "int" in str(array.dtype)) and values.ndim <= 2 and values.size <= _MOST_INDICES
         if may_be_indices or summary.is_scalar:
             summary.values = values.copy()
@@ -166,10 +196,39 @@ def _compare_parts(whole: Summary, pieces: Sequence[Summary]) -> Match:
         sums = np.array([sum(piece.sums.sum() for piece in pieces)])
         expected = expected.sum(keepdims=True)
     else:
-        return Match.SHAPES
+        return Match.VALUES if _differs_beside_padding(whole, pieces) else Match.SHAPES
     if sums.shape != expected.shape:
         return Match.SHAPES
     return Match.PARTS if are_close(np.sort(expected), np.sort(sums)) else Match.VALUES
+
+
+def _differs_beside_padding(whole: Summary, pieces: Sequence[Summary]) -> bool:
+    """Return whether the `pieces` are rows that are padded less than `whole`, and one has other values as well."""
+    has_rows = sum(len(piece.sums) for piece in pieces) == len(whole.sums)
+    has_longest = any(piece.shape[1:] == whole.shape[1:] for piece in pieces)
+    return has_rows and has_longest and any(is_part_of(whole, piece) is False for piece in pieces)
+
+
+def is_part_of(whole: Summary, piece: Summary) -> bool | None:
+    """Return whether each row of `piece` is one of `whole`; None if their shapes do not allow a comparison.
+
+    If `piece` is padded less on one axis, only the first or the last position on that axis has to agree.
+    """
+    if whole.is_scalar or len(piece.shape) != len(whole.shape):
+        return None
+    axes = [axis for axis in range(1, len(whole.shape)) if piece.shape[axis] != whole.shape[axis]]
+    if not axes:
+        return _has_rows(whole.sums, piece.sums)
+    if len(axes) > 1 or not (whole.ends and piece.ends) or len(piece.sums) >= len(whole.sums):
+        return None
+    return any(map(_has_rows, whole.ends[axes[0]], piece.ends[axes[0]]))
+
+
+def _has_rows(expected: Numbers, found: Numbers) -> bool:
+    bounded = np.concatenate([[-math.inf], np.sort(expected), [math.inf]])
+    above = np.searchsorted(bounded, found)
+    distances = np.minimum(bounded[above] - found, found - bounded[above - 1])
+    return bool((distances <= TOLERANCE * (1 + np.abs(found))).all())
 
 
 def _is_renumbered(whole: Summary, pieces: Sequence[Summary]) -> bool:

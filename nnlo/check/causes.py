@@ -11,40 +11,30 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from nnlo.check.arrays import Match, Summary, are_close, compare_all
+from nnlo.check.arrays import Match, are_close, compare_all, is_part_of
+from nnlo.check.batches import compare_batches, explain_batch, has_other_samples, is_padded
+from nnlo.check.constants import find_own_constants
+from nnlo.check.finding import COLLATE_WHOLE, SEED_RANKS, Finding, list_some
 from nnlo.check.randomness import find_batch_draws, list_reading_scopes
-from nnlo.check.record import DrawKind, Event, GatherCall, LayerCall, LossCall, ObservedStep, Place, Record, Source
+from nnlo.check.record import (
+    DrawKind,
+    Event,
+    GatherCall,
+    LayerCall,
+    LossCall,
+    ObservedStep,
+    Place,
+    Record,
+    Rereading,
+    Source,
+)
 
-_COLLATE_WHOLE = "give collate_whole=True (--collate-whole)"
-_MASK_PADDING = f"mask the padding in the model, and give a mean over tokens its samples=; or {_COLLATE_WHOLE}"
-_IN_PADDING = "in the batch, where each part is padded by itself"
 _GATHER_ROWS = "compute that from nnlo.gather() of the rows"
-#: A pipeline of transforms may have dozens of generators.
-_NAMED_GENERATORS = 3
 _DRAW_CURES = {
     Source.WORKER: "draw within `with nnlo.same_random():`",
     Source.SCRIPT: "seed all ranks alike, and draw no noise for the samples of a part from the same numbers before it",
     Source.GENERATOR: "draw within `with nnlo.same_random():`, and without a generator of your own",
 }
-
-
-class Finding(NamedTuple):
-    """The diagnosis shown to the user: where the ranks begin to differ from the single-process run, and the fix.
-
-    Attributes:
-        place: The location, worded to follow "it begins".
-        cure: The fix to suggest, if the check has seen the cause.
-        ruled_out: What was found to agree; shown if there is no cure.
-        is_in_backward: Whether all values of the forward pass agree, as far as the check has seen them.
-    """
-
-    place: str
-    cure: str = ""
-    ruled_out: str = ""
-    is_in_backward: bool = False
-
-    def __str__(self) -> str:
-        return f"it begins {self.place}\n{f'cure: {self.cure}' if self.cure else f'ruled out: {self.ruled_out}'}"
 
 
 class _Meeting(NamedTuple):
@@ -64,6 +54,14 @@ class _Meeting(NamedTuple):
         arrays = (call.gathered if isinstance(call, GatherCall) else call.arrays for call in self.of_ranks)
         return any(own[index].is_used for own in arrays)
 
+    def agrees_on(self, rank: int, ranks: int) -> bool | None:
+        """Return whether a rank has its rows of the arrays that differ; None if that cannot be told."""
+        if len(self.of_ranks) < ranks:
+            return None
+        pairs = zip(self.event.arrays, self.of_ranks[rank].arrays, self.matches, strict=True)
+        answers = {is_part_of(whole, piece) for whole, piece, match in pairs if match is Match.VALUES}
+        return None if answers <= {None} else False not in answers
+
 
 def describe_draws(lines: Mapping[str, Source]) -> Finding:
     """Return the diagnosis that these source `lines` draw for the whole batch, with other numbers on each rank."""
@@ -73,82 +71,55 @@ def describe_draws(lines: Mapping[str, Source]) -> Finding:
     )
 
 
-def blame_generators(alone: Record, ranks: Sequence[Record]) -> Finding | None:
-    """Return a diagnosis if the batches differ, and a generator object gives a rank's sample other numbers."""
-    paths = {
-        path: None
-        for own, *others in list_reading_scopes(alone, ranks)
-        for other in others
-        for row, states in other.generators.items()
-        for path, state in states.items()
-        if own.generators.get(row, {}).get(path, state) != state
-    }
-    matches = _compare_batches(alone, ranks)
-    if not paths or (matches and matches.isdisjoint({Match.VALUES, Match.SHAPES})):
-        return None
-    named = ", ".join(list(filter(None, paths))[:_NAMED_GENERATORS])
-    source = f"the generator {named}" if named else "a generator that the script has made"
-    return Finding(
-        f"in the dataset, where {source} gives a sample other numbers than in one process",
-        "seed it for each sample from a global generator, as by transform.set_random_seed(np.random.randint(2**31)) "
-        "in __getitem__",
-    )
-
-
-def locate(alone: Record, ranks: Sequence[Record], step: int) -> Finding:
+def locate(alone: Record, ranks: Sequence[Record], step: int, rereading: Rereading) -> Finding:
     """Return where in `step` the `ranks` begin to differ from the single-process run (`alone`), and the fix.
 
     It examines the batch, the layers, the loss and the backward pass. Call it for a step whose gradients differ, if
-    random draws for the whole batch do not explain that.
+    neither random draws for the whole batch nor a state of the dataset or `collate_fn` explain that.
     """
-    batches = _pair_batches(alone, ranks)
-    in_batches = _compare_batches(alone, ranks)
-    meetings = list(_meet(alone.steps[step], [record.steps[step] for record in ranks]))
-    first = next((index for index, meeting in enumerate(meetings) if _differs(meeting)), None)
+    in_batches = compare_batches(alone, ranks)
+    is_in_batch = Match.VALUES in in_batches
+    if Match.SHAPES in in_batches or not in_batches:
+        is_in_batch |= has_other_samples(alone, ranks)
+    if "micro_batch" in alone.options and not alone.options & {"collate_whole", "fixed_micro_batches"}:
+        in_batches |= rereading.pieces
+        is_in_batch |= Match.VALUES in rereading.pieces
+    if in_batches & {Match.SHAPES, Match.SCALARS}:
+        is_in_batch |= bool(find_batch_draws(list_reading_scopes(alone, ranks)))
+    constants = find_own_constants(alone, ranks)
     if "fixed_micro_batches" in alone.options:
-        return _explain_fixed(is_in_batch=Match.VALUES in in_batches)
-    if Match.VALUES in in_batches:
-        return _explain_batch(alone, ranks, batches)
+        return _add_constants(_explain_fixed(is_in_batch), constants)
+    if is_in_batch:
+        return explain_batch(alone, ranks, rereading)
+    has_padding = is_padded(in_batches, alone)
+    meetings = list(_meet(alone.steps[step], [record.steps[step] for record in ranks]))
     if "micro_batch" in alone.options and not any(isinstance(meeting.event, LayerCall) for meeting in meetings):
-        return Finding("in the step", ruled_out="the batch; for the layer and the cure, check without micro_batch")
-    if finding := _find_loss_fault(meetings[:first]):  # whose gradient may change the layers after it
-        first = None
+        finding = Finding("in the step", ruled_out="the batch; for the layer and the cure, check without micro_batch")
+        if has_padding:
+            finding = _add_padding(finding._replace(cure="for the layer, check without micro_batch"), "micro-batch")
+        return _add_constants(finding, constants)
+    first = next((index for index, meeting in enumerate(meetings) if _differs(meeting)), None)
+    finding_in_loss = _find_loss_fault(meetings[:first])  # whose gradient may change the layers after it
+    if first is not None and not finding_in_loss:
+        longest = _find_longest(alone, ranks, step) if has_padding else None
+        finding = _explain_forward(meetings[: first + 1], alone, len(ranks), constants, has_padding, longest)
+        if getattr(meetings[first].event.place, "is_batch_norm", False):
+            return finding
     else:
-        finding = _explain_backward(meetings, alone) if first is None else _explain_values(meetings[: first + 1], alone)
-    is_in_norm = first is not None and getattr(meetings[first].event.place, "is_batch_norm", False)
-    if is_in_norm or (finding.is_in_backward and not finding.cure):
-        return finding
-    if in_batches & {Match.SHAPES, Match.SCALARS} and find_batch_draws(list_reading_scopes(alone, ranks)):
-        return _explain_batch(alone, ranks, batches)
-    if _is_padded_by_part(alone, ranks):
-        finding = _add_padding(finding, meetings) if first is None else Finding(_IN_PADDING, _MASK_PADDING)
+        finding = finding_in_loss or _explain_backward(meetings, alone)
+        if finding.is_in_backward and not finding.cure:
+            return _add_constants(finding, constants)
+        if has_padding and _has_padded_output(meetings):
+            finding = _add_padding(finding)
+        finding = _add_constants(finding, constants)
     return _find_permutation(ranks[-1].steps[step]) or finding
-
-
-def suggest_equal_padding(alone: Record, ranks: Sequence[Record]) -> str:
-    """Return a line with a cure for noise that cannot be aligned, if the parts have different padding; else ""."""
-    cure = f"\ncure: the parts are padded to different lengths, so {_COLLATE_WHOLE}"
-    return cure if _is_padded_by_part(alone, ranks) else ""
-
-
-def _pair_batches(alone: Record, ranks: Sequence[Record]) -> list[Sequence[list[Summary]]]:
-    return list(zip(*(record.batches for record in (alone, *ranks)), strict=False))
-
-
-def _compare_batches(alone: Record, ranks: Sequence[Record]) -> set[Match]:
-    return {match for whole, *parts in _pair_batches(alone, ranks) for match in compare_all(whole, parts)}
-
-
-def _is_padded_by_part(alone: Record, ranks: Sequence[Record]) -> bool:
-    matches = _compare_batches(alone, ranks)
-    return Match.SHAPES in matches and Match.RENUMBERED not in matches and "collate_whole" not in alone.options
 
 
 def _explain_fixed(is_in_batch: bool) -> Finding:
     """Return the diagnosis for a run with `fixed_micro_batches`, where only the script's own state can differ."""
     ruled_out = (
-        "the parts, and global random numbers in the dataset and in a micro-batch; but not a draw in the loop outside "
-        "run.accumulate(), nor a generator or a counter that the script holds"
+        "the parts, and random numbers in the dataset and global ones in a micro-batch; but not a draw in the loop "
+        "outside run.accumulate(), nor a generator or a counter that the step holds"
     )
     return Finding("in the batch" if is_in_batch else "in the step, whose batch agrees", ruled_out=ruled_out)
 
@@ -199,65 +170,89 @@ def _differs(meeting: _Meeting) -> bool:
     )
 
 
-# The batch.
+# Further possible causes.
 
 
-def _explain_batch(alone: Record, ranks: Sequence[Record], batches: Sequence[Sequence[list[Summary]]]) -> Finding:
-    place = "in the batch, whose parts do not add up to the batch of one process"
-    readings = list_reading_scopes(alone, ranks)
-    digests = [
-        (own.samples[row], digest)
-        for own, *others in readings
-        for other in others
-        for row, digest in other.samples.items()
-        if row in own.samples
-    ]
-    if digests:
-        has_other_data = not all(are_close(*pair) for pair in digests)
-    else:  # streams and arrays, whose samples the check has not seen
-        pairs = (pair for whole, first, *_ in batches for pair in zip(whole, first, strict=False))
-        has_other_data = all(_begins_with(*pair) for pair in pairs)
-    if has_other_data:
-        return Finding(f"{place}: the ranks have other samples", "make or split the data under one seed on all ranks")
-    if lines := find_batch_draws(readings):
-        cause = f"in {' and in '.join(lines)}, collate_fn draws other random numbers for each part"
-        return Finding(f"{place}: {cause}", _COLLATE_WHOLE)
-    if "collate_whole" in alone.options:
-        return Finding(place, ruled_out="a collate_fn that mixes or pads the samples, since collate_whole is given")
-    return Finding(f"{place}: a sample depends on the others that are collated with it", _COLLATE_WHOLE)
-
-
-def _begins_with(whole: Summary, first: Summary) -> bool:
-    return whole.shape[1:] == first.shape[1:] and are_close(whole.sums[: len(first.sums)], first.sums)
-
-
-def _add_padding(finding: Finding, meetings: Sequence[_Meeting]) -> Finding:
-    """Add to a diagnosis in the loss that each rank's own padding may be the cause, if it reaches the output.
-
-    Such padding is harmless only if the model and the loss mask it.
-    """
-    layers = [meeting for meeting in meetings if isinstance(meeting.event, LayerCall)]
-    if layers and Match.SHAPES not in layers[-1].matches:
+def _add_constants(finding: Finding, constants: Sequence[str]) -> Finding:
+    """Add that the ranks' own `constants` may be the cause. Until they agree, no other cure is sure."""
+    if not constants:
         return finding
-    cure = f"unless the model and the loss mask the padding, {_COLLATE_WHOLE}"
-    cures = "; ".join(filter(None, (finding.cure, cure)))
-    return finding._replace(place=f"{finding.place}; or {_IN_PADDING}", cure=cures)
+    place = f"{finding.place}; or in {list_some(constants)}, which each rank has drawn for itself"
+    return finding._replace(place=place, cure=f"{SEED_RANKS}; then check again")
+
+
+def _add_padding(finding: Finding, unit: str = "part") -> Finding:
+    """Add that the padding may be the cause. It is harmless only if the model and the loss mask it."""
+    cure = f"unless the model and the loss mask the padding, {COLLATE_WHOLE}"
+    place = f"{finding.place}; or in the batch, where each {unit} is padded by itself"
+    return finding._replace(place=place, cure="; ".join(filter(None, (finding.cure, cure))))
+
+
+def _has_padded_output(meetings: Sequence[_Meeting]) -> bool:
+    layers = [meeting for meeting in meetings if isinstance(meeting.event, LayerCall)]
+    return not layers or Match.SHAPES in layers[-1].matches
+
+
+def _find_longest(alone: Record, ranks: Sequence[Record], step: int) -> int | None:
+    """Return a rank whose parts in this step are padded as the whole batches are, if there is one."""
+    numbers = slice(alone.steps[step - 1].batches if step else 0, alone.steps[step].batches)
+    whole, *parts = (
+        [array.shape[1:] for batch in record.batches[numbers] for array in batch] for record in (alone, *ranks)
+    )
+    return parts.index(whole) if whole and whole in parts else None
 
 
 # The forward pass.
 
 
+def _explain_forward(
+    meetings: Sequence[_Meeting],
+    alone: Record,
+    ranks: int,
+    constants: Sequence[str],
+    has_padding: bool,
+    longest: int | None,
+) -> Finding:
+    """Return the diagnosis for a forward pass that differs; `meetings` must end with the first event to differ.
+
+    The ranks whose rows agree there tell the causes apart. Rank 0 has the constants of the single process, and the
+    rank `longest` has its padding. But if the rows of a batch depend on each other, these ranks differ too.
+    """
+    last = meetings[-1]
+    where = _describe_place(last.event)
+    is_first_right = last.agrees_on(0, ranks)
+    is_longest_right = None if longest is None else last.agrees_on(longest, ranks)
+    if is_first_right and constants:
+        return Finding(f"{where}, where each rank has drawn its own {list_some(constants)}", SEED_RANKS)
+    if is_longest_right:
+        cure = f"mask the padding in the model, and give a mean over tokens its samples=; or {COLLATE_WHOLE}"
+        return Finding(f"{where}, which agrees only for the part that is padded as much as the whole batch", cure)
+    if is_first_right:
+        ruled_out = "the batch and the layers before it; but not a value that differs between the ranks"
+        finding = _find_gather_fault(meetings[:-1]) or Finding(f"{where}, which agrees on rank 0", ruled_out=ruled_out)
+    else:
+        finding = _explain_values(meetings, alone)
+    if has_padding and (is_longest_right is None or not finding.cure):
+        finding = _add_padding(finding)
+    return _add_constants(finding, constants) if is_first_right is None else finding
+
+
+def _describe_place(event: LayerCall | GatherCall) -> str:
+    if isinstance(event, GatherCall):
+        return f"before the gather in {event.place}"
+    place = event.place
+    if place.is_model:
+        return f"{'in the loop before' if place.is_input else 'in'} the model {place.layer}"
+    return f"{'before' if place.is_input else 'in'} the layer {place.layer}"
+
+
 def _explain_values(meetings: Sequence[_Meeting], alone: Record) -> Finding:
-    """Return the diagnosis for a forward pass that differs; `meetings` must end with the first event to differ."""
+    """Return the diagnosis for values that differ on all ranks, in the last of these `meetings`."""
     *earlier, last = meetings
     place = last.event.place
-    if isinstance(last.event, GatherCall):
-        where = f"before the gather in {place}"
-        since = 0
-    else:
-        kind = "model" if place.is_model else "layer"
-        where = f"{('in the loop before' if place.is_model else 'before') if place.is_input else 'in'} the {kind} "
-        where += place.layer
+    where = _describe_place(last.event)
+    since = 0
+    if isinstance(last.event, LayerCall):
         if place.is_batch_norm and not place.is_input:
             return _explain_norm(where, place, alone)
         since = _find_start(earlier, place)
@@ -274,7 +269,7 @@ def _explain_values(meetings: Sequence[_Meeting], alone: Record) -> Finding:
         cure = "if your batches have time first, put the samples first, since nnlo cuts the first axis"
         return Finding(f"{where}, since it takes the first axis for time", f"give it batch_first=True; {cure}")
     if place.is_input and place.is_model and "collate_whole" not in alone.options:
-        return Finding(where, f"{_GATHER_ROWS}, or move it into collate_fn and {_COLLATE_WHOLE}")
+        return Finding(where, f"{_GATHER_ROWS}, or move it into collate_fn and {COLLATE_WHOLE}")
     return Finding(where, _GATHER_ROWS)
 
 
@@ -294,6 +289,9 @@ def _find_start(earlier: Sequence[_Meeting], place: Place) -> int:
 def _explain_norm(where: str, place: Place, alone: Record) -> Finding:
     cures = [] if "sync_batchnorm" in alone.options else ["give sync_batchnorm=True (--sync-batchnorm)"]
     cures += [] if place.is_prepared else ["prepare the layer's model"]
+    if place.has_own_forward:  # sync_batchnorm takes over only the calls of F.batch_norm
+        synced = f"if its forward calls F.batch_norm, {', and '.join(cures)}; else " if cures else ""
+        cures = [f"{synced}compute its statistics from nnlo.gather() of the rows"]
     if cures:
         return Finding(f"{where}, which normalises each part by itself", ", and ".join(cures))
     return Finding(where, ruled_out="the layer's input, which agrees, and a missing sync_batchnorm")
@@ -384,6 +382,10 @@ def _explain_value_of_loss(
         ruled_out = "the batch, the layers' outputs, and the gathered rows and their order, which agree"
         return Finding(place, ruled_out=ruled_out)
     is_sum = not loss.is_summed and are_close(loss.value, sum(values))
+    scaled = (_combine(values, of_ranks) * len(values) ** power for power in (1, -1))
+    if not (loss.is_summed or is_sum) and any(are_close(loss.value, value) for value in scaled):
+        place = "in the loss, which is multiplied or divided by the number of ranks"
+        return Finding(place, "drop that factor, since nnlo weighs the parts itself")
     place = f"in the loss, which is {'a sum and ' if is_sum else ''}no mean over the samples of a part"
     if of_ranks[0].is_of_fit:
         return Finding(place, "give gather_loss=True (--gather-loss)")

@@ -89,17 +89,17 @@ def digest_own() -> set[int]:
 
 
 @contextmanager
-def watch_sample(held: Mapping[str, Any]) -> Iterator[dict[str, int]]:
-    """A context for reading a sample, whose dict then has a checksum of each generator that has been used.
+def watch_sample(held: Mapping[str, Any]) -> Iterator[list[str]]:
+    """A context for reading a sample, whose list then has the generators that have advanced.
 
-    The keys are the paths of those that are `held` by the dataset. The key "" stands for all that `find_own` has found.
+    These are the paths of those that are `held` by the dataset, and "" for one that `find_own` has found.
     """
     watched = [*held.items(), *(("", generator) for generator in _own)]
     before = [_digest(generator) for _, generator in watched]
-    used: dict[str, int] = {}
-    yield used
+    advanced: list[str] = []
+    yield advanced
     for (path, generator), old in zip(watched, before, strict=True):
         if (new := _digest(generator)) != old:
-            used[path] = used.get(path, 0) + new
+            advanced.append(path)
             if generator in _own:
                 _own[generator] = new

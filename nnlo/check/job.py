@@ -60,12 +60,12 @@ class _OneProcess:
         self._process.start()
         other_end.close()
 
-    def run(self, disturbance: int = 0) -> Record:
+    def run(self, disturbance: int = 0, rereads: bool = False) -> Record:
         """Let the child process run the script, and return its record, or a failure if it dies or hangs.
 
-        A `disturbance` other than 0 selects a perturbation of the initial weights by 1e-15.
+        The arguments are those of `Recorder`.
         """
-        self._connection.send(disturbance)
+        self._connection.send((disturbance, rereads))
         deadline = time.monotonic() + self._timeout + _END_SECONDS
         while time.monotonic() < deadline:
             with suppress(EOFError):
@@ -85,7 +85,8 @@ class _OneProcess:
             del os.environ[name]
         multiprocessing.set_start_method(None, force=True)  # the script may choose one
         with suppress(EOFError, KeyboardInterrupt):
-            recorder = Recorder(self._steps, disturbance=connection.recv())
+            disturbance, rereads = connection.recv()
+            recorder = Recorder(self._steps, disturbance=disturbance, rereads=rereads)
             _handle_signals(lambda: 0)
             threading.Thread(target=self._report, args=[recorder, connection], daemon=True).start()
             run_script(self._script, recorder, rank=0)
@@ -131,7 +132,7 @@ class CheckJob:
         self._script = script
         self._timeout = timeout
         self._answers = os.fdopen(os.dup(1), "w")  # the script's standard output is hidden
-        runs = 2 + DISTURBED_RUNS if launched_rank() == 0 else 0
+        runs = 3 + DISTURBED_RUNS if launched_rank() == 0 else 0
         self._alone = [_OneProcess(script, steps, timeout) for _ in range(runs)]
         os.environ["MPI4PY_RC_THREAD_LEVEL"] = "multiple"
         try:
@@ -224,7 +225,8 @@ class CheckJob:
                 return judge_failure(record, where, find_draws_before_failure(alone, list(records.values())))
         if len(records) < self._comm.size:
             return judge_failure(Record(failure=_NATIVE_HANG), "on one of the ranks")
-        return judge(alone, list(records.values()), cache(lambda disturbance: self._alone.pop().run(disturbance)))
+        repeat = cache(lambda disturbance: self._alone.pop().run(disturbance))
+        return judge(alone, list(records.values()), repeat, lambda: self._alone.pop().run(rereads=True).rereading)
 
     def _follow(self) -> int:
         sending = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from nnlo.check.arrays import digest_samples
@@ -14,7 +14,6 @@ from nnlo.check.record import Randomness
 from nnlo.check.shared_log import OwnErrors, SharedLog
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.reading import GetSamples, PartKeys
-from nnlo.manager.setup.held_generators import find_generators
 from nnlo.observer import Observer, ReadingWatcher
 
 
@@ -43,14 +42,10 @@ class PartWatcher(ReadingWatcher):
     @contextmanager
     def watch(self, dataset: Any, get_samples: GetSamples, collate: Collate) -> Iterator[tuple[GetSamples, Collate]]:
         digests: list[float] = []
-        with self._errors.note():
-            held = find_generators({"dataset": dataset})
-        uses: list[dict[str, int]] = []
 
         def get_logged(keys: Any) -> Any:
-            with Draws.use(None if self._seeds_samples else self._draws), watch_sample(held) as used:
+            with Draws.use(None if self._seeds_samples else self._draws), watch_sample({}):
                 samples = get_samples(keys)
-            uses.extend([used] * len(keys))
             has_own_noise = not self._seeds_samples and self._draws.made
             if type(samples) is list and len(samples) == len(keys) and not (self._takes_batches or has_own_noise):
                 with self._errors.note():
@@ -61,11 +56,16 @@ class PartWatcher(ReadingWatcher):
             with Draws.use(self._draws):
                 return collate(samples)
 
-        if not Observer.current:
-            watch_global()
         states = digest_own()
-        with nullcontext() if Observer.current else CheckMode():
+        with enter_reader():
             yield get_logged, collate_aligned
         samples = dict(zip(self._rows, digests, strict=False))
-        generators = dict(zip(self._rows, uses, strict=False))
-        self._log.write(self._scope, Randomness(self._draws.made, digest_own() - states, samples, generators))
+        self._log.write(self._scope, Randomness(self._draws.made, digest_own() - states, samples))
+
+
+def enter_reader() -> AbstractContextManager[object]:
+    """A context for reading a part, which sets the check up in a loader process that was spawned."""
+    if Observer.current:
+        return nullcontext()
+    watch_global()
+    return CheckMode()

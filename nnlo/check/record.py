@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from nnlo.check.arrays import Numbers, Summary
+from nnlo.check.arrays import Match, Numbers, Summary
 
 
 class Source(Enum):
@@ -56,13 +56,41 @@ class Randomness:
         draws: The draws from torch and from the global generators.
         states: Checksums of the states of the script's own NumPy and Python generators that were used.
         samples: By row in the global batch, a checksum of each sample that was read, as it is before `collate_fn`.
-        generators: By row, the states of the generator objects that the sample has drawn from; see `watch_sample`.
     """
 
     draws: DrawsByLine = field(default_factory=dict)
     states: set[int] = field(default_factory=set)
     samples: dict[int, float] = field(default_factory=dict)
-    generators: dict[int, dict[str, int]] = field(default_factory=dict)
+
+
+class State(NamedTuple):
+    """What a dataset or `collate_fn` carries from call to call: a generator or a cursor, with any names found."""
+
+    names: list[str]
+    is_generator: bool
+
+
+@dataclass
+class Rereading:
+    """What calling the dataset and `collate_fn` twice with the same input has shown.
+
+    Attributes:
+        dataset: The state on which its samples depend, if any.
+        collate_fn: The state on which its batches depend, if any.
+        seeds_samples: Whether each sample is read with a seed of its own.
+        pieces: How micro-batches or halves of a batch, collated apart, match the whole; empty if that is not known.
+    """
+
+    dataset: State | None = None
+    collate_fn: State | None = None
+    seeds_samples: bool = True
+    pieces: set[Match] = field(default_factory=set)
+
+    def merge(self, other: Rereading) -> Rereading:
+        """Return what this batch and the `other` have shown together."""
+        reader = self if self.dataset else other
+        collate_fn = self.collate_fn or other.collate_fn
+        return Rereading(reader.dataset, collate_fn, reader.seeds_samples, self.pieces | other.pieces)
 
 
 class Place(NamedTuple):
@@ -74,6 +102,7 @@ class Place(NamedTuple):
     is_batch_norm: bool = False
     is_prepared: bool = True
     is_time_first: bool = False
+    has_own_forward: bool = False
 
 
 class LayerCall(NamedTuple):
@@ -138,9 +167,12 @@ class Record:
         steps: The steps of all optimizers.
         batches: The arrays of each training batch.
         reading: The random draws made while loading each batch, by a batch name that is the same in all runs.
+        rereading: In the run that reads everything twice, what that has shown.
+        constants: Checksums of the values that a step may use, from before the first step; see `digest_values`.
         unfinished: The random draws since the last completed step.
         options: The names of the training options that are set and matter for the diagnosis.
         fixed_size: The samples in a micro-batch, with `fixed_micro_batches`.
+        has_other_micro_batches: Whether a part has begun within a micro-batch of the single-process run.
         taken_out: What the check has turned off in this script, apart from noise.
         omissions: What the check cannot cover in this script, beyond its usual limits.
         failure: Why the run has ended early, as a sentence about the script without its subject.
@@ -152,9 +184,12 @@ class Record:
     steps: list[ObservedStep] = field(default_factory=list)
     batches: list[list[Summary]] = field(default_factory=list)
     reading: dict[str, Randomness] = field(default_factory=dict)
+    rereading: Rereading = field(default_factory=Rereading)
+    constants: dict[str, int] = field(default_factory=dict)
     unfinished: Randomness = field(default_factory=Randomness)
     options: set[str] = field(default_factory=set)
     fixed_size: int | None = None
+    has_other_micro_batches: bool = False
     taken_out: set[str] = field(default_factory=set)
     omissions: list[str] = field(default_factory=list)
     failure: str | None = None

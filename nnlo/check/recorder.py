@@ -9,7 +9,7 @@ import time
 import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
-from functools import partial, wraps
+from functools import partial, reduce, wraps
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -19,6 +19,7 @@ from torch.nn.modules import module as hooks
 
 from nnlo.check import generators
 from nnlo.check.arrays import Summary, are_close, list_summarised, read_values, sketch, summarise
+from nnlo.check.constants import digest_values, list_roots
 from nnlo.check.draws import Draws, describe_line, list_callers
 from nnlo.check.reading import PartWatcher
 from nnlo.check.record import (
@@ -31,11 +32,14 @@ from nnlo.check.record import (
     Place,
     Randomness,
     Record,
+    Rereading,
 )
+from nnlo.check.rereading import Rereader
 from nnlo.check.shared_log import OwnErrors, SharedLog
 from nnlo.data.datasets.reading import PartKeys
 from nnlo.errors import NnloError, OptionsError, describe_with_location
-from nnlo.observer import Observer
+from nnlo.model.inspect.walker import is_users
+from nnlo.observer import Observer, ReadingWatcher
 from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.torch_compat import BATCH_NORMS, COMPILED_MODULE
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -79,6 +83,7 @@ class Recorder(Observer):
         ranks: The number of ranks in this run.
         rank: This process's rank among them.
         disturbance: If not 0, selects a relative perturbation of the initial weights by 1e-15.
+        rereads: Whether to call the dataset and `collate_fn` twice for each input; see `Rereader`.
 
     Attributes:
         record: What has been seen so far.
@@ -88,7 +93,7 @@ class Recorder(Observer):
         own_errors: Remembers an error in the check's own code.
     """
 
-    def __init__(self, steps: int, ranks: int = 1, rank: int = 0, disturbance: int = 0) -> None:
+    def __init__(self, steps: int, ranks: int = 1, rank: int = 0, disturbance: int = 0, rereads: bool = False) -> None:
         self.record = Record()
         self.expected: Record | None = None
         self.has_ended = threading.Event()
@@ -107,7 +112,9 @@ class Recorder(Observer):
         self._draws = Draws(turn=rank)
         self._first_states: set[int] = set()  # of the script's own generators
         self._log: SharedLog[Randomness] = SharedLog()
+        self._rereadings: SharedLog[Rereading] | None = SharedLog() if rereads else None
         self._reads = 0
+        self._micro_batch = 1
 
     def install(self) -> None:
         """Register this recorder with nnlo's observer hooks and torch's module hooks. Call it before the script."""
@@ -145,6 +152,7 @@ class Recorder(Observer):
             self.end(f"trains without split batches, so more ranks take other steps: {fix}", is_wrong_use=True)
         self.record.options = {name for name in _RECORDED if options.get(name)}
         self.record.fixed_size = options.get("micro_batch") if options.get("fixed_micro_batches") else None
+        self._micro_batch = options.get("micro_batch") or 1
         generators.find_own()
         return self.adapt_options(options) | {"output": None}
 
@@ -174,7 +182,8 @@ class Recorder(Observer):
         label = f"'{name}' ({kind})" if name else kind
         is_time_first = vars(layer).get("batch_first") is False
         is_prepared = layer in self._names or not isinstance(layer, BATCH_NORMS)  # Keras' layers have no such names
-        place = Place(label, is_input, name == "", is_batch_norm, is_prepared, is_time_first)
+        has_own_forward = is_batch_norm and is_users(type(layer).forward.__module__)
+        place = Place(label, is_input, name == "", is_batch_norm, is_prepared, is_time_first, has_own_forward)
         call = LayerCall(place, summarise(arrays))
         self._events.append(call)
         for array, summary in zip(list_summarised(arrays), call.arrays, strict=True):
@@ -214,7 +223,9 @@ class Recorder(Observer):
     # Batches.
 
     @_own_code
-    def watch_reading(self, keys: PartKeys) -> PartWatcher:
+    def watch_reading(self, keys: PartKeys) -> ReadingWatcher:
+        if self._rereadings:
+            return Rereader(keys, self._rereadings)
         return PartWatcher(keys, self._make_reading_draws, self._log, self.own_errors)
 
     def _make_reading_draws(self, scope: str) -> Draws:
@@ -236,6 +247,9 @@ class Recorder(Observer):
             self.record.batches.append(summarise(batch, is_batch=True))
         if not self._draws.parts:
             self._first_states = generators.digest_own()
+            models = [layer for layer, name in self._names.items() if name == ""]
+            self.record.constants = digest_values({"model": models[0] if len(models) == 1 else models} | list_roots())
+        self.record.has_other_micro_batches |= rows.start % self._micro_batch != 0
         self._draws.parts.append((rows, samples))
 
     # Steps.
@@ -306,6 +320,8 @@ class Recorder(Observer):
         record.is_wrong_use = is_wrong_use
         record.is_own_error = own_error is not None
         record.reading = self._log.read()
+        if self._rereadings:
+            record.rereading = reduce(Rereading.merge, self._rereadings.read().values(), Rereading())
         record.unfinished = Randomness({line: list(draws) for line, draws in list(self._draws.made.items())})
         record.taken_out |= self._draws.disabled
         if "fixed_micro_batches" in record.options:

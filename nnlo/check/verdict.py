@@ -8,10 +8,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from nnlo.check.arrays import TOLERANCE, ZERO, measure_distance
-from nnlo.check.causes import Finding, blame_generators, describe_draws, locate, suggest_equal_padding
+from nnlo.check.arrays import TOLERANCE, ZERO, Match, measure_distance
+from nnlo.check.batches import blame_state, compare_batches, is_padded, may_be_read_otherwise
+from nnlo.check.causes import describe_draws, locate
+from nnlo.check.finding import COLLATE_WHOLE, Finding
 from nnlo.check.randomness import Scope, find_batch_draws, find_doubt, find_lines, list_reading_scopes, list_step_scopes
-from nnlo.check.record import DrawKind, Record
+from nnlo.check.record import DrawKind, Record, Rereading
 from nnlo.text.formatting import pluralize
 
 SAME = 0
@@ -37,6 +39,8 @@ _IN_UPDATE = Finding(
 
 #: Repeats the single-process run. An argument other than 0 selects a perturbation of the weights by 1e-15.
 Repeat = Callable[[int], Record]
+#: Repeats the single-process run with two calls of the dataset and of `collate_fn` for each input.
+Reread = Callable[[], Rereading]
 
 
 class Judgement(NamedTuple):
@@ -77,17 +81,19 @@ def find_draws_before_failure(alone: Record, ranks: Sequence[Record]) -> Finding
     return describe_draws(lines) if lines else None
 
 
-def judge(alone: Record, ranks: Sequence[Record], repeat: Repeat) -> Judgement:
+def judge(alone: Record, ranks: Sequence[Record], repeat: Repeat, reread: Reread) -> Judgement:
     """Compare the `ranks` with the single-process run (`alone`), and return the exit code and message.
 
     No run may have failed. `repeat` reruns the single process, to tell a real difference from chance or rounding.
+    `reread` is called at most once.
     """
     distances = _measure(alone, ranks)
     first = next((number for number, pair in enumerate(distances) if max(pair) > TOLERANCE), None)
     if not all(np.isfinite(step.gradient).all() for step in alone.steps[: None if first is None else first + 1]):
         return Judgement(CANNOT_TELL, "cannot tell: the gradient is not finite, even in one process")
     if first is not None:
-        code, text = _judge_difference(alone, ranks, first, repeat)
+        rereading = reread() if may_be_read_otherwise(alone, ranks) else Rereading()
+        code, text = _judge_difference(alone, ranks, first, repeat, rereading)
         return Judgement(code, f"{text}\n{_describe_omissions(alone)}")
     if {len(record.steps) for record in ranks} != {len(alone.steps)}:
         cure = "let no condition of the loop depend on the ranks or the part"
@@ -99,12 +105,40 @@ def judge(alone: Record, ranks: Sequence[Record], repeat: Repeat) -> Judgement:
     lines = [f"the same: the gradients of {steps} agree {_compared(ranks)}, to {largest:.0e}"]
     scopes = [*list_step_scopes(alone, ranks), *list_reading_scopes(alone, ranks)]
     if taken_out := _list_taken_out(alone, scopes):
-        lines.append(f"taken out: {'; '.join(taken_out)}; real runs differ by that")
+        lines.append(f"taken out: {'; '.join(taken_out)}; real runs differ by that{_suggest_equal_noise(alone, ranks)}")
     if alone.fixed_size:
         samples = pluralize(alone.fixed_size, "sample")
         lines.append(f"with fixed micro-batches, BatchNorm and padding see {samples} at a time, in one process too")
+    elif _has_untested_collation(alone, ranks, reread):
+        lines.append(
+            "collate_fn makes something else of a micro-batch than of the whole batch, and both runs had the same "
+            f"micro-batches: unless the model and the loss ignore that, {COLLATE_WHOLE}"
+        )
     idle = [f"a later effect of each rank's own draw in {line}" for line in find_batch_draws(scopes)]
     return Judgement(SAME, "\n".join([*lines, _describe_omissions(alone, idle)]))
+
+
+def _suggest_equal_noise(alone: Record, ranks: Sequence[Record]) -> str:
+    lines = find_lines(list_reading_scopes(alone, ranks), DrawKind.ROWS, DrawKind.CONSTANT)
+    return f"; for equal noise in {' and in '.join(lines)}, {COLLATE_WHOLE}" if lines else ""
+
+
+def _has_untested_collation(alone: Record, ranks: Sequence[Record], reread: Reread) -> bool:
+    """Return whether the collation depends on the micro-batches, which the ranks happen to cut as one process does."""
+    if "micro_batch" not in alone.options or "collate_whole" in alone.options or not alone.reading:
+        return False
+    if any(record.has_other_micro_batches for record in ranks):
+        return False
+    return not reread().pieces.isdisjoint({Match.VALUES, Match.SHAPES})
+
+
+def _suggest_whole_collation(alone: Record, ranks: Sequence[Record]) -> str:
+    """Return a line with a cure for draws that cannot be aligned, if they come from collating each part; else ""."""
+    if "collate_whole" not in alone.options and find_doubt(list_reading_scopes(alone, ranks)):
+        return f"\ncure: each part of a batch is read with other random numbers, so {COLLATE_WHOLE}"
+    if is_padded(compare_batches(alone, ranks), alone):
+        return f"\ncure: the parts are padded to different lengths, so {COLLATE_WHOLE}"
+    return ""
 
 
 def _compared(ranks: Sequence[Record]) -> str:
@@ -136,7 +170,9 @@ def _measure(alone: Record, others: Sequence[Record]) -> list[tuple[float, float
     ]
 
 
-def _judge_difference(alone: Record, ranks: Sequence[Record], first: int, repeat: Repeat) -> Judgement:
+def _judge_difference(
+    alone: Record, ranks: Sequence[Record], first: int, repeat: Repeat, rereading: Rereading
+) -> Judgement:
     """Return the verdict for ranks that differ from the single-process run from step `first` on.
 
     After that step the ranks were given the single process's random numbers. So if later steps agree, draws are the
@@ -152,20 +188,20 @@ def _judge_difference(alone: Record, ranks: Sequence[Record], first: int, repeat
     distance = distances[step][0 if is_of_weights else 1]
     size = f"by {distance:.2g} of their length" if math.isfinite(distance) else "in kind or are not finite"
     fact = f"the {'weights' if is_of_weights else 'gradients'} of step {step + 1} differ {size} {_compared(ranks)}"
-    if not is_of_weights and (finding := blame_generators(alone, ranks)):
+    if not is_of_weights and (finding := blame_state(alone, ranks, rereading)):
         return Judgement(DIFFERS, f"differs: {fact}\n{finding}")
     if draws and step == first:
         finding = describe_draws(draws)
     elif is_of_weights:
         finding = _IN_UPDATE if step else _IN_FIRST_WEIGHTS
     else:
-        finding = locate(alone, ranks, step)
+        finding = locate(alone, ranks, step, rereading)
     if draws and step == first and (aligned or not is_at_same_batch):
         return Judgement(DIFFERS, f"differs: {fact}\n{finding}")
     doubt = find_doubt([*scopes[aligned.start : step + 1], *list_reading_scopes(alone, ranks)])
     if doubt and "fixed_micro_batches" not in alone.options:
         doubt += "; the check aligns more without micro_batch" if "micro_batch" in alone.options else ""
-        cure = suggest_equal_padding(alone, ranks)
+        cure = _suggest_whole_collation(alone, ranks)
         return Judgement(CANNOT_TELL, f"cannot tell: {fact}, but {doubt}\nit begins {finding.place}{cure}")
     return _judge_by_repeating(alone, _Difference(step, distance, fact, finding), repeat)
 
@@ -200,8 +236,11 @@ def _judge_by_repeating(alone: Record, difference: _Difference, repeat: Repeat) 
             continue
         if _measure_up_to(alone, repeat(0), step) > TOLERANCE:
             fix = "give every generator a fixed seed, and resume from no file"
-            return doubt(f"two runs in one process differ too: {fix}")
-        moves_forward_pass = step < len(disturbed.steps) and not locate(alone, [disturbed], step).is_in_backward
+            reason = f"two runs in one process differ too: {fix}"
+            return Judgement(CANNOT_TELL, f"cannot tell: {fact}, but {reason}")
+        moves_forward_pass = (
+            step < len(disturbed.steps) and not locate(alone, [disturbed], step, Rereading()).is_in_backward
+        )
         if moved * _ROUNDING_FACTOR >= distance and (finding.is_in_backward or moves_forward_pass):
             reason = f"in one process, a disturbance of 1e-15 moves them by {moved:.2g}, as at the kink of a ReLU"
             return Judgement(CANNOT_TELL, f"cannot tell: rounding: {fact}, but {reason}")

@@ -92,7 +92,7 @@ def test_draws_that_do_no_harm_are_the_same(words, tmp_path):
     [
         ("fixed noise features each collate_noise fork", 0, "the same"),
         ("fixed fit noise collate_scale", 0, "the same"),
-        ("fixed collate_generator", 1, "a generator or a counter that the script holds"),
+        ("fixed collate_generator", 1, "it begins in collate_fn, where a generator"),
         ("micro scalar", 1, "for the layer and the cure, check without micro_batch"),
     ],
     ids=["fixed-loop", "fixed-fit", "own-generator", "micro"],

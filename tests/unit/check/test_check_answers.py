@@ -7,8 +7,9 @@ from dataclasses import replace
 
 import pytest
 import torch
+from torch.nn.utils.rnn import pack_sequence, pad_sequence
 
-from nnlo.check.arrays import sketch, summarise
+from nnlo.check.arrays import Match, compare_all, sketch, summarise
 from nnlo.check.command import parse
 from nnlo.check.randomness import find_doubt
 from nnlo.check.record import (
@@ -21,7 +22,9 @@ from nnlo.check.record import (
     Place,
     Randomness,
     Record,
+    Rereading,
     Source,
+    State,
 )
 from nnlo.check.verdict import CANNOT_TELL, DIFFERS, SAME, judge
 from nnlo.errors import OptionsError
@@ -88,8 +91,8 @@ def record(gradient=1.0, weights=1.0, batch=X, arrays=(), events=(), randomness=
     return Record([step], [summarise(batch, is_batch=True)], **fields)
 
 
-def answer(alone, rank, again=None):
-    return judge(alone, [rank(rows) for rows in PARTS], lambda _: again or alone)
+def answer(alone, rank, again=None, **reread):
+    return judge(alone, [rank(rows) for rows in PARTS], lambda _: again or alone, lambda: Rereading(**reread))
 
 
 def drawn(kind, count=1, source=Source.WORKER):
@@ -168,14 +171,16 @@ def test_it_says_why_it_cannot_tell(alone, rank, again, reason):
 @pytest.mark.parametrize(("disturbed", "code"), [(1.5, CANNOT_TELL), (1.001, DIFFERS)])
 def test_a_difference_that_a_disturbance_makes_too_is_rounding(disturbed, code):
     ranks = [record(2, batch=X[rows]) for rows in PARTS]
-    found, text = judge(record(), ranks, lambda disturbance: record(disturbed if disturbance == 2 else 1))
+    found, text = judge(record(), ranks, lambda disturbance: record(disturbed if disturbance == 2 else 1), Rereading)
     assert found == code
     assert text.startswith("cannot tell: rounding") == (code == CANNOT_TELL)
 
 
 def test_rounding_does_not_excuse_a_layer_whose_values_differ():
     ranks = [record(2, batch=X[rows], arrays={NORM: 2 * X[rows]}) for rows in PARTS]
-    code, text = judge(record(arrays={NORM: X}), ranks, lambda number: record(1 + bool(number), arrays={NORM: X}))
+    code, text = judge(
+        record(arrays={NORM: X}), ranks, lambda number: record(1 + bool(number), arrays={NORM: X}), Rereading
+    )
     assert (code, "sync_batchnorm=True" in text) == (DIFFERS, True)
 
 
@@ -217,18 +222,19 @@ def test_noise_on_parts_of_different_lengths_gets_a_cure(width, names_cure):
 
 
 @pytest.mark.parametrize(
-    ("states", "shift", "text"),
+    ("state", "sample", "shift", "text"),
     [
-        ({"dataset.rng": 2, "": 2}, 1, "the generator dataset.rng gives"),
-        ({"dataset.rng": 1, "": 2}, 1, "a generator that the script has made gives"),
-        ({"dataset.rng": 1, "": 1}, 1, "in the batch"),
-        ({"dataset.rng": 2, "": 2}, 0, "in the loss"),
+        (State(["dataset.rng"], True), 2.0, 1, "the generator dataset.rng gives"),
+        (State([], True), 2.0, 1, "a generator that the script has made gives"),
+        (State(["dataset.taken"], False), 2.0, 1, "changes dataset.taken\ncure: choose the sample by its index"),
+        (State(["dataset.rng"], True), 1.0, 1, "in the batch"),
+        (State(["dataset.rng"], True), 2.0, 0, "in the loss"),
     ],
 )
-def test_a_generator_is_blamed_if_it_and_the_batch_differ(states, shift, text):
-    alone = record(reading={"batch": Randomness(generators={4: {"dataset.rng": 1, "": 1}})})
-    reading = {"batch": Randomness(generators={4: states})}
-    assert text in answer(alone, lambda rows: record(2, batch=X[rows] + shift, reading=reading)).text
+def test_a_state_is_blamed_if_the_samples_and_the_batch_differ(state, sample, shift, text):
+    alone = record(reading={"batch": Randomness(samples={4: 1.0})})
+    reading = {"batch": Randomness(samples={4: sample})}
+    assert text in answer(alone, lambda rows: record(2, batch=X[rows] + shift, reading=reading), dataset=state).text
 
 
 def judge_events(make_events, **fields):
@@ -255,6 +261,7 @@ def output(*arrays):
 @pytest.mark.parametrize(
     ("make_events", "place", "cure"),
     [
+        (lambda rows, n: [LossCall(1 if n == 6 else 2, n)], "number of ranks", "drop that factor"),
         (lambda rows, n: [LossCall(n, n)], "a sum", "reduction='sum'"),
         (lambda rows, n: [LossCall(n**2, n)], "no mean", "nnlo.gather((model(x), y))"),
         (lambda rows, n: [LossCall(n**2, n), output(X[rows] / n)], "no mean", "nnlo.gather((model(x), y))"),
@@ -314,12 +321,83 @@ def test_indices_that_a_batch_numbers_anew_are_no_difference():
     assert "it begins in the loss" in text and "collate_whole" not in text
 
 
-@pytest.mark.parametrize(("samples", "cure"), [(1.0, "collate_whole=True"), (2.0, "one seed")])
-def test_other_samples_are_told_from_other_collating(samples, cure):
+@pytest.mark.parametrize(
+    ("samples", "pieces", "text"),
+    [
+        ((1.0, 1.0), {Match.VALUES}, "cure: give collate_whole=True"),
+        ((1.0, 1.0), {Match.PARTS}, "cure: seed all ranks alike"),
+        ((1.0, 2.0), set(), "cure: make or split the data under one seed"),
+        ((2.0, 2.0), set(), "ruled out: "),
+    ],
+)
+def test_other_samples_are_told_from_other_collating(samples, pieces, text):
     def rank(rows):
-        return record(2, batch=X[rows] + rows.start, reading={"batch": Randomness(samples={0: samples})})
+        reading = {"batch": Randomness(samples={0: samples[bool(rows.start)]})}
+        return record(2, batch=X[rows] + rows.start, reading=reading)
 
-    assert cure in answer(record(reading={"batch": Randomness(samples={0: 1.0})}), rank).text
+    assert text in answer(record(reading={"batch": Randomness(samples={0: 1.0})}), rank, pieces=pieces).text
+
+
+SEQUENCES = [X[:length] + length for length in (2, 1, 3, 2, 5, 4)]
+LAYER = Place("'mix' (Mix)", is_input=False)
+
+
+@pytest.mark.parametrize(("factor", "match"), [(1, Match.PARTS), (2, Match.VALUES)])
+def test_a_packed_sequence_has_a_row_for_each_sample(factor, match):
+    def pack(sequences):
+        return summarise(pack_sequence(sequences, enforce_sorted=False))
+
+    parts = [pack([factor * sequence for sequence in SEQUENCES[rows]]) for rows in PARTS]
+    assert compare_all(pack(SEQUENCES), parts) == [match]
+
+
+@pytest.mark.parametrize(
+    ("layer", "cure"),
+    [
+        (lambda x: x - x.mean(1, keepdim=True), "cure: mask the padding"),
+        (lambda x: x - x[:, :1].mean(0), "cure: compute that from nnlo.gather() of the rows\n"),
+    ],
+)
+@pytest.mark.parametrize("side", ["left", "right"])
+def test_a_layer_on_padded_parts_is_named(layer, cure, side):
+    def run(rows, gradient=2):
+        x = pad_sequence([sequence.flip(0) for sequence in SEQUENCES[rows]], batch_first=True)
+        if side == "left":
+            return record(gradient, batch=x.flip(1), arrays={LAYER: layer(x).flip(1)})
+        return record(gradient, batch=x, arrays={LAYER: layer(x)})
+
+    alone = run(slice(None), 1)
+    alone.steps[0].batches = 1
+    text = answer(alone, run).text
+    assert "it begins in the layer 'mix' (Mix)" in text
+    assert cure in text
+
+
+@pytest.mark.parametrize(
+    ("layer", "constants", "text"),
+    [
+        (lambda rows: X[rows] + rows.start, (5, 9), "its own model.shift\ncure: seed all ranks alike"),
+        (lambda rows: X[rows] - X[rows].mean(0) + X.mean(0), (5, 9), "cure: compute that from nnlo.gather()"),
+        (lambda rows: X[rows], (5, 9), "or in model.shift, which each rank has drawn for itself\ncure: seed"),
+        (lambda rows: X[rows] + rows.start, (5, 6), "which agrees on rank 0\nruled out: "),
+        (lambda rows: X[rows] + rows.start, (7, 9), "which agrees on rank 0\nruled out: "),
+    ],
+    ids=["used", "idle", "in the loss", "the rank", "a time"],
+)
+def test_a_constant_is_blamed_if_rank_zero_agrees(layer, constants, text):
+    def rank(rows):
+        own = {"model.shift": constants[bool(rows.start)]}
+        return record(2, batch=X[rows], arrays={LAYER: layer(rows)}, constants=own)
+
+    assert text in answer(record(arrays={LAYER: X}, constants={"model.shift": 5}), rank).text
+
+
+@pytest.mark.parametrize(("is_cut_otherwise", "says"), [(False, True), (True, False)])
+def test_the_same_names_a_collation_that_equal_micro_batches_hide(is_cut_otherwise, says):
+    alone = record(options={"micro_batch"}, reading={"batch": Randomness()})
+    rank = record(has_other_micro_batches=is_cut_otherwise)
+    code, text = answer(alone, lambda _: rank, pieces={Match.VALUES})
+    assert (code, "collate_whole=True" in text) == (SAME, says)
 
 
 def test_a_draw_that_has_left_the_ranks_at_different_batches_is_the_cause():

@@ -1,0 +1,85 @@
+"""Finds the values that each rank has drawn for itself before the training, such as an unseeded random projection."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from nnlo.check.arrays import read_values
+from nnlo.check.draws import list_callers
+from nnlo.check.record import Record
+from nnlo.errors import is_user_file
+from nnlo.model.inspect.settings import list_settings
+from nnlo.model.inspect.walker import CONTAINERS, iterate_items, walk
+from nnlo.tensors.structure import is_array
+from nnlo.training.job import Job
+
+#: These limit the time of a walk: the objects that are visited, and the elements of each that are compared.
+_MOST_MEMBERS = 100_000
+_MOST_ELEMENTS = 4096
+
+
+def list_roots() -> dict[str, Any]:
+    """Return what a step may use beside the model: the step and loss of `fit`, or the variables of a custom loop.
+
+    Call it when the first batch is handed over. The training's `Job`, or the loop, is then among the callers.
+    """
+    roots: dict[str, Any] = {}
+    for frame in list_callers():
+        job = frame.f_locals.get("job")
+        if isinstance(job, Job) and job.loop is None:
+            step = job.loss.step.training
+            return {"step": getattr(step, "function", step), "loss": job.loss.function}
+        if is_user_file(frame.f_code.co_filename):
+            roots = {**frame.f_globals, **frame.f_locals, **roots}
+    return {name: value for name, value in roots.items() if not name.startswith("__")}
+
+
+def digest_values(roots: Mapping[str, Any]) -> dict[str, int]:
+    """Return a checksum of each number, array and container that `roots` lead to, by paths such as "model.scale"."""
+    digests = {}
+    # The paths only add to a diagnosis, so an object that resists being looked at must not end the check.
+    with suppress(Exception):
+        for member in islice(walk(roots, lambda _, value: list_settings("", value)), _MOST_MEMBERS):
+            with suppress(Exception):
+                if not member.writer and (digest := _digest(member.value)) is not None:
+                    digests[member.path] = digest
+    return digests
+
+
+def _digest(value: Any) -> int | None:
+    """An integer is its own checksum. Texts and flags have none: they tell of the rank's device, files and duties."""
+    if isinstance(value, np.generic):
+        value = value.item()
+    if type(value) is int:
+        return value
+    if is_array(value) and not isinstance(value, nn.Parameter):
+        return zlib.crc32(read_values(value.reshape(-1)[:_MOST_ELEMENTS]).tobytes())
+    if isinstance(value, CONTAINERS):  # `walk` does not enter long ones
+        value = [item for item in islice(iterate_items(value), _MOST_ELEMENTS) if isinstance(item, int | float)]
+    elif hasattr(type(value), "iloc"):
+        value = repr(value)
+    elif not isinstance(value, float):
+        return None
+    return zlib.crc32(repr(value).encode())
+
+
+def find_own_constants(alone: Record, ranks: Sequence[Record]) -> list[str]:
+    """Return the paths of the values that differ between the ranks as random numbers do without a seed.
+
+    Rank 0 starts with the seeds of the single process, so it has the same such values. That tells them from a time, or
+    from what depends on the number of ranks. An integer that grows with the rank is left out too.
+    """
+    paths = []
+    for path, expected in alone.constants.items():
+        digests = [record.constants.get(path, expected) for record in ranks]
+        counts_ranks = digests == list(range(expected, expected + len(ranks)))
+        if digests[0] == expected and len(set(digests)) > 1 and not counts_ranks:
+            paths.append(path)
+    return [path for path in paths if not any(other.startswith(f"{path}.") for other in paths)]

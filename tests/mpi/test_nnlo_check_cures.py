@@ -1,0 +1,35 @@
+"""`nnlo check` names the cure for faults of the data and for constants, and answers "the same" once it is applied."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.mpi.launch import launch
+
+SCRIPT = Path(__file__).parent / "scripts" / "checked_data.py"
+#: By the words of the script, a part of the place and of the cure.
+FAULTS = {
+    "cursor": ("each call changes dataset.taken", "choose the sample by its index alone"),
+    "generator processes": ("the generator dataset.rng", "seed it for each sample"),
+    "collate_generator": ("the generator collate_fn.rng", "the global generators instead, and give collate_whole"),
+    "constant": ("in the layer 'mix' (Mix), where each rank has drawn its own model.mix.shift", "seed all ranks"),
+    "loss_constant": ("step.scale, which each rank has drawn for itself", "seed all ranks"),
+    "centre micro": ("a sample depends on the others", "give collate_whole=True"),
+    "padding micro": ("each micro-batch is padded by itself", "give collate_whole=True"),
+    "padding": ("in the layer 'rnn' (GRU)", "give collate_whole=True"),
+    "packed": ("in the layer 'mix' (Mix), where the rows", "cure: compute that from nnlo.gather() of the rows"),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("way", ["fit", "loop"])
+@pytest.mark.parametrize("words", FAULTS, ids=lambda words: words.replace(" ", "-"))
+def test_the_cure_that_is_named_gives_the_same(words, way, tmp_path):
+    command = ["nnlo", "check", "--steps", "1", SCRIPT, way, *words.split()]
+    result = launch(3, command, cwd=tmp_path)
+    assert result.code == 1, result
+    _, place, cure, _ = result.stdout.splitlines()
+    assert FAULTS[words][0] in place, result
+    assert FAULTS[words][1] in cure, result
+    cured = launch(3, [*command, "cured"], cwd=tmp_path)
+    assert (cured.code, cured.stdout.partition(":")[0]) == (0, "the same"), cured
