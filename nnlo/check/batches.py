@@ -75,7 +75,8 @@ def _explain_dataset(state: State, seeds_samples: bool, alone: Record) -> Findin
         place = (
             f"in the dataset, which returns another sample for the same index, as with a cursor{_name_cursor(state)}"
         )
-        return Finding(place, "choose the sample by its index alone, and leave the order to a sampler")
+        further = "" if state.names else "; draw only from the global generators"
+        return Finding(place, f"choose the sample by its index alone, and leave the order to a sampler{further}")
     place = f"in the dataset, where {_name_generator(state)} gives a sample other numbers than in one process"
     if not seeds_samples:
         return Finding(place, _use_global_generators(alone))
@@ -109,7 +110,7 @@ def explain_batch(alone: Record, ranks: Sequence[Record], rereading: Rereading) 
     batches = zip(alone.batches, ranks[0].batches, strict=False)
     arrays = (pair for whole, first in batches for pair in zip(whole, first, strict=False))
     if not mixes and all(is_part_of(whole, first) is not False for whole, first in arrays):
-        return Finding(f"{_IN_BATCH}: only rank 0 has its rows, which has the seeds of one process", SEED_RANKS)
+        return Finding(f"{_IN_BATCH}: it agrees only on rank 0, which has the same seeds", SEED_RANKS)
     if "collate_whole" in alone.options or not alone.reading:
         return Finding(_IN_BATCH, ruled_out="a collate_fn that mixes or pads the samples, since batches are made whole")
     return Finding(f"{_IN_BATCH}: a sample depends on the others that are collated with it", COLLATE_WHOLE)

@@ -99,19 +99,18 @@ def locate(alone: Record, ranks: Sequence[Record], step: int, rereading: Rereadi
             finding = _add_padding(finding._replace(cure="for the layer, check without micro_batch"), "micro-batch")
         return _add_constants(finding, constants)
     first = next((index for index, meeting in enumerate(meetings) if _differs(meeting)), None)
-    finding_in_loss = _find_loss_fault(meetings[:first])  # whose gradient may change the layers after it
+    finding_in_loss = _find_loss_fault(meetings[:first], constants)  # whose gradient may change the layers after it
     if first is not None and not finding_in_loss:
         longest = _find_longest(alone, ranks, step) if has_padding else None
         finding = _explain_forward(meetings[: first + 1], alone, len(ranks), constants, has_padding, longest)
         if getattr(meetings[first].event.place, "is_batch_norm", False):
             return finding
     else:
-        finding = finding_in_loss or _explain_backward(meetings, alone)
+        finding = finding_in_loss or _explain_backward(meetings, alone, constants)
         if finding.is_in_backward and not finding.cure:
-            return _add_constants(finding, constants)
+            return finding
         if has_padding and _has_padded_output(meetings):
             finding = _add_padding(finding)
-        finding = _add_constants(finding, constants)
     return _find_permutation(ranks[-1].steps[step]) or finding
 
 
@@ -324,7 +323,7 @@ def _find_gather_fault(meetings: Sequence[_Meeting]) -> Finding | None:
 # The loss and the backward pass.
 
 
-def _find_loss_fault(meetings: Sequence[_Meeting]) -> Finding | None:
+def _find_loss_fault(meetings: Sequence[_Meeting], constants: Sequence[str]) -> Finding | None:
     """Return a diagnosis for the first loss whose value over all ranks is not the single-process loss, or None.
 
     Pass only the events before the first tensor that differs, so that the cause lies in the loss itself.
@@ -333,12 +332,12 @@ def _find_loss_fault(meetings: Sequence[_Meeting]) -> Finding | None:
     for index, (loss, of_ranks, _) in enumerate(meetings):
         if isinstance(loss, LossCall):
             if not are_close(loss.value, _combine([own.value for own in of_ranks], of_ranks)):
-                return _explain_value_of_loss(meetings[:index], meetings[start:index], loss, of_ranks)
+                return _explain_value_of_loss(meetings[:index], meetings[start:index], loss, of_ranks, constants)
             start = index
     return None
 
 
-def _explain_backward(meetings: Sequence[_Meeting], alone: Record) -> Finding:
+def _explain_backward(meetings: Sequence[_Meeting], alone: Record, constants: Sequence[str]) -> Finding:
     """Return the diagnosis for gradients that differ although all recorded activations and losses agree."""
     has_loss = any(isinstance(meeting.event, LossCall) for meeting in meetings)
     gathers = [meeting for meeting in meetings if isinstance(meeting.event, GatherCall)]
@@ -350,9 +349,10 @@ def _explain_backward(meetings: Sequence[_Meeting], alone: Record) -> Finding:
         return Finding("in the exchange, since compress is lossy", "drop compress for the check", is_in_backward=True)
     if has_loss:
         ruled_out = "the batch, the layers' outputs and the value of the loss, which agree"
-        return Finding("in the backward pass", ruled_out=ruled_out, is_in_backward=True)
+        return _add_constants(Finding("in the backward pass", ruled_out=ruled_out, is_in_backward=True), constants)
     cure = "" if gathers else "unless the loss is a mean over samples, compute it from nnlo.gather() of the rows"
-    return Finding("in the loss or the backward pass", cure, "the batch and the layers' outputs", is_in_backward=True)
+    ruled_out = "the batch and the layers' outputs"
+    return _add_constants(Finding("in the loss or the backward pass", cure, ruled_out, is_in_backward=True), constants)
 
 
 def _combine(values: Sequence[float], losses: Sequence[LossCall]) -> float:
@@ -364,7 +364,11 @@ def _combine(values: Sequence[float], losses: Sequence[LossCall]) -> float:
 
 
 def _explain_value_of_loss(
-    earlier: Sequence[_Meeting], latest: Sequence[_Meeting], loss: LossCall, of_ranks: Sequence[LossCall]
+    earlier: Sequence[_Meeting],
+    latest: Sequence[_Meeting],
+    loss: LossCall,
+    of_ranks: Sequence[LossCall],
+    constants: Sequence[str],
 ) -> Finding:
     """Return the diagnosis for a single-process `loss` that the ranks' losses (`of_ranks`) do not reproduce.
 
@@ -380,13 +384,15 @@ def _explain_value_of_loss(
         if not all(are_close(values[0], value) for value in values):
             place += ": the ranks' losses differ, so a term depends on the part, as on its size or on a scalar of it"
         ruled_out = "the batch, the layers' outputs, and the gathered rows and their order, which agree"
-        return Finding(place, ruled_out=ruled_out)
+        return _add_constants(Finding(place, ruled_out=ruled_out), constants)
     is_sum = not loss.is_summed and are_close(loss.value, sum(values))
     scaled = (_combine(values, of_ranks) * len(values) ** power for power in (1, -1))
     if not (loss.is_summed or is_sum) and any(are_close(loss.value, value) for value in scaled):
         place = "in the loss, which is multiplied or divided by the number of ranks"
         return Finding(place, "drop that factor, since nnlo weighs the parts itself")
     place = f"in the loss, which is {'a sum and ' if is_sum else ''}no mean over the samples of a part"
+    if constants and not is_sum:
+        return _add_constants(Finding("in the loss, which may be no mean over the samples"), constants)
     if of_ranks[0].is_of_fit:
         return Finding(place, "give gather_loss=True (--gather-loss)")
     cure = "compute the loss from the whole batch, by output, y = nnlo.gather((model(x), y))"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any
 
 import numpy as np
@@ -79,7 +79,8 @@ def find_own_constants(alone: Record, ranks: Sequence[Record]) -> list[str]:
     paths = []
     for path, expected in alone.constants.items():
         digests = [record.constants.get(path, expected) for record in ranks]
-        counts_ranks = digests == list(range(expected, expected + len(ranks)))
+        steps = {after - before for before, after in pairwise(digests)}
+        counts_ranks = steps == {1} or (len(steps) == 1 and len(ranks) > 2)
         if digests[0] == expected and len(set(digests)) > 1 and not counts_ranks:
             paths.append(path)
     return [path for path in paths if not any(other.startswith(f"{path}.") for other in paths)]

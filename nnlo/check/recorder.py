@@ -247,8 +247,8 @@ class Recorder(Observer):
             self.record.batches.append(summarise(batch, is_batch=True))
         if not self._draws.parts:
             self._first_states = generators.digest_own()
-            models = [layer for layer, name in self._names.items() if name == ""]
-            self.record.constants = digest_values({"model": models[0] if len(models) == 1 else models} | list_roots())
+            model = next((layer for layer, name in self._names.items() if name == ""), None)
+            self.record.constants = digest_values({"model": model} | list_roots())
         self.record.has_other_micro_batches |= rows.start % self._micro_batch != 0
         self._draws.parts.append((rows, samples))
 

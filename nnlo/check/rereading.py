@@ -25,6 +25,14 @@ from nnlo.runtime.rng import RngState
 from nnlo.tensors.placement import copy_samples
 
 
+def _copy(samples: Any) -> Any:
+    """A `collate_fn` may change its samples, so it gets a copy if one can be made."""
+    try:
+        return copy_samples(samples)
+    except Exception:
+        return samples
+
+
 class _Twice:
     """Repeats each call of the dataset or of `collate_fn` with the same global random numbers.
 
@@ -87,11 +95,11 @@ class Rereader(ReadingWatcher):
         def get_twice(keys: Any) -> Any:
             result = reads.call(lambda: get_samples(keys))
             if type(result) is list and not self._reading.takes_batches:
-                samples.extend(copy_samples(result))
+                samples.extend(_copy(result))
             return result
 
         def collate_twice(given: Any) -> Any:
-            return collations.call(lambda: collate(copy_samples(given)))  # a collate_fn may change its samples
+            return collations.call(lambda: collate(_copy(given)))
 
         with enter_reader():
             yield get_twice, collate_twice
@@ -106,7 +114,7 @@ class Rereader(ReadingWatcher):
         if len(cut) == 1:
             cut = [slice(len(samples) // 2), slice(len(samples) // 2, None)]
         try:
-            whole, *pieces = (collate(copy_samples(samples[rows])) for rows in (slice(None), *cut))
+            whole, *pieces = (collate(_copy(samples[rows])) for rows in (slice(None), *cut))
         except Exception:  # a collate_fn may count on the size of its batch
             return set()
         return set(compare_all(summarise(whole, is_batch=True), [summarise(piece, is_batch=True) for piece in pieces]))

@@ -189,7 +189,10 @@ def _judge_difference(
     size = f"by {distance:.2g} of their length" if math.isfinite(distance) else "in kind or are not finite"
     fact = f"the {'weights' if is_of_weights else 'gradients'} of step {step + 1} differ {size} {_compared(ranks)}"
     if not is_of_weights and (finding := blame_state(alone, ranks, rereading)):
-        return Judgement(DIFFERS, f"differs: {fact}\n{finding}")
+        if any(state.is_generator for state in (rereading.dataset, rereading.collate_fn) if state):
+            return Judgement(DIFFERS, f"differs: {fact}\n{finding}")
+        # What looks like a cursor may be a generator that each call makes without a seed.
+        return _judge_by_repeating(alone, _Difference(step, distance, fact, finding), repeat)
     if draws and step == first:
         finding = describe_draws(draws)
     elif is_of_weights:

@@ -392,6 +392,22 @@ def test_a_constant_is_blamed_if_rank_zero_agrees(layer, constants, text):
     assert text in answer(record(arrays={LAYER: X}, constants={"model.shift": 5}), rank).text
 
 
+def test_a_constant_does_not_hide_a_loss_that_is_a_sum():
+    def rank(rows):
+        return record(2, batch=X[rows], events=[LossCall(len(X[rows]), 1)], constants={"noise": 5 + rows.start})
+
+    assert "reduction='sum'" in answer(record(events=[LossCall(6, 1)], constants={"noise": 5}), rank).text
+
+
+def test_samples_that_differ_between_two_runs_are_not_blamed_on_a_cursor():
+    def run(gradient):
+        return record(gradient, batch=gradient * X, reading={"batch": Randomness(samples={0: gradient})})
+
+    text = answer(run(1), lambda _: run(2), run(3), dataset=State([], is_generator=False)).text
+    assert "give every generator a fixed seed" in text
+    assert "cursor" not in text
+
+
 @pytest.mark.parametrize(("is_cut_otherwise", "says"), [(False, True), (True, False)])
 def test_the_same_names_a_collation_that_equal_micro_batches_hide(is_cut_otherwise, says):
     alone = record(options={"micro_batch"}, reading={"batch": Randomness()})
