@@ -27,6 +27,10 @@ class WrappedOptimizer:
 
     optimizer: Any
 
+    def count_steps(self) -> int:
+        """The steps that the Keras optimizer has taken; unlike its `iterations`, with those that only accumulate."""
+        return int(self.optimizer.variables[0].numpy())
+
 
 class ModelAdapter:
     """What depends on the framework of a model. This class answers for torch, and `KerasAdapter` for Keras.

@@ -167,9 +167,13 @@ def has_scheduler(optimizer: Optimizer) -> bool:
     return hasattr(optimizer.step, "_wrapped_by_lr_sched")
 
 
-def read_scheduled_rates(scheduler: object) -> list[Any] | None:
-    """The rates that a scheduler has set last; None if it does not keep them as torch's schedulers do."""
-    return getattr(scheduler, SCHEDULED_RATES, None)
+def has_loaded_groups(optimizer: Optimizer) -> bool:
+    """Whether the optimizer's parameter groups come from `load_state_dict`.
+
+    torch's constructor puts a group's default settings after its "params", and `state_dict` puts them before.
+    """
+    keys = [key for key in optimizer.param_groups[0] if key == "params" or key in getattr(optimizer, "defaults", ())]
+    return len(keys) > 2 and keys[-1] == "params"
 
 
 def detach_schedulers(optimizer: Optimizer) -> None:

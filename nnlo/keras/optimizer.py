@@ -49,8 +49,7 @@ class CompiledOptimizer(WrappedOptimizer):
             start = 0
         else:
             return None
-        taken = int(self.optimizer.variables[0].numpy())  # unlike `iterations`, with those that only accumulate
-        return SchedulerLength(type(rate).__name__, "decay_steps", int(rate.decay_steps), start, taken)
+        return SchedulerLength(type(rate).__name__, "decay_steps", int(rate.decay_steps), start, self.count_steps())
 
     def find_rate_schedule(self) -> Callable[[int], float] | None:
         """The rate after a number of further steps; None if the rate is a number."""

@@ -39,16 +39,16 @@ _MOST_GATHERED_NUMBERS = 4096
 
 
 class Collectives:
-    """Implements the methods of `Run` that combine values of all workers; `options` are the run's options."""
+    """Implements the methods of `Run` that combine values of all workers; `options` and `verbose` are the run's."""
 
-    def __init__(self, progress: Progress, fetcher: Fetcher, options: dict[str, Any]) -> None:
+    def __init__(self, progress: Progress, fetcher: Fetcher, options: dict[str, Any], verbose: bool) -> None:
         self.progress = progress
         self.driver = progress.driver
         self.state = progress.state
         self.rendezvous = progress.rendezvous
         self.fetcher = fetcher
         self.options = options
-        self.warnings = StepWarnings(progress, options)
+        self.warnings = StepWarnings(progress, options, verbose)
         self.gathered_lists = ListMemory()
         self._handover = self.driver.handover
         self._published: dict[str, float] = {}

@@ -114,7 +114,7 @@ class Generators:
         return (script or RngState()).state_dict(with_devices=True)
 
     def load_script(self, state: Tree) -> None:
-        """Load a result of `save_script`. None, as saved before version 0.5.0, turns `follows_parts` off."""
+        """Load a result of `save_script`. None turns `follows_parts` off."""
         with self.use_workers():
             self.follows_parts = state is not None
             if state:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,14 +16,16 @@ from nnlo.combinations import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
+from nnlo.optim.use import OptimizerUse
 from nnlo.optim.wrappers import drives_any, list_states
-from nnlo.storage.checkpoint.schedule_changes import Change, SavedScheduler, describe_settings, describe_start
+from nnlo.released.compiled_names import rename_late_modules
+from nnlo.storage.checkpoint.schedule_changes import Change, compare_torch_settings, describe_settings, describe_start
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
-from nnlo.storage.provenance import find_changed_params, format_params, spell_value
+from nnlo.storage.provenance import find_changed_params, format_params, read_literals, spell_value
 from nnlo.tensors import module_state
 from nnlo.tensors.named import as_real, find_owner, find_parameter, list_places, named_tensors, uncompiled
 from nnlo.tensors.sharded import has_shards, is_sharded, local_part
-from nnlo.torch_compat import COMPILED_CLASS, non_persistent_buffers
+from nnlo.torch_compat import non_persistent_buffers
 
 #: The `EpochPolicy.moment` of objects that are prepared outside `Run.epochs` and `Run.steps`.
 OUTSIDE_LOOP = "no epoch"
@@ -41,6 +43,7 @@ class LoopObjects:
         parts: The other objects and their attributes, as a GradScaler or a scheduler in a wrapper.
         lazy_tensors: The tensors that were lazy when their models were prepared.
         initial_settings: The numbers in the optimizers' groups when they were prepared, by `name_setting`.
+        uses: What each optimizer had been through when the training began.
         scheduler_starts: For each of `first_others`, what `note_schedulers` has kept; None if it is no scheduler.
         distributed: The submodules that use DDP or FSDP.
         is_internal: Whether nnlo itself, and not the script, is saving or loading a state.
@@ -57,6 +60,7 @@ class LoopObjects:
         self.distributed = DistributedModels()
         self.is_internal = False
         self.initial_settings: dict[str, str] = {}
+        self.uses: dict[Optimizer, OptimizerUse] = {}
         self.scheduler_starts: list[Tree | None] = []
         self._sharded_parameters: dict[nn.Module, list[nn.Parameter]] = {}  # a forward pass swaps those of the module
         self._optimizer_states: dict[Optimizer, OptimizerState] = {}
@@ -105,7 +109,7 @@ class LoopObjects:
 
     def warn_of_other_settings(self, state: Tree) -> None:
         """Warn if the optimizers' initial hyperparameters differ from the checkpoint's, which override them."""
-        saved = state.get("initial_settings", {})
+        saved = state["initial_settings"]
         if names := find_changed_params(saved, self.initial_settings):
             LOG.warning(
                 "restore: %s has no effect, since the optimizer goes on as in the checkpoint, whose run began with "
@@ -113,6 +117,22 @@ class LoopObjects:
                 format_params(self.initial_settings, names),
                 format_params(saved, names),
             )
+
+    def read_initial_rates(self, settings: Tree, number: int, keys: Sequence[str] = ("initial_lr", "lr")) -> list[Any]:
+        """Return for each group of optimizer `number` the first of `keys` in `initial_settings`; None for none."""
+        values = read_literals(settings)
+        names = [[name_setting(group, key) for key in keys] for group in self.number_groups(number)]
+        return [next((values[name] for name in own if name in values), None) for own in names]
+
+    def number_groups(self, number: int) -> range:
+        """Return the numbers that `name_setting` takes for the groups of one of `first_optimizers`."""
+        counts = [len(optimizer.param_groups) for optimizer in self.first_optimizers]
+        return range(sum(counts[:number]), sum(counts[: number + 1]))
+
+    @property
+    def first_modules(self) -> list[nn.Module]:
+        """The modules without a trained parameter that the script had prepared when the training began."""
+        return self._at_start["modules"]
 
     @property
     def first_optimizers(self) -> list[Optimizer]:
@@ -131,6 +151,9 @@ class LoopObjects:
             state = self._save(item) if numbers else None
             start = describe_start(item, state) | {"optimizer": numbers[0]} if isinstance(state, Mapping) else None
             self.scheduler_starts.append(start)
+            if start:
+                optimizer = self.first_optimizers[numbers[0]]
+                self.uses[optimizer] = self.uses[optimizer].with_scheduler(start["position"])
 
     def list_optimized(self) -> list[nn.Parameter]:
         """Return the parameters of all prepared optimizers; without an optimizer, the parameters of all models."""
@@ -227,6 +250,7 @@ class LoopObjects:
         The keys are part of the file format.
         """
         state: Tree = {"initial_settings": self.initial_settings, "schedulers": self.scheduler_starts}
+        state["optimizer_uses"] = [self.uses[optimizer]._asdict() for optimizer in self.first_optimizers]
         for kind, objects in self._at_start.items():
             state[kind] = [[_name_class(item), self._save(item)] for item in objects]
         state["meters"] = [[_name_class(item), self._save(item)] for item in self._list_meters()]
@@ -257,27 +281,24 @@ class LoopObjects:
 
     def _list_meters(self) -> list[nn.Module]:
         """Return the prepared modules without parameters, such as metrics, whose state differs between workers."""
-        return [module for module in self._at_start["modules"] if next(module.parameters(), None) is None]
+        return [module for module in self.first_modules if next(module.parameters(), None) is None]
 
     def load_state_dict(self, state: Tree) -> None:
         """Load a result of `state_dict`. Raise OptionsError if it was saved for other prepared objects."""
-        self.initial_settings = state.get("initial_settings", {})
-        for optimizer, groups in zip(self._at_start["optimizers"], state.get("groups", ()), strict=False):
+        self.initial_settings = state["initial_settings"]
+        for optimizer, groups in zip(self._at_start["optimizers"], state["groups"], strict=False):
             self._add_groups(optimizer, groups[len(optimizer.param_groups) :])
         for kind, objects in self._at_start.items():
-            if kind == "modules" and "meters" not in state:  # such a checkpoint has no module that overloads ==
-                objects = [item for item in objects if isinstance(item == self.module, bool)]
             before = [name for name, _ in state[kind]]
             names = list(map(_name_class, objects))
-            are_same = (old in (new, COMPILED_CLASS) for old, new in zip(before, names, strict=True))
-            if len(before) != len(names) or not all(are_same):
+            if before != names:
                 refuse(OTHER_OBJECTS, saved=", ".join(before) or "nothing", prepared=", ".join(names) or "nothing")
             for item, (_, saved) in zip(objects, state[kind], strict=True):
                 self._load(item, saved)
-        for item, (_, saved) in zip(self._list_meters(), state.get("meters", ()), strict=False):
+        for item, (_, saved) in zip(self._list_meters(), state["meters"], strict=False):
             self._load(item, saved)
-        self._saved_late = dict(state.get("late", {}))
-        for path, value in state.get("attached", {}).items():
+        self._saved_late = dict(state["late"])
+        for path, value in state["attached"].items():
             name, _, key = path.rpartition(".")
             parameter = find_parameter(self.module, name)
             setattr(parameter, key, value.to(parameter.device, copy=True))
@@ -288,8 +309,7 @@ class LoopObjects:
         optimizer = self.first_optimizers[number]
         entries = list(state["optimizers"])  # the list may be that of other workers too
         name, saved = entries[number]
-        if "groups" in state:
-            self._add_groups(optimizer, state["groups"][number][len(optimizer.param_groups) :])
+        self._add_groups(optimizer, state["groups"][number][len(optimizer.param_groups) :])
         self._load(optimizer, saved)
         yield
         entries[number] = [name, self._save(optimizer)]
@@ -297,7 +317,7 @@ class LoopObjects:
 
     def load_trainable(self, state: Tree) -> None:
         """Restore each parameter's `requires_grad` from the checkpoint's `state`."""
-        for parameter, is_trainable in zip(self.module.parameters(), state.get("trainable", ()), strict=False):
+        for parameter, is_trainable in zip(self.module.parameters(), state["trainable"], strict=False):
             parameter.requires_grad = is_trainable
 
     def _add_groups(self, optimizer: Optimizer, groups: list[list[str]]) -> None:
@@ -309,10 +329,7 @@ class LoopObjects:
 
     def load_late_objects(self) -> None:
         """Load the saved states of objects that were prepared during training, if they have been prepared again."""
-        for item in self.modules:
-            name = _name_class(item)
-            if COMPILED_CLASS in self._saved_late and name in self._late and name not in self._saved_late:
-                self._saved_late[name] = self._saved_late.pop(COMPILED_CLASS)
+        rename_late_modules(self._saved_late, [name for name in map(_name_class, self.modules) if name in self._late])
         for name, (saved, _) in self._saved_late.items():
             moments = self._match_moments(name)
             for moment, states in saved.items():
@@ -324,7 +341,7 @@ class LoopObjects:
         """Keep a warning if `item` is a scheduler whose settings the saved state is about to override."""
         if isinstance(item, LRScheduler) and isinstance(saved, Mapping):
             start = describe_start(item, self._save(item))
-            if settings := SavedScheduler(saved, None, start["name"]).find_other_settings(item, start):
+            if settings := compare_torch_settings(saved, item, start):
                 self._late_changes.append(describe_settings(start["name"], settings))
 
     def _match_moments(self, name: str) -> dict[str, list[Any]]:

@@ -60,7 +60,7 @@ class OptimizerState:
         return {_WRAPPER: saved}
 
     def load(self, state: Tree) -> None:
-        """Load a result of `read`, or a plain `state_dict`, as in checkpoints from before version 0.5.0."""
+        """Load a result of `read`, or any plain `state_dict` of the optimizer."""
         optimizer = self._optimizer
         if not (isinstance(state, dict) and _WRAPPER in state):
             with keep_containers(optimizer):

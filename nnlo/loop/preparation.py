@@ -31,6 +31,7 @@ from nnlo.loop.stepping.lazy import awaits_first_loss, check_shapes, seed_lazy_l
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
 from nnlo.optim.saved_state import list_tables
+from nnlo.optim.use import note_final_rates, note_training, read_use
 from nnlo.optim.wrappers import is_plain, list_states, named_optimizers
 from nnlo.options import build_options
 from nnlo.training.config.ranks import RanksArguments
@@ -113,9 +114,12 @@ class Preparation:
         elif isinstance(item, Optimizer):
             if isinstance(item, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())):
                 refuse(terms.ZERO_OPTIMIZER)
+            self._objects.uses[item] = read_use([item])
             self._follow_move(item)
             if self._driver.handover.stage is not Stage.DONE:
                 self._stepping.adopt(item)
+                note_training(item)
+                self._progress.at_finish.callback(note_final_rates, item)
         elif isinstance(item, GeneratorState.KINDS):
             item = GeneratorState(item)
         elif not (hasattr(item, "state_dict") and hasattr(item, "load_state_dict")):

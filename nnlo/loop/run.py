@@ -209,7 +209,7 @@ class Run:
         self._driver = driver
         self._progress = Progress(rendezvous, seeding, partial(PlainLoop, epochs=options.get("epochs")))
         self._fetcher = Fetcher(self._progress, choose_sharding(options, algo.algorithm, driver.worker))
-        self._collectives = Collectives(self._progress, self._fetcher, options)
+        self._collectives = Collectives(self._progress, self._fetcher, options, keywords["verbose"])
         self._stepping = stepping(self._collectives)
         self._preparation = Preparation(self._collectives, self._stepping)
         gatherer = BatchGatherer(self._collectives)

@@ -9,7 +9,6 @@ from enum import Enum, auto
 from nnlo.loop.data.contents import Contents
 from nnlo.loop.data.iterators import Iterators
 from nnlo.loop.data.passes import EpochPasses
-from nnlo.loop.diagnostics.rates import RateWatch
 from nnlo.loop.generators import Generators
 from nnlo.loop.logs import VALIDATION_PREFIX, Means
 from nnlo.loop.objects import LoopObjects
@@ -38,7 +37,6 @@ class LoopState:
         values: See `Run.state`.
         generators: The RNG states of the script and of the worker.
         contents: A fingerprint of the first loader's dataset when the run began.
-        rates: Watches the learning rates for a schedule that restarts after a resume.
         logs: The values of `Run.log` in this epoch.
         recent_logs: With `log_every`, the values logged for training batches since the last update.
         epoch: The current epoch, from 0.
@@ -63,7 +61,6 @@ class LoopState:
     values: ScriptValues = field(default_factory=ScriptValues)
     generators: Generators = field(default_factory=Generators)
     contents: Contents = field(default_factory=dict)
-    rates: RateWatch = field(default_factory=RateWatch)
     logs: Means = field(default_factory=Means)
     recent_logs: Means = field(default_factory=Means)
     epoch: int = 0
@@ -119,7 +116,6 @@ class LoopState:
             "objects": self.objects.state_dict(),
             **self.values.state_dict(),
             "contents": self.contents,
-            "rates": self.rates.state_dict(),
             "logs": self.logs.read(),
             "recent_logs": self.recent_logs.read(),
             "epoch_random": self.epoch_random,
@@ -135,16 +131,15 @@ class LoopState:
     def load_state_dict(self, state: Tree) -> None:
         """Load a `state_dict`, except the iterators' positions. Raise OptionsError if the prepared objects differ."""
         self.objects.load_state_dict(state["objects"])
-        self.rates.load_state_dict(state.get("rates", ()), self.objects.first_optimizers, state["epoch"])
         self.values.load_state_dict(state)
         self.iterators.load_draws(state["position"])
-        self.passes.load_state_dict(state.get("epoch_passes", {}))
+        self.passes.load_state_dict(state["epoch_passes"])
         self.logs = Means(copy.deepcopy(state["logs"]))
-        self.recent_logs = Means(copy.deepcopy(state.get("recent_logs", {})))
-        self.epoch_random = state.get("epoch_random")
-        self.generators.load_script(state.get("script_random"))
+        self.recent_logs = Means(copy.deepcopy(state["recent_logs"]))
+        self.epoch_random = state["epoch_random"]
+        self.generators.load_script(state["script_random"])
         for name in _POSITION:
-            setattr(self, name, state["position"].get(name, 0))
+            setattr(self, name, state["position"][name])
         self.gradients = Gradients.REDUCED if "gradients" in state else Gradients.CLEAN
         for parameter, gradient in zip(self.objects.module.parameters(), state.get("gradients", ()), strict=False):
             parameter.grad = None if gradient is None else gradient.to(parameter.device, copy=True)

@@ -10,7 +10,7 @@ from typing import Any
 
 from nnlo.errors import Finished, OptionsError
 from nnlo.io_errors import suppress_bad_file
-from nnlo.logs import LOG, announce
+from nnlo.logs import LOG
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
@@ -128,10 +128,6 @@ def load_checkpoint(
     if files and not overwrite and restored.history.get("trial") != files.trial_name:
         files.overwrite = False
         files.check()
-    epoch = restored.checkpoint.manifest["epoch"]
-    step = restored.master["marks"].get("step")
-    place = f"step {step}" if step and not epoch else f"epoch {epoch:.4g}"
-    announce(f"goes on from checkpoint {restored.checkpoint.folder}: {place}", job.config.verbose)
     return restored
 
 

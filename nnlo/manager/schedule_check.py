@@ -1,6 +1,6 @@
 """Warns of a learning rate schedule that does not end when the training does.
 
-A resumed run is not checked, but gets a warning if it trains at the rate 0.
+A resumed run is not checked.
 """
 
 from __future__ import annotations

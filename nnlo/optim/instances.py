@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from nnlo.errors import OptionsError
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.saved_state import join_slices, load_optimizer, place_state
+from nnlo.optim.use import note_final_rates, note_training
 from nnlo.optim.wrappers import drives_any, named_optimizers
 from nnlo.tensors.placement import deep_copy
 from nnlo.torch_compat import detach_schedulers, has_scheduler, mark_stepped
@@ -48,13 +49,14 @@ class OptimizerInstances:
         self._trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
         if not all(drives_any(scheduler, self.optimizers) for scheduler in schedulers):
             raise OptionsError("the scheduler belongs to another optimizer: give optimizer=scheduler.optimizer")
-        if {parameter for group in self._list_groups() for parameter in group["params"]} - set(self._parameters):
+        if {parameter for group in self.list_groups() for parameter in group["params"]} - set(self._parameters):
             raise OptionsError(
                 "the optimizer holds a tensor that is not a parameter of the model: create the optimizer for this "
                 "model, and make all that is trained a part of the model"
             )
 
-    def _list_groups(self) -> list[dict[str, Any]]:
+    def list_groups(self) -> list[dict[str, Any]]:
+        """The parameter groups of all optimizers."""
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
     def __call__(self, module: nn.Module) -> tuple[Any, list[LRScheduler]]:
@@ -82,8 +84,11 @@ class OptimizerInstances:
                 load_optimizer(optimizer, saved, self._trainable)
                 for part in named_optimizers(optimizer).values():
                     mark_stepped(part)
-        for group, settings in zip(self._list_groups(), self.settings, strict=False):
+        for group, settings in zip(self.list_groups(), self.settings, strict=False):
             group.update(settings)
+        for optimizer in self.optimizers:
+            note_training(optimizer)
+            note_final_rates(optimizer)
 
 
 def _copy_optimizer(optimizer: Optimizer, copies: dict[int, Any]) -> None:

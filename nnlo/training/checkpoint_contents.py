@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import math
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.optim.spec import optimizer_name
+from nnlo.released.master_state import upgrade_master
 from nnlo.storage.checkpoint.serialize import Tree, read_outline
 from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
 from nnlo.storage.provenance import check_provenance
@@ -146,7 +148,9 @@ class RestoredCheckpoint:
             raise DataError(f"--restore {base}: no checkpoint there: name another folder, or train without --restore")
         with catch_malformed_checkpoint(saved.folder):
             _check_fingerprint(base, saved.manifest["job"], job_fingerprint)
-            return cls(saved, saved.read_tree(MASTER_FILE), saved.read_tree(RECORD_FILE))
+            restored = cls(saved, saved.read_tree(MASTER_FILE), saved.read_tree(RECORD_FILE))
+            upgrade_master(restored.master, restored.history)
+            return restored
 
     @property
     def history(self) -> dict[str, Any]:
@@ -187,6 +191,11 @@ class RestoredCheckpoint:
         spans += [span for pool in scheduler["pools"] for span in pool["returned"]]
         pools = [pool["epoch"] + 1 for pool in scheduler["pools"] if pool["next"]]
         return max([*pools, *(span[0] + 1 for span in spans)], default=0)
+
+    def describe_place(self, step: int) -> str:
+        """The checkpoint's folder, its epoch and `step`, for a message."""
+        epoch = self.checkpoint.manifest["epoch"]  # 0 throughout a loop that only counts steps
+        return f"{self.checkpoint.folder}: " + (f"epoch {epoch:.4g}, step {step}" if epoch else f"step {step}")
 
     def count_rounds(self, job: Job) -> int:
         """The steps so far, as the job's `rounds` and schedulers count them."""
@@ -229,6 +238,14 @@ class RestoredCheckpoint:
     def drop_tensors(self) -> None:
         """Let go of the tensors of `master`, once they have been restored."""
         self.master.update(map_tensors(self.master, lambda tensor: None))
+
+
+def describe_resume(place: str, saved_rate: float | None, rate: float | None) -> str:
+    """The line that a resumed run logs, given a result of `describe_place`. An unknown learning rate is left out."""
+    line = f"goes on from checkpoint {place}"
+    if rate is None or math.isnan(rate):
+        return line
+    return f"{line}, learning rate {rate:.4g}" + ("" if saved_rate is None else f" (saved: {saved_rate:.4g})")
 
 
 @contextmanager

@@ -18,7 +18,6 @@ SCHEDULERS = {
     "nested": Phases,
     "nested late": LatePhase,
     "inner": lambda optimizer: lr_scheduler.StepLR(optimizer.inner, 1, 0.5),
-    "to zero": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: float(step < 5)),
 }
 
 

@@ -52,7 +52,14 @@ ALIASES = {
     "nnlo.training.loggers": "reporting",
     "nnlo.released.__init__": "errors",
     "nnlo.released.digests": "tensors",
+    "nnlo.released.master_state": "storage",
+    "nnlo.released.schedules": "roles",
     "nnlo.released.batch_groups": "loop",
+    "nnlo.released.compiled_names": "loop",
+    "nnlo.released.loop_state": "loop",
+    "nnlo.released.passes": "loop",
+    "nnlo.released.prefetching": "loop",
+    "nnlo.released.run_gather": "loop",
 }
 """What counts as another part: an import path that passes on its names, and its code for earlier releases."""
 

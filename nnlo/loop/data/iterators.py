@@ -24,6 +24,7 @@ from nnlo.loop.data.shards import Shard
 from nnlo.loop.data.source import LoaderSource, PassSeeds
 from nnlo.observer import Observer
 from nnlo.released.batch_groups import Grouping
+from nnlo.released.prefetching import GuessingQueue
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import list_arrays
 from nnlo.torch_compat import outside_compiler
@@ -76,7 +77,7 @@ class LoaderIterator:
     epoch: int | None
     shard: Shard = field(init=False)
     seeds: PassSeeds = field(init=False)
-    queue: BatchQueue = field(default_factory=BatchQueue)
+    queue: GuessingQueue = field(default_factory=GuessingQueue)
     state: IteratorState = IteratorState.OPEN
     use: Use = Use.READING
     padding: Padding = Padding.IF_EMPTY

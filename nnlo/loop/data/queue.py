@@ -26,7 +26,7 @@ from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 
 #: A prefetch depth that is larger than any prefetcher's, so that the oldest batch is the current batch.
 ANY_DEPTH = 1024
-#: The number of batches at the start of a pass that `guess_prefetch_depth` looks at.
+#: The most batches that a loop may hold at a time without stating its prefetch depth.
 WATCHED_BATCHES = 8
 
 
@@ -42,7 +42,6 @@ class FetchedBatch:
         yielded: The object that the loader has yielded, by which the script may name a training batch. It is dropped
             once the script has dropped it, or has gone on to another batch.
         tensors: Weak references to its tensors.
-        storages: Weak references to its tensors' storages, for `guess_prefetch_depth`.
         rows: With `split_batches`, its rows in the global batch; a padding batch has rows too.
         collate: Returns its micro-batches, if the user's `collate_fn` has made them; else None. It holds memory, so
             it is dropped once the script has dropped one of the tensors, or has gone on to another batch.
@@ -55,7 +54,6 @@ class FetchedBatch:
     share: float = 1.0
     yielded: Any = None
     tensors: list[weakref.ref[Any]] = field(default_factory=list)
-    storages: list[weakref.ref[Any]] = field(default_factory=list)
     rows: slice = field(default_factory=lambda: slice(0, 0))
     collate: Callable[[], CollatedMicroBatches] | None = None
     marks: list[Any] | None = None
@@ -73,8 +71,13 @@ class FetchedBatch:
         self.yielded = self.collate = self.marks = None
 
     def release_unused(self) -> None:
-        """Drop what the script can no longer name. Dicts and lists have no weak references."""
-        if sys.getrefcount(self.yielded) <= 2:  # the attribute, and the argument
+        """Drop what the script can no longer name, so that the queue keeps no batch in memory by itself.
+
+        `run.backward(batch=)` finds a batch without tensors by its identity, so `yielded` has to stay while the script
+        has it. A weak reference would do that, but dicts, lists and tuples have none. So the count of references
+        tells whether only this entry is left. A count that is too high only frees the batch later, in `release`.
+        """
+        if sys.getrefcount(self.yielded) <= 2:  # the attribute, and the argument of this call
             self.yielded = None
         if any(tensor() is None for tensor in self.tensors):  # no batch can have the `marks` any more
             self.collate = self.marks = None
@@ -101,7 +104,6 @@ class BatchQueue:
         self.largest = 0
         self.shares: set[float] = set()
         self.is_advanced = True
-        self._has_taken = False
         self._removed: deque[FetchedBatch] = deque(maxlen=WATCHED_BATCHES)
         self._holding: deque[FetchedBatch] = deque(maxlen=ANY_DEPTH)  # used only by the thread that fetches
 
@@ -110,8 +112,6 @@ class BatchQueue:
         entry = FetchedBatch(self, self.fetched, samples, share)
         tensors = [array for array in arrays if getattr(array, "layout", None) is torch.strided]
         entry.tensors = list(map(weakref.ref, tensors))
-        if not self._has_taken and len(self.waiting) < WATCHED_BATCHES:
-            entry.storages = [weakref.ref(tensor.untyped_storage()) for tensor in tensors]
         self.waiting.append(entry)
         self._holding.append(entry)
         self.fetched += 1
@@ -135,7 +135,6 @@ class BatchQueue:
             if self._removed[-1] is not batch:
                 self._removed[-1].release()
         self.taken = batch
-        self._has_taken = True
         self.is_advanced = False
 
     def release_batches(self, trains: bool) -> None:
@@ -165,19 +164,3 @@ class BatchQueue:
         """Drop all waiting batches but the last `count`."""
         while len(self.waiting) > count:
             self.waiting.popleft()
-
-    def guess_prefetch_depth(self, trains: bool) -> int:
-        """Estimate the prefetch depth from the fetched batches whose tensors the script still references.
-
-        This is a guess: a prefetcher and a loop that skips its first batches make the same calls.
-        """
-        if not 1 < len(self.waiting) <= WATCHED_BATCHES:
-            return 0
-        for batch in list(self.waiting):
-            batch.release_unused()
-        parts = None if trains else 1  # an evaluation may collect its labels
-        held = [any(storage() is not None for storage in batch.storages[:parts]) for batch in list(self.waiting)]
-        if any(held):
-            starts = [index for index, is_held in enumerate(held) if is_held and not (index and held[index - 1])]
-            return len(held) - 1 - starts[-1]
-        return len(held) - 1 if trains else 0

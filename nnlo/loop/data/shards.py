@@ -14,9 +14,9 @@ from nnlo.data.cut import spread_over_workers
 from nnlo.data.datasets.reading import Collations
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.loader import mix_seed
-from nnlo.data.scheduler import find_share
 from nnlo.loop.data.orders import PassOrder, count_keys
 from nnlo.loop.data.reading import BatchMetadata, BatchReader
+from nnlo.released.passes import upgrade_node_position, upgrade_pool
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import count_samples
 
@@ -34,13 +34,8 @@ class WorkerRank(NamedTuple):
     world_size: int
 
 
-def list_pool(state: Tree, batches: int) -> list[int]:
+def _list_pool(state: Tree, batches: int) -> list[int]:
     """Return the indices of the batches that a saved pass shares out, given the pass's total number of `batches`."""
-    if "spans" in state:  # before version 0.2.0, batches are numbered share by share, for `stride` workers
-        stride = state["stride"]
-        numbers = (number for first, count in state["spans"] for number in range(first, min(first + count, batches)))
-        places = (find_share(number, batches, stride) for number in numbers)
-        return sorted(step * stride + worker for worker, step in places)
     if state["pool"] is None:
         return list(range(batches))
     return [number for number in state["pool"] if number < batches]
@@ -288,7 +283,8 @@ class RoundRobinShard(MapShard):
         return {"pool": pool, "done": numbers, "taken": done if self._in_turn is None else None}
 
     def load_state_dict(self, states: Sequence[Tree], own: Tree | None) -> None:
-        pool = list_pool(states[0], len(self._order.batches))
+        batches = len(self._order.batches)
+        pool = _list_pool(upgrade_pool(states[0], batches), batches)
         if own is not None and all(state.get("taken") is not None for state in states):
             self._assign(pool)
             self.position = own["taken"]
@@ -300,7 +296,7 @@ class RoundRobinShard(MapShard):
         samples = sum(map(count_keys, self._order.batches))
         done = {number for state in states for number in state["done"]}
         pool: set[int] = set()
-        for number in set(list_pool(states[0], -(-samples // old_size))) - done:
+        for number in set(_list_pool(states[0], -(-samples // old_size))) - done:
             pool.update(range(number * old_size // new_size, -(-(number + 1) * old_size // new_size)))
         return [{**states[0], "pool": sorted(pool), "done": []}]
 
@@ -405,6 +401,4 @@ class GraphShard(PartitionShard):
         if own is None:
             return
         self.begin_training()
-        self.position = own["position"]
-        if "repetition" in own:  # versions before 0.2.0 store the position within the node's partition
-            self.position += own["repetition"] * self._length - self._span.start
+        self.position = upgrade_node_position(own, self._length, self._span.start)["position"]

@@ -2,37 +2,39 @@
 
 from __future__ import annotations
 
-from numbers import Real
 from typing import Any
 
 from torch.optim import Optimizer
 
+from nnlo.logs import announce
 from nnlo.loop.data.contents import find_differences
-from nnlo.loop.diagnostics.rates import Jump
 from nnlo.loop.diagnostics.schedules import check_schedulers
 from nnlo.loop.epochs import PlainLoop
 from nnlo.loop.handover import Stage
 from nnlo.loop.logs import VALIDATION_PREFIX
+from nnlo.loop.optimizers import read_rate
 from nnlo.loop.progress import Progress
 from nnlo.loop.roles.setup import Length
 from nnlo.reporting.tracking.client import has_open_run
+from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import has_scheduler
+from nnlo.training.checkpoint_contents import describe_resume
 
 #: After this many steps in a row, the script is assumed to do the same in every step.
 _STREAK = 10
 
 
 class StepWarnings:
-    """Warns of likely mistakes in the script's steps, collective calls and logs; `options` are the run's options."""
+    """Warns of likely mistakes in the script's steps, collective calls and logs, and announces a resume."""
 
-    def __init__(self, progress: Progress, options: dict[str, Any]) -> None:
+    def __init__(self, progress: Progress, options: dict[str, Any], verbose: bool) -> None:
         self._progress = progress
         self._driver = progress.driver
         self._state = progress.state
         self._warn = progress.warnings.warn
         self._options = options
-        self._watches_rates = bool(options.get("checkpoint") or options.get("restore"))
-        self._idle_optimizers: set[Optimizer] | None = None  # after a resume, those whose last step had the rate 0
+        self._verbose = verbose
+        self._resumed: Tree | None = None  # on the first worker, until the first step after a resume
         self._equal_losses = 0
         self._synced_steps = range(0)
         self._micro_steps_at_validation: int | None = None
@@ -45,10 +47,10 @@ class StepWarnings:
         roles = driver.roles
         rank, workers = driver.worker
         if roles.restored:
-            self._idle_optimizers = set(self._state.objects.optimizers)  # so that the first step counts
+            if rank == 0:
+                self._resumed = {key: roles.restored[key] for key in ("place", "saved_rates")}
             for name in find_differences(roles.restored.get("contents", {}), self._state.contents)[:1]:
                 self._warn(f"restore: the saved run had other training data, or another order of them ({name} differs)")
-            driver.last_checks.callback(lambda: self._warn_of_restart(self._state.rates.list_suspects()))
         elif rank == 0:
             sharers = 1 if self._options.get("split_batches") else workers
             check = check_schedulers(self._state, length, roles.epoch_steps, sharers, roles.claims is None)
@@ -60,34 +62,13 @@ class StepWarnings:
                     "opened: for one run, drop track, or choose a mode without a server"
                 )
 
-    def check_rates(self, optimizer: Optimizer) -> None:
-        """Warn if the learning-rate schedule has started over or ended after a resume. Call this after each step."""
-        self._check_zero_rate(optimizer)
-        state = self._state
-        optimizers = state.objects.first_optimizers
-        if self._watches_rates and optimizer in optimizers:
-            number = optimizers.index(optimizer)
-            self._warn_of_restart(state.rates.note_step(number, optimizer, state.epoch, state.objects.parts))
-
-    def _check_zero_rate(self, optimizer: Optimizer) -> None:
-        """Warn of the rate 0 in a resumed run, except in a single step, as at the start of a warm-up."""
-        if self._idle_optimizers is None:
-            return
-        rates = [group.get("lr") for group in optimizer.param_groups]
-        if not all(isinstance(rate, Real) and rate == 0 for rate in rates):
-            self._idle_optimizers.discard(optimizer)
-            return
-        if optimizer in self._idle_optimizers:
-            self._warn("restore: the loop trains at the learning rate 0: make the schedule as long as the whole run")
-        self._idle_optimizers.add(optimizer)
-
-    def _warn_of_restart(self, jumps: list[Jump]) -> None:
-        for before, after in jumps[:1]:
-            self._warn(
-                f"restore: the learning rate has jumped from {before:.3g} to {after:.3g}, as if its schedule had begun "
-                "again: compute the rate from run.step, keep the schedule's count in run.state, or give the schedule "
-                "state_dict and load_state_dict and prepare it"
-            )
+    def announce_resume(self, optimizer: Optimizer) -> None:
+        """Log the line about a resume, once. Call this after each step, since a loop may set the rate just before."""
+        if self._resumed is not None:
+            saved_rates = dict(zip(self._state.objects.first_optimizers, self._resumed["saved_rates"], strict=True))
+            line = describe_resume(self._resumed["place"], saved_rates.get(optimizer), read_rate(optimizer))
+            announce(line, self._verbose)
+            self._resumed = None
 
     def note_sent_step(self) -> None:
         """Record a checksum of the weights after a step whose gradient is sent away, to detect later manual changes."""

@@ -1,7 +1,4 @@
-"""Implements `Run.gather`, an all-gather of any tensors, whether or not they belong to a batch.
-
-Programs for version 0.4.0 call it where `nnlo.gather` belongs. Only for their sake do two rules inspect values.
-"""
+"""Implements `Run.gather`, an all-gather of any tensors, whether or not they belong to a batch."""
 
 from __future__ import annotations
 
@@ -19,6 +16,7 @@ from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import Use
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.gather.whole_batch import BatchGatherer
+from nnlo.released.run_gather import is_shared_scalar, is_whole_batch
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.structure import map_leaves
 
@@ -39,14 +37,13 @@ class AllGather:
         if self._collectives.is_accumulating:
             raise OptionsError("run.gather() cannot join the micro-batches of run.accumulate(): write nnlo.gather()")
         leaves = _list_tensors(value)
-        is_structure = not isinstance(value, Tensor)
-        are_joined = [bool(leaf.dim()) or not (is_structure and leaf.requires_grad) for leaf in leaves]
+        are_joined = [not is_shared_scalar(leaf, value) for leaf in leaves]
         own = [leaf if leaf.dim() else leaf[None] for leaf in compress(leaves, are_joined)]
         is_padding = self._held.is_padding(own)
         exchanged = self._gatherer.exchange(Part([Piece(tuple(own), [], ListMemory())]), is_padding)
         is_in_batch = self._held.evaluation or (torch.is_grad_enabled() and self._held.has_training_batch)
         if not is_in_batch and exchanged.are_copies:
-            if is_structure and _are_outputs_and_labels(own):
+            if is_whole_batch(own):
                 return value
             self._collectives.progress.warnings.warn(
                 "run.gather() has joined tensors that are the same on all workers, so each row counts several times: "
@@ -80,11 +77,6 @@ class AllGather:
         losses = [stats.sums[0] / stats.sums[1] for stats in worker.progress.stats if stats.sums[1]]
         if len(losses) > 1 and all(map(math.isfinite, losses)):
             self._have_losses_differed = not math.isclose(min(losses), max(losses), rel_tol=_LOSS_TOLERANCE)
-
-
-def _are_outputs_and_labels(tensors: list[Tensor]) -> bool:
-    """Guess whether tensors that are equal on all workers are a whole batch, and not counts that agree by chance."""
-    return len(tensors) > 1 and any(tensor.is_floating_point() and bool(tensor.frac().any()) for tensor in tensors)
 
 
 def _is_leaf(part: Any) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Iterator
+from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -17,6 +17,7 @@ from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG
 from nnlo.loop.objects import LoopObjects, name_setting
 from nnlo.loop.optimizer_state import read_saved_groups
+from nnlo.optim.use import OptimizerUse
 from nnlo.storage.checkpoint.schedule_changes import (
     Change,
     SavedScheduler,
@@ -27,7 +28,6 @@ from nnlo.storage.checkpoint.schedule_changes import (
     read_position,
 )
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.storage.provenance import read_literals
 from nnlo.torch_compat import mark_stepped
 
 
@@ -51,37 +51,67 @@ class _Schedule:
         self._saved = saved
         self._number = number
         self.optimizer = objects.first_optimizers[number]
-        self._first_group = sum(len(other.param_groups) for other in objects.first_optimizers[:number])
+        self._groups = objects.number_groups(number)
         self._saved_groups = read_saved_groups(saved["objects"]["optimizers"][number][1])
         pairs = zip(objects.first_others, objects.scheduler_starts, strict=True)
         own = [(item, start) for item, start in pairs if start and start["optimizer"] == number]
         self.schedulers = [item for item, _ in own]
         self._starts = [start for _, start in own]
-        self._old = [scheduler for owner, scheduler in _list_saved(objects, saved["objects"]) if owner == number]
+        others = zip(saved["objects"]["others"], saved["objects"]["schedulers"], strict=True)
+        self._old = [
+            SavedScheduler(state, start) for (_, state), start in others if start and start["optimizer"] == number
+        ]
         self.states = [scheduler.state for scheduler in self._old]
         self.changes: list[Change] = []
         self.is_delayed = False
-        self._old_rates, self._new_rates = self._read_initial_rates()
+        self._old_rates = objects.read_initial_rates(saved["objects"]["initial_settings"], number)
+        self._new_rates = objects.read_initial_rates(objects.initial_settings, number)
         self._needs_replay = False
+        first_use = OptimizerUse(**saved["objects"]["optimizer_uses"][number])
+        is_used = objects.uses[self.optimizer].is_since(first_use)
+        if self._has_trained_rates(first_use, is_used):
+            self._new_rates = self._old_rates
         if self._saved_groups:
             self._compare()
+        if is_used and self._new_rates == self._old_rates:
+            self._keep_saved_start(first_use)
 
-    def _read_initial_rates(self) -> tuple[list[Any], list[Any]]:
-        """Return each group's rate before any scheduler, in the saved run and in the script; None if it is unknown."""
-        old = read_literals(self._saved["objects"].get("initial_settings", {}))
-        new = read_literals(self._objects.initial_settings)
-        numbers = range(self._first_group, self._first_group + len(self.optimizer.param_groups))
-        keys = [(name_setting(number, "initial_lr"), name_setting(number, "lr")) for number in numbers]
-        old_rates = [old.get(initial, old.get(rate)) for initial, rate in keys]
-        new_rates = [new.get(initial, new.get(rate)) for initial, rate in keys]
-        if new_rates == [group.get("lr") for group in self._saved_groups] and not self._can_replay:
-            return new_rates, new_rates  # the optimizer has trained before, or the script has loaded it itself
-        return old_rates, new_rates
+    def _has_trained_rates(self, first_use: OptimizerUse, is_used: bool) -> bool:
+        """Whether `_new_rates` are rates that a training has reached, and so say nothing about the script."""
+        saved_rates = [group.get("lr") for group in self._saved_groups]
+        if self._new_rates == saved_rates and not self._can_replay:
+            return True  # the script asks for the very rates with which the run goes on
+        both = (self._saved["objects"]["initial_settings"], self._objects.initial_settings)
+        kept = [self._objects.read_initial_rates(settings, self._number, ["initial_lr"]) for settings in both]
+        if not is_used or all(None not in rates for rates in kept):  # no training changes "initial_lr"
+            return False
+        have_moved = saved_rates[: len(self._old_rates)] != self._old_rates
+        return not self._objects.uses[self.optimizer].has_scripts_rates(
+            first_use, self._saved["position"]["step"], have_moved
+        )
+
+    def _keep_saved_start(self, first_use: OptimizerUse) -> None:
+        """Let warnings and later checkpoints go by the objects as the saved run began, and not by the used ones."""
+        objects = self._objects
+        objects.uses[self.optimizer] = first_use
+        keys = list_scheduled_keys(any("max_momentum" in group for group in self.optimizer.param_groups))
+        saved = self._saved["objects"]["initial_settings"]
+        for name in self._name_settings(keys):
+            objects.initial_settings.pop(name, None)
+            if name in saved:
+                objects.initial_settings[name] = saved[name]
+        if not self.changes:
+            for start, old in zip(self._starts, self._old, strict=False):
+                start.update(old.start)
+
+    def _name_settings(self, keys: Sequence[str]) -> set[str]:
+        """Return the names in `initial_settings` of these keys in all of the optimizer's groups."""
+        return {name_setting(group, key) for group in self._groups for key in keys}
 
     @property
     def _can_replay(self) -> bool:
         """Whether there are schedulers, which all go by one count of steps, and none has taken over from them."""
-        late = [moments for moments, _ in self._saved["objects"].get("late", {}).values()]
+        late = [moments for moments, _ in self._saved["objects"]["late"].values()]
         if any(read_position(state) for moments in late for states in moments.values() for state in states):
             return False
         positions = {read_position(scheduler.state) for scheduler in self._old}
@@ -98,7 +128,7 @@ class _Schedule:
         for old, scheduler, start in zip(self._old, self.schedulers, self._starts, strict=True):
             if change := old.find_change(scheduler, start, self._warn, has_other_rate=rate_change is not None):
                 self.changes.append(change)
-                self._needs_replay |= _counts_steps(scheduler) or not old.is_same_kind(scheduler)
+                self._needs_replay |= _counts_steps(scheduler) or old.name != start["name"]
 
     def _warn(self, text: str) -> None:
         if self._saved["is_first"]:
@@ -119,14 +149,14 @@ class _Schedule:
             {key: copy.deepcopy(value) for key, value in group.items() if key in keys or value is not old.get(key)}
             for group, old in zip(groups, before, strict=True)
         ]
+        names = self._name_settings(keys)
         state = self._saved["objects"]
         with self._objects.edit_saved_optimizer(state, self._number):
             for group, new in zip(self.optimizer.param_groups, new_groups, strict=False):
                 for key in group.keys() & keys:
                     del group[key]
                 group.update(new)
-        names = {name_setting(self._first_group + index, key) for index in range(len(before)) for key in keys}
-        kept = {name: text for name, text in state.get("initial_settings", {}).items() if name not in names}
+        kept = {name: text for name, text in state["initial_settings"].items() if name not in names}
         followed = {name: text for name, text in self._objects.initial_settings.items() if name in names}
         state["initial_settings"] = kept | followed
 
@@ -139,7 +169,7 @@ class _Schedule:
                 rate = rate * (new / old) if old and rate != old else new
             group["lr"] = rate
         for index, (old, scheduler, start) in enumerate(zip(self._old, self.schedulers, self._starts, strict=True)):
-            changed = {path.partition(".")[0] for path in old.find_other_settings(scheduler, start)}
+            changed = {path.partition(".")[0] for path in old.find_other_settings(start)}
             if self._old_rates != self._new_rates:
                 changed.add("base_lrs")
             elif changed and not isinstance(scheduler, ReduceLROnPlateau):
@@ -204,24 +234,6 @@ def _counts_steps(scheduler: Any) -> bool:
     return True
 
 
-def _list_saved(objects: LoopObjects, state: Tree) -> Iterator[tuple[int | None, SavedScheduler]]:
-    """Yield each of the saved "others", after the number of the optimizer whose scheduler it is, or else None."""
-    are_as_many = len(state["others"]) == len(objects.first_others)
-    for index, (name, saved) in enumerate(state["others"]):
-        start = state["schedulers"][index] if state.get("schedulers") else None
-        own = objects.scheduler_starts[index] if are_as_many else None
-        counts_steps = read_position(saved) is not None
-        owner = None
-        if state.get("schedulers"):
-            owner = start and start["optimizer"]
-        # Checkpoints up to version 0.6.0 do not say which objects are schedulers.
-        elif own and (own["name"] == name or counts_steps):
-            owner = own["optimizer"]
-        elif counts_steps and not are_as_many and len(objects.first_optimizers) == 1:
-            owner = 0
-        yield owner, SavedScheduler(saved, start, name)
-
-
 def follow_script(objects: LoopObjects, saved: Tree) -> None:
     """Replace the rates and schedulers in a worker's saved state by the script's, where these have changed.
 
@@ -241,7 +253,7 @@ def follow_script(objects: LoopObjects, saved: Tree) -> None:
         return
     for schedule in changed:
         schedule.follow()
-    others = [[other.name, other.state] for owner, other in _list_saved(objects, state) if owner is None]
+    others = [other for other, start in zip(state["others"], state["schedulers"], strict=True) if not start]
     states = [iter(schedule.states) for schedule in schedules]
     for index, start in enumerate(objects.scheduler_starts):
         if start:

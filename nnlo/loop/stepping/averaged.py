@@ -25,6 +25,7 @@ from nnlo.loop.stepping.base import Differentiate, Stepping, Within
 from nnlo.manager.sharing import broadcast_optimizer
 from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.observer import Observer
+from nnlo.optim.use import OptimizerUse
 from nnlo.tensors.sharded import is_sharded
 
 
@@ -39,7 +40,12 @@ class AveragedStepping(Stepping):
     def adopt(self, optimizer: Optimizer) -> None:
         super().adopt(optimizer)
         group = self._driver.group
-        if group and len(self._collectives.exchange("prepares an optimizer")) > 1:
+        if group is None:
+            return
+        uses = self.state.objects.uses
+        answers = self._collectives.exchange("prepares an optimizer", list(uses[optimizer]))
+        if len(answers) > 1:
+            uses[optimizer] = OptimizerUse(*answers[0].value)  # a script may load its own file on one worker only
             self._driver.ask(partial(broadcast_optimizer, group.transport, optimizer))
 
     @contextmanager

@@ -245,7 +245,7 @@ class Stepping(ABC):
         micro_step = self.handover.micro_step
         if optimizer is not None and self.handover.is_training:
             self._driver.roles.optimizers.note_step(optimizer)
-            self._collectives.warnings.check_rates(optimizer)
+            self._collectives.warnings.announce_resume(optimizer)
         state.has_stepped |= state.has_pending_gradients and not progress.policy.counts_steps
         state.gradients = Gradients.CLEAN
         if micro_step is None:

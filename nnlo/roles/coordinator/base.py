@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from nnlo.adapter import adapter_of
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError
-from nnlo.logs import LOG
+from nnlo.logs import LOG, announce
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.checkpointer import Checkpointer
@@ -22,7 +22,7 @@ from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
-from nnlo.training.checkpoint_contents import RestoredCheckpoint, catch_malformed_checkpoint
+from nnlo.training.checkpoint_contents import RestoredCheckpoint, catch_malformed_checkpoint, describe_resume
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
@@ -127,14 +127,16 @@ class Coordinator(ABC):
     def learning_rate(self) -> float:
         """The learning rate of the last step."""
         if self._rate_schedule:
-            return self._rate_schedule(max(0, self._count_optimizer_steps() - 1))
+            return self._rate_schedule(self._count_optimizer_steps(ago=1))
         applied = self.controller.applied_lr
         return self._scheduled_rate() if applied is None else applied
 
-    def _count_optimizer_steps(self) -> int:
-        if self.job.algorithm.worker_optimizer is None:
-            return self.recorder.total_steps
-        return math.ceil(self.batches_done / self.job.topology.workers)
+    def _count_optimizer_steps(self, ago: int = 0) -> int:
+        """The optimizer's steps until `ago` steps before now, counted from where the script's object stands."""
+        steps = self.recorder.total_steps
+        if self.job.algorithm.worker_optimizer is not None:
+            steps = math.ceil(self.batches_done / self.job.topology.workers)
+        return max(0, steps - ago) - self.controller.repeated_steps
 
     @abstractmethod
     def _scheduled_rate(self) -> float:
@@ -172,6 +174,8 @@ class Coordinator(ABC):
         """Train. Afterwards, `validation.model` holds the final weights, and `failure` any error that ended the run."""
         self.controller.log_monitors()
         self.controller.publish()
+        if self._restored and not self.job.loop:  # whose first worker knows the rate
+            self._announce_resume(self._restored)
         self.checkpointer.report_start(self.describe_progress())
         await self._serve()
         await self.checkpointer.wait_until_written()
@@ -179,6 +183,13 @@ class Coordinator(ABC):
         self.validation.model.copy_from(self.arena)
         if self.failure is None:
             self._message_order.finish(self.arena)
+
+    def _announce_resume(self, restored: RestoredCheckpoint) -> None:
+        rate = self.controller.find_rate(self._lr_samples())
+        if self._rate_schedule:
+            rate = self._rate_schedule(self._count_optimizer_steps())
+        place = restored.describe_place(restored.count_rounds(self.job))
+        announce(describe_resume(place, restored.master["rate"], rate), self.job.config.verbose)
 
     def _end_step(self, rounds: int) -> None:
         """After a step of a stepwise training, update the moving average and the controller.
@@ -216,6 +227,8 @@ class Coordinator(ABC):
             "seconds": self.seconds(),
             "random": RngState().state_dict(),
             "control": self.controller.state_dict(),
+            # A schedule within the optimizer may be undefined after the last step.
+            "rate": self.learning_rate if self._rate_schedule else self.controller.find_rate(self._lr_samples()),
             "epoch_begun": self.validation.announced_epoch,
             "ema": self.validation.model.average,
         }
@@ -255,16 +268,4 @@ class Coordinator(ABC):
                 steps.pop()
             self._update_filter.load_state_dict(state["judge"])
             self.validation.model.copy_from(self.arena)
-            self._warn_of_ended_schedule()
             RngState.from_state_dict(state["random"]).restore()
-
-    def _warn_of_ended_schedule(self) -> None:
-        """Warn if a schedule within the optimizer gives the rate 0 for the next steps."""
-        if self._rate_schedule:
-            steps = self._count_optimizer_steps()
-            if not (self._rate_schedule(steps) or self._rate_schedule(steps + 1)):
-                LOG.warning(
-                    "--restore: the optimizer's schedule has reached the learning rate 0 after %d steps: make it as "
-                    "long as the whole run",
-                    steps,
-                )

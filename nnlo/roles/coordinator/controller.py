@@ -16,9 +16,10 @@ from typing import Any
 from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.logs import LOG
 from nnlo.model.inspect.fingerprint import ModelFingerprint
-from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
+from nnlo.optim.use import OptimizerUse
+from nnlo.released.schedules import upgrade_fit_schedule
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
@@ -26,7 +27,7 @@ from nnlo.roles.coordinator import resumed_schedule
 from nnlo.roles.coordinator.idle_optimizer import AbsentState, IdleOptimizer, to_plain_setting
 from nnlo.roles.coordinator.schedulers import build_schedulers, track_schedulers
 from nnlo.roles.plan import Backend
-from nnlo.storage.checkpoint.schedule_changes import Change, describe_changes, list_scheduled_keys
+from nnlo.storage.checkpoint.schedule_changes import Change, describe_changes, find_other_rate, list_scheduled_keys
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import list_step_hooks
 from nnlo.training.callbacks import CallbackList
@@ -69,13 +70,14 @@ class TrainingController:
         self._watches_callbacks = callbacks.may_change_training
         self._fingerprint: ModelFingerprint | None = None
         self.attributes = AttributeWatcher(job, context)
+        self._use = resumed_schedule.read_optimizer_use(job, context)
+        self._first_use = self._use  # when the training began, perhaps before a checkpoint
+        self._saved_start = self._find_saved_start()
+        if self._saved_start:
+            self.idle.start_from(self._saved_start)  # before a scheduler copies the rates
         self.schedulers = build_schedulers(job, context, self.idle)
         self._scheduler_states = track_schedulers(job, self.schedulers)
-        self._highest_lr: float | None = None  # of all groups, in the steps of this epoch until one is above 0
-        self._warns_of_zero_lr = bool(self.schedulers) or (context.resuming and not job.loop)
         self._schedule: Tree | None = None  # as it is before the training
-        groups = self.idle.optimizer.param_groups if self.idle.initial else []
-        self._first_rates = [to_plain_setting(group.get("lr")) for group in groups]
         self.is_stepwise = (
             any(config.interval == "step" for config in self.schedulers)
             or job.config.schedule.is_user_code
@@ -124,9 +126,14 @@ class TrainingController:
         factor = control.factor_at(self._job, lr_samples, self._epoch_samples)
         if control.groups:
             self.applied_lr = control.groups[0]["lr"] * factor
-        if self._warns_of_zero_lr and not self._highest_lr and (control.groups or self.schedulers):
-            self._highest_lr = max(group.get("lr") or 0.0 for group in control.groups or self.idle.initial)
         return factor * control.lr_ratio
+
+    def find_rate(self, lr_samples: int) -> float | None:
+        """The first group's learning rate at that position of the schedule; None if nnlo does not know it."""
+        if self._schedule is None or (self._job.torch_optimizer is None and math.isnan(self._job.algorithm.rate)):
+            return None
+        rate: float | None = self.control.groups[0]["lr"] if self.control.groups else self._schedule["rates"][0]
+        return rate and rate * self.control.factor_at(self._job, lr_samples, self._epoch_samples)
 
     def end_step(self, rounds: int) -> None:
         """Prepare for the next step of a stepwise training; the last one counts as so many `rounds`, perhaps 0."""
@@ -138,25 +145,10 @@ class TrainingController:
 
     def end_epoch(self) -> None:
         """Step the schedulers that go by epochs and need no validation."""
-        if self._highest_lr == 0:
-            self._warn_of_zero_lr()
-        self._highest_lr = None
         for config in self.schedulers:
             if config.interval == "epoch" and config.monitor is None:
                 self._step_scheduler(config)
                 self.publish()
-
-    def _warn_of_zero_lr(self) -> None:
-        self._warns_of_zero_lr = False
-        if not self.schedulers:
-            fix = "a callback has set it, in this run or before the checkpoint: let the callback raise it again"
-        elif self._context.resuming:
-            fix = "make the schedule as long as the whole run, with the epochs before the checkpoint"
-        elif self._job.config.scheduler_interval == "epoch":
-            fix = "if the scheduler counts steps, as a warm-up often does, give --scheduler-interval step"
-        else:
-            fix = "make the schedule as long as the run or, if it counts epochs, give --scheduler-interval epoch"
-        LOG.warning("a whole epoch had the learning rate 0: %s", fix)
 
     def report_epoch(self, entry: Mapping[str, Any]) -> None:
         """Step the plateau schedulers with an epoch's entry in the history."""
@@ -309,6 +301,23 @@ class TrainingController:
 
     # Checkpoints.
 
+    @property
+    def repeated_steps(self) -> int:
+        """The steps that the script's Keras optimizer has taken since the saved run began, which a resume undoes."""
+        return (self._use.steps or 0) - (self._first_use.steps or 0)
+
+    def _find_saved_start(self) -> list[float]:
+        """The saved run's initial rates if they have to replace those of a used optimizer; else none."""
+        restored = self._context.restored
+        if restored is None or "control" not in restored.master:
+            return []
+        may_change_rates = self._watches_callbacks or self._job.scheduler is not None
+        if not resumed_schedule.has_trained_rates(self._job, restored, self._use, may_change_rates):
+            return []
+        rates: list[Any] = restored.master["control"]["initial_lrs"]
+        own = [group.get("lr") for group in self.idle.optimizer.param_groups]
+        return rates if len(rates) == len(own) and None not in (*rates, *own) else []
+
     def note_schedule(self) -> None:
         """Keep the schedule as it is before the training, by which a resumed run tells what has changed."""
         groups = self.idle.initial or self.idle.build().param_groups
@@ -329,6 +338,7 @@ class TrainingController:
             "schedulers_waited": [config.waited for config in self.schedulers],
             "applied_lr": self.applied_lr,
             "attributes": dict(self.attributes.changes),
+            "optimizer_use": self._first_use._asdict(),
             **({"schedule": self._schedule} if self._schedule else {}),
         }
 
@@ -343,13 +353,13 @@ class TrainingController:
         for slot in self._context.layout.parameters:
             self._parameters[slot.name].requires_grad_(slot.name not in state["frozen"])
         self._watches_callbacks |= bool(state["frozen"])
-        schedulers = [] if state["scheduler"] is None else [state["scheduler"], *state.get("further_schedulers", ())]
+        schedulers = [] if state["scheduler"] is None else [state["scheduler"], *state["further_schedulers"]]
         for scheduler, saved in zip(self._scheduler_states, schedulers, strict=False):
             scheduler.load_state_dict(saved)
-        for config, waited in zip(self.schedulers, state.get("schedulers_waited", ()), strict=False):
+        for config, waited in zip(self.schedulers, state["schedulers_waited"], strict=False):
             config.waited = waited
         self.applied_lr = state["applied_lr"]
-        self.attributes.restore(state.get("attributes", {}))
+        self.attributes.restore(state["attributes"])
         self.control = replace(self.control, number=self.control.number + 1, groups=tuple(state["groups"]))
 
     def resume(self, restored: RestoredCheckpoint) -> None:
@@ -362,9 +372,21 @@ class TrainingController:
         if self._schedule is None:  # a custom loop has the schedule itself
             self.load_state_dict(state)
             return
+        groups = self.idle.optimizer.param_groups if self.schedulers else []
+        upgrade_fit_schedule(restored, self._job, self._context, self._schedule, self.schedulers, groups)
         resumed_schedule.check_scaled_rate(restored, self._schedule)
         is_used = self._job.instances is not None and resumed_schedule.has_used_scheduler(state, self._schedule)
         changes = self._find_changes(restored, is_used)
+        first_use = OptimizerUse(**state["optimizer_use"])
+        if self._use.is_since(first_use) and (self._saved_start or not changes):
+            self._first_use = first_use  # for later checkpoints, with which the script may have new objects again
+            if not changes:
+                self._schedule["schedulers"] = state["schedule"]["schedulers"]
+        if self._saved_start:
+            # The other ranks have the used rates, until a `Control` replaces them.
+            state["groups"] = state["groups"] or [{"lr": rate} for rate in self._saved_start]
+            if not (is_used or any("initial_lr" in group for group in groups)):
+                self.idle.start_from(self._saved_start)  # a new plateau scheduler has brought the used rates back
         if changes and (self.schedulers or state["groups"]):
             self._start_new_schedule(state, changes, needs_replay=not is_used)
         else:
@@ -379,14 +401,12 @@ class TrainingController:
         """What makes the saved rates void; `is_used` if the script's scheduler objects have taken steps since."""
         state = restored.master["control"]
         schedule: Tree = self._schedule
-        is_manual = isinstance(self._context.optimized.optimizers, OptimizerSet)
-        has_same_rates = is_used or (is_manual and state["initial_lrs"] == self._first_rates)  # as 0.2.0 stored them
-        rate_change = None if has_same_rates else resumed_schedule.find_rate_change(self._job, restored, schedule)
+        rate_change = None if is_used else find_other_rate(state["schedule"]["rates"], schedule["rates"])
         changes = resumed_schedule.find_scheduler_changes(
             state, schedule, self.schedulers, rate_change is not None, self._watches_callbacks
         )
         saved_rates = [group["lr"] for group in state["groups"]]
-        has_moved = bool(saved_rates) and saved_rates != state["initial_lrs"]
+        has_moved = resumed_schedule.have_rates_moved(state)
         is_set_by_callback = has_moved and state["scheduler"] is None
         if is_set_by_callback and not self._watches_callbacks:
             changes.append(Change("a callback that set the learning rate", "no such callback"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from numbers import Real
 from typing import Any, NoReturn
@@ -104,6 +104,11 @@ class IdleOptimizer:
             )
         groups = number_parameters(self.optimizer)
         return to_plain_state_dict(groups, stepper, self._job.torch_optimizer, self._context.optimized)
+
+    def start_from(self, rates: Sequence[float]) -> None:
+        """Make `rates` the initial learning rates of the groups, and their present ones."""
+        for group, initial, rate in zip(self.optimizer.param_groups, self.initial, rates, strict=True):
+            group["lr"] = initial["lr"] = rate
 
     def set_lr(self, lr: float) -> None:
         """Set the learning rate of the first group; other groups keep their proportion to it."""

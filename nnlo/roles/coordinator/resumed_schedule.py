@@ -6,19 +6,20 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from nnlo.adapter import adapter_of
+from nnlo.adapter import WrappedOptimizer, adapter_of
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optim import SCHEDULES
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Constant
+from nnlo.optim.use import OptimizerUse, read_use
 from nnlo.roles.context import RankContext
 from nnlo.storage.checkpoint.schedule_changes import (
     Change,
     SavedScheduler,
     describe_start,
     find_other_count,
-    find_other_rate,
+    read_position,
 )
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
@@ -49,18 +50,58 @@ def describe_schedule(
     }
 
 
+def read_optimizer_use(job: Job, context: RankContext) -> OptimizerUse:
+    """What the script's optimizer and scheduler objects have been through; nothing if nnlo creates the optimizer."""
+    spec = job.torch_optimizer
+    if spec is None or spec.kind is not None:
+        return OptimizerUse()
+    if isinstance(source := spec.source or context.optimized.get_optimizer, WrappedOptimizer):
+        return OptimizerUse(steps=source.count_steps(), has_default_rates=False)  # Keras keeps only the present rate
+    if job.instances is None:
+        return OptimizerUse()
+    use = read_use(job.instances.optimizers)
+    for scheduler in job.instances.schedulers:
+        use = use.with_scheduler(read_position(scheduler.state_dict()))
+    return use
+
+
+def has_trained_rates(job: Job, restored: RestoredCheckpoint, use: OptimizerUse, may_change_rates: bool) -> bool:
+    """Whether a training has left the rates in the script's optimizer, so that they are not the initial ones.
+
+    Args:
+        job: The job.
+        restored: The checkpoint.
+        use: The result of `read_optimizer_use`.
+        may_change_rates: Whether the job has a scheduler, or a callback that may change the training.
+    """
+    control = restored.master["control"]
+    first = OptimizerUse(**control["optimizer_use"])
+    if not use.is_since(first) or (job.torch_optimizer and "lr" in job.torch_optimizer.settings):
+        return False
+    if job.instances and all("initial_lr" in group for group in job.instances.list_groups()):
+        return False  # from which nnlo starts, and which no training changes
+    if use.position not in (0, first.position):
+        return True
+    have_moved = have_rates_moved(control)
+    if not (have_moved or may_change_rates):
+        return False
+    return not use.has_scripts_rates(first, restored.count_rounds(job), have_moved)
+
+
+def have_rates_moved(control: Tree) -> bool:
+    """Whether a scheduler or a callback of the saved run has changed the learning rates."""
+    return bool(control["groups"]) and [group["lr"] for group in control["groups"]] != control["initial_lrs"]
+
+
 def list_saved_schedulers(control: Tree) -> list[SavedScheduler]:
     """The schedulers in the controller's part of a checkpoint."""
-    states = [control["scheduler"], *control.get("further_schedulers", ())]
-    if "schedule" not in control:
-        return [SavedScheduler(state, None, None) for state in states if state is not None]
-    starts = control["schedule"]["schedulers"]
-    return [SavedScheduler(state, start, start["name"]) for state, start in zip(states, starts, strict=False)]
+    states = [control["scheduler"], *control["further_schedulers"]]
+    return list(map(SavedScheduler, states, control["schedule"]["schedulers"]))
 
 
 def has_used_scheduler(control: Tree, schedule: Tree) -> bool:
     """Whether a scheduler object of the script has gone on since the saved run began, as in an earlier `fit`."""
-    saved = [each.start["position"] if each.start else 0 for each in list_saved_schedulers(control)]
+    saved = [start["position"] for start in control["schedule"]["schedulers"]]
     positions = [start["position"] for start in schedule["schedulers"]]
     return any(position and position not in saved for position in positions)
 
@@ -68,7 +109,7 @@ def has_used_scheduler(control: Tree, schedule: Tree) -> bool:
 def check_scaled_rate(restored: RestoredCheckpoint, schedule: Tree) -> None:
     """Raises OptionsError if the saved run has scaled a rate, and this job's optimizer has a schedule in its place."""
     control = restored.master["control"]
-    if not schedule["in_optimizer"] or control.get("schedule", schedule)["in_optimizer"]:
+    if not schedule["in_optimizer"] or control["schedule"]["in_optimizer"]:
         return
     has_schedule = restored.history["arguments"]["schedule"] != Constant().recorded()
     if has_schedule or control["groups"]:
@@ -76,16 +117,6 @@ def check_scaled_rate(restored: RestoredCheckpoint, schedule: Tree) -> None:
             "--restore: a callback or a schedule of the saved run has changed the learning rate, and this run's "
             f"optimizer has {schedule['in_optimizer']}: give it a number as its rate, or begin a new run"
         )
-
-
-def find_rate_change(job: Job, restored: RestoredCheckpoint, schedule: Tree) -> Change | None:
-    """How the initial learning rates in `schedule`, a result of `describe_schedule`, differ from the saved ones."""
-    control = restored.master["control"]
-    saved = control["schedule"]["rates"] if "schedule" in control else control["initial_lrs"]
-    optimizer = restored.history["arguments"].get("optimizer")
-    if not saved and isinstance(optimizer, dict) and math.isnan(job.algorithm.rate):
-        saved = [optimizer.get("lr")]
-    return find_other_rate(saved, schedule["rates"])
 
 
 def find_scheduler_changes(
@@ -113,7 +144,7 @@ def find_formula_changes(job: Job, restored: RestoredCheckpoint, schedule: Tree)
     if isinstance(old, dict) and _name_schedule(old) != _name_schedule(new):
         changes.append(Change(_name_schedule(old), _name_schedule(new)))
     inner = schedule["in_optimizer"]
-    saved_inner = restored.master["control"].get("schedule", schedule)["in_optimizer"]
+    saved_inner = restored.master["control"]["schedule"]["in_optimizer"]
     if saved_inner != inner:
         changes.append(Change(saved_inner or "a constant rate", inner or "a constant rate"))
     return changes

@@ -25,14 +25,16 @@ from nnlo.storage.provenance import spell_value
 from nnlo.torch_compat import SCHEDULED_RATES, SCHEDULER_INTERNALS
 
 Warn: TypeAlias = Callable[[str], None]
+#: The saved and the present value of each setting that differs, by its path.
+Settings: TypeAlias = dict[str, tuple[str, str]]
 
 #: What `OneCycleLR`, `CyclicLR` and `SWALR` keep of their settings in the optimizer's groups.
 _GROUP_SETTINGS = ("max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr")
 #: Settings of torch's schedulers that grow with each parameter group that a loop adds.
 _LISTS_BY_GROUP = ("lr_lambdas", "min_lrs")
 #: The entries in the state of torch's schedulers that are no settings, or that only some versions of torch have.
-_NO_SETTINGS = {"last_epoch", "T_i", "T_cur", "best", "num_bad_epochs", "cooldown_counter", "verbose"}
-_NO_SETTINGS |= SCHEDULER_INTERNALS
+NO_SETTINGS = {"last_epoch", "T_i", "T_cur", "best", "num_bad_epochs", "cooldown_counter", "verbose"}
+NO_SETTINGS |= SCHEDULER_INTERNALS
 _MOST_NAMED_SETTINGS = 3
 _LONGEST_VALUE = 40
 #: Of a larger tensor in a scheduler's state, only the shape is compared.
@@ -58,46 +60,28 @@ class SavedScheduler:
 
     Attributes:
         state: Its `state_dict`.
-        start: The result of `describe_start`; None in checkpoints up to version 0.6.0.
-        name: The name of its class; None if the checkpoint does not have it.
+        start: The result of `describe_start`.
     """
 
     state: Tree
-    start: Tree | None
-    name: str | None
+    start: Tree
+
+    @property
+    def name(self) -> str:
+        """The name of its class."""
+        return str(self.start["name"])
 
     @property
     def cycles_momentum(self) -> bool:
         """Whether it, or a scheduler within it, has set the optimizer's momentum too."""
-        entries = _spell_state(self.state).items()
+        entries = spell_state(self.state).items()
         return any(path.endswith("cycle_momentum") and text == "True" for path, text in entries)
 
-    def is_same_kind(self, scheduler: Any) -> bool:
-        """Whether the state is that of a scheduler of this class."""
-        if self.name is not None:
-            return self.name == type(scheduler).__name__
-        state = scheduler.state_dict()
-        if not (isinstance(state, Mapping) and isinstance(self.state, Mapping)):
-            return isinstance(state, Mapping) == isinstance(self.state, Mapping)
-        own = state.keys() - _NO_SETTINGS
-        saved = self.state.keys() - _NO_SETTINGS
-        return bool(own == saved if _is_torchs(scheduler) else own <= saved)
-
-    def find_other_settings(self, scheduler: Any, start: Tree) -> dict[str, tuple[str, str]]:
-        """The saved and the present value of each setting that differs, by its path; `start` describes `scheduler`."""
-        saved = _spell_state(self.state)
-        if self.start is not None:
-            kept = {path: text for path, text in self.start["state"].items() if saved.get(path) == text}
-            old = kept | self.start["settings"]
-        elif _is_torchs(scheduler):
-            groups = len(scheduler.optimizer.param_groups)  # the saved run may have added more
-            saved |= _spell_state({key: self.state[key][:groups] for key in _LISTS_BY_GROUP if key in self.state})
-            has_own_rates = "cycle_momentum" in saved  # otherwise they are the optimizer's, and scripts change them
-            old = {path: text for path, text in saved.items() if has_own_rates or not path.endswith("base_lrs")}
-        else:
-            old = {}
-        new = start["state"] | start["settings"]
-        return {path: (text, new[path]) for path, text in old.items() if new.get(path, text) != text}
+    def find_other_settings(self, start: Tree) -> Settings:
+        """The settings that differ from those of a scheduler of the script, which `start` describes."""
+        saved = spell_state(self.state)
+        kept = {path: text for path, text in self.start["state"].items() if saved.get(path) == text}
+        return _compare_settings(kept | self.start["settings"], start)
 
     def find_change(
         self, scheduler: Any, start: Tree, warn: Warn, *, has_other_rate: bool, is_sole_writer: bool = False
@@ -111,22 +95,26 @@ class SavedScheduler:
             has_other_rate: Whether the optimizer's initial rates differ, of which a scheduler has a copy.
             is_sole_writer: Whether nothing but `scheduler` can have set the rates.
         """
-        name = type(scheduler).__name__
-        if not self.is_same_kind(scheduler):
-            return Change(self.name or "another scheduler", name)
-        settings = self.find_other_settings(scheduler, start)
-        if any(not (has_other_rate and path.endswith("base_lrs")) for path in settings):
-            change = describe_settings(name, settings)
-            if self.start is not None or has_other_rate:
-                return change
-            warn(
-                f"{change.new} goes on as {change.old}, since a checkpoint of version 0.6.0 or earlier does not tell "
-                "whether the training has changed these settings: for a new schedule, begin a new run from its weights"
-            )
+        name = start["name"]
+        if name != self.name:
+            return Change(self.name, name)
+        settings = self.find_other_settings(start)
+        has_other_settings = any(not (has_other_rate and path.endswith("base_lrs")) for path in settings)
+        position = start["position"] or 0
+        if position > 0 and position not in (self.start["position"], read_position(self.state)):
+            # The training may have changed any entry between that step and the checkpoint, and no step can be undone.
+            if has_other_settings and is_torchs(scheduler):
+                change = describe_settings(name, settings)
+                warn(
+                    f"{change.new} goes on as {change.old}, since it has been used, and is at another step than in "
+                    "the checkpoint: to change it, create the optimizer and the scheduler anew"
+                )
             return None
-        if self.start is not None and self.start["parts"] != start["parts"]:
+        if has_other_settings:
+            return describe_settings(name, settings)
+        if self.start["parts"] != start["parts"]:
             return Change(f"{name} of {', '.join(self.start['parts'])}", f"{name} of {', '.join(start['parts'])}")
-        is_edited = self.start is not None and self.start.get("functions", start["functions"]) != start["functions"]
+        is_edited = self.start["functions"] != start["functions"]
         with RngState():
             if _has_other_function(scheduler, self.state, is_edited, is_sole_writer, warn):
                 return Change(f"one function in {name}", "another")
@@ -148,9 +136,28 @@ def describe_start(scheduler: Any, state: Tree, **stepping: object) -> Tree:
         "parts": [type(part).__name__ for part in _list_parts(scheduler)],
         "functions": _digest_functions(scheduler),
         "position": read_position(state),
-        "state": _spell_state(state),
-        "settings": _spell_state(in_groups | stepping),
+        "state": spell_state(state),
+        "settings": spell_state(in_groups | stepping),
     }
+
+
+def compare_torch_settings(state: Tree, scheduler: Any, start: Tree) -> Settings:
+    """Compare a scheduler, which `start` describes, with a saved `state` whose own start is unknown.
+
+    Only of torch's classes is it known which entries are settings, so the result is empty for all others.
+    """
+    if not is_torchs(scheduler):
+        return {}
+    groups = len(scheduler.optimizer.param_groups)  # the saved run may have added more
+    saved = spell_state(state) | spell_state({key: state[key][:groups] for key in _LISTS_BY_GROUP if key in state})
+    has_own_rates = "cycle_momentum" in saved  # otherwise they are the optimizer's, and scripts change them
+    old = {path: text for path, text in saved.items() if has_own_rates or not path.endswith("base_lrs")}
+    return _compare_settings(old, start)
+
+
+def _compare_settings(old: Mapping[str, str], start: Tree) -> Settings:
+    new = start["state"] | start["settings"]
+    return {path: (text, new[path]) for path, text in old.items() if new.get(path, text) != text}
 
 
 def read_position(state: Tree) -> int | None:
@@ -181,7 +188,7 @@ def find_other_count(saved: Sequence[SavedScheduler], current: Sequence[Any]) ->
     """The change if schedulers were added or removed."""
     if len(saved) == len(current):
         return None
-    old = ", ".join(each.name or "a scheduler" for each in saved)
+    old = ", ".join(each.name for each in saved)
     new = ", ".join(type(scheduler).__name__ for scheduler in current)
     return Change(old or "no scheduler", new or "no scheduler")
 
@@ -192,7 +199,7 @@ def describe_changes(changes: Sequence[Change]) -> str:
     return f"the saved run had {' and '.join(old)}, and this run has {' and '.join(new)}"
 
 
-def describe_settings(name: str, settings: Mapping[str, tuple[str, str]]) -> Change:
+def describe_settings(name: str, settings: Settings) -> Change:
     """Name a few of the settings; those that torch derives from others only if no other differs."""
     derived = [path for path in settings if path.startswith("_schedule_phases") or path.endswith("base_lrs")]
     paths = [path for path in settings if path not in derived] or derived
@@ -210,11 +217,12 @@ def _list_parts(scheduler: Any) -> Sequence[Any]:
     return vars(scheduler)["_schedulers"] if is_container else ()
 
 
-def _is_torchs(scheduler: Any) -> bool:
-    return type(scheduler).__module__ == lr_scheduler.__name__ and all(map(_is_torchs, _list_parts(scheduler)))
+def is_torchs(scheduler: Any) -> bool:
+    """Whether the scheduler, and each scheduler within it, is of one of torch's own classes."""
+    return type(scheduler).__module__ == lr_scheduler.__name__ and all(map(is_torchs, _list_parts(scheduler)))
 
 
-def _spell_state(state: Tree) -> dict[str, str]:
+def spell_state(state: Tree) -> dict[str, str]:
     """The entries of a scheduler's state that may be settings, as text, by paths such as "_schedulers.1.T_max"."""
     return dict(_list_entries("", state))
 
@@ -224,7 +232,7 @@ def _list_entries(path: str, value: Any) -> Iterator[tuple[str, str]]:
         value = {str(index): item for index, item in enumerate(value)}
     if isinstance(value, Mapping) and value and all(isinstance(key, str) for key in value):
         for key, item in value.items():
-            if key not in _NO_SETTINGS:
+            if key not in NO_SETTINGS:
                 yield from _list_entries(f"{path}.{key}" if path else key, item)
     else:
         yield path, spell_value(_as_plain(value))

@@ -28,10 +28,11 @@ def read_changes(caplog):
 
 def store_as_release(monkeypatch):
     """Leave out the keys that checkpoints up to version 0.6.0 lack."""
-    for owner, key in ((TrainingController, "schedule"), (LoopObjects, "schedulers")):
+    later = {TrainingController: ("schedule", "optimizer_use"), LoopObjects: ("schedulers", "optimizer_uses")}
+    for owner, keys in later.items():
 
-        def state_dict(self, original=owner.state_dict, key=key):
-            return {name: value for name, value in original(self).items() if name != key}
+        def state_dict(self, original=owner.state_dict, keys=keys):
+            return {name: value for name, value in original(self).items() if name not in keys}
 
         monkeypatch.setattr(owner, "state_dict", state_dict)
 
@@ -170,10 +171,26 @@ def test_a_scheduler_that_ends_before_the_saved_step_is_refused(interface, tmp_p
 
 
 @pytest.mark.parametrize("interface", ["fit", "loop"])
-def test_the_rate_0_gets_a_warning(interface, tmp_path, caplog):
-    INTERFACES[interface](Script("LinearLR", 2), tmp_path)
-    INTERFACES[interface](Script("LinearLR", 3, horizon=2), tmp_path)
-    assert sum("learning rate 0: make the schedule as long as the whole run" in text for text in caplog.messages) == 1
+@pytest.mark.parametrize(("lr", "rate"), [(0.1, "0.025"), (0.2, "0.05")])
+def test_the_log_has_the_saved_rate_and_the_present_one(lr, rate, interface, tmp_path, caplog):
+    caplog.set_level("INFO", logger="nnlo")
+    INTERFACES[interface](Script("StepLR", 2, horizon=3), tmp_path)
+    INTERFACES[interface](Script("StepLR", 3, lr=lr), tmp_path)
+    [record] = [record for record in caplog.records if "goes on from checkpoint" in record.message]
+    assert record.levelname == "INFO"
+    assert record.message.endswith(f": epoch 2, step 6, learning rate {rate} (saved: 0.025)")
+
+
+def test_the_log_shows_a_schedule_of_the_loop_that_begins_again(tmp_path, caplog):
+    caplog.set_level("INFO", logger="nnlo")
+    for steps in (4, 6):
+        with running(checkpoint=tmp_path, restore="auto") as run:
+            model = loops.network()
+            model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), loops.batches(BATCH, SAMPLES))
+            for count, (_, batch) in enumerate(zip(run.steps(steps), loops.cycle(loader), strict=False), 1):
+                optimizer.param_groups[0]["lr"] = 0.01 * count
+                take_step(run, model, optimizer, batch)
+    assert caplog.text.count("step 4, learning rate 0.01 (saved: 0.04)") == 1
 
 
 class Halving(nnlo.Callback):

@@ -138,7 +138,7 @@ def test_a_script_says_that_it_resumes_unless_it_is_quiet(capsys, caplog):
     assert "goes on" not in capsys.readouterr().err
     model = nn.Sequential(nn.Linear(4, 2), nn.ReLU())
     nnlo.fit(model, (X, Y), epochs=3, batch=10, checkpoint="cp", restore="auto")
-    assert "nnlo: goes on from checkpoint cp/000002: epoch 2\n" in capsys.readouterr().err
+    assert "nnlo: goes on from checkpoint cp/000002: epoch 2, step " in capsys.readouterr().err
 
 
 def test_fit_notices_the_layers_and_the_loss_but_no_augmentation(caplog):

@@ -160,18 +160,6 @@ def test_a_wrapper_of_another_class_is_refused():
         Script().fit(1, optimizer=type("Plain", (), {"step": None})(), scheduler=None)
 
 
-@pytest.mark.parametrize("mode", ["downpour", "allreduce", "dsgd"])
-def test_an_epoch_at_the_rate_zero_gets_a_warning(mode, caplog):
-    Script("from zero").fit(2, mode=mode, comm=VirtualWorld(3))
-    assert caplog.text.count("learning rate 0:") == caplog.text.count("give scheduler_interval='step'") == 1
-
-
-@pytest.mark.parametrize(("epochs", "warnings"), [(1, 0), (3, 1)])
-def test_steps_at_the_rate_zero_get_a_warning_if_they_fill_an_epoch(epochs, warnings, caplog):
-    Script("to zero", interval="step").fit(epochs)
-    assert caplog.text.count("give scheduler_interval='epoch'") == warnings
-
-
 @pytest.mark.parametrize("collect", [list, tuple, lambda loaders: dict(zip("ab", loaders, strict=True))])
 def test_several_validation_loaders_are_refused(collect):
     loaders = collect([torch.utils.data.DataLoader(Batches.x)] * 2)

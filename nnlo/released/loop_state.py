@@ -1,0 +1,161 @@
+"""Upgrades a worker's part of a loop's checkpoint: on rank 0 as it is read, and then for the script's objects."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cached_property
+
+from nnlo.algos import Pattern
+from nnlo.data.scheduler import UNBOUNDED
+from nnlo.logs import LOG
+from nnlo.loop.data.shards import WorkerRank
+from nnlo.loop.data.source import FIRST, LoaderSource
+from nnlo.loop.objects import LoopObjects
+from nnlo.loop.state import LoopState
+from nnlo.manager.data_setup import DATASET_ORDER
+from nnlo.optim.use import OptimizerUse
+from nnlo.released.compiled_names import rename_modules
+from nnlo.released.passes import upgrade_pool
+from nnlo.released.schedules import infer_start, name_start
+from nnlo.storage.checkpoint.schedule_changes import find_other_rate, read_position
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.torch_compat import BATCH_NORMS
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
+
+_LATER_COUNTS = ("phase", "first_epoch", "first_step", "start", "backward_passes")
+
+
+class WorkerReader:
+    """Reads the workers' states from a checkpoint, in today's form.
+
+    Args:
+        restored: The checkpoint.
+        numbers: The workers whose states it has.
+        batches: The number of batches in a pass over the first loader; 0 if it is not known.
+    """
+
+    def __init__(self, restored: RestoredCheckpoint, numbers: list[int], batches: int) -> None:
+        self._restored = restored
+        self._numbers = numbers
+        self._batches = batches
+
+    def read(self, number: int) -> Tree:
+        """Read the state of worker `number`; that of a `fit` stays as it is. Raise DataError if it is damaged."""
+        saved = self._restored.read_worker(number)
+        computing = saved["computing"]
+        if "loop" not in computing:
+            return saved
+        computing.setdefault("local", {})
+        defaults: Tree = {
+            "values": {},
+            "recent_logs": {},
+            "epoch_passes": {},
+            "epoch_random": None,
+            "script_random": None,
+        }
+        loop = computing["loop"] = defaults | computing["loop"]
+        if "position" not in loop:  # before version 0.2.0
+            # At an epoch's end, the loop has the random state from before the next epoch's first lines.
+            loop["position"] = self._find_position(number, is_within_epoch="random" not in loop)
+            computing["random"] = loop.pop("random", computing["random"])
+        loop["position"] = dict.fromkeys(_LATER_COUNTS, 0) | loop["position"]
+        return saved
+
+    @cached_property
+    def _left(self) -> dict[int, list[Tree]]:
+        """The batches that are left for each worker, as ranges [epoch, first, count]."""
+        dealer = self._restored.master.get("dealer")
+        if dealer is None:
+            return {number: list(self._restored.read_worker(number)["ranges"]) for number in self._numbers}
+        left = {number: list(dealer["granted"].get(number, ())) for number in self._numbers}
+        for pool in dealer["pools"]:
+            unassigned = [pool["epoch"], pool["next"], UNBOUNDED]
+            left.setdefault(pool["workers"][0], []).extend([*pool["returned"], unassigned])
+        return left
+
+    def _find_position(self, number: int, is_within_epoch: bool) -> Tree:
+        restored = self._restored
+        job = restored.checkpoint.manifest["job"]
+        epoch = restored.epochs_closed
+        entry = {"loader": FIRST, "number": epoch, "earlier_reads": 0, "spans_epochs": False, "done": []}
+        entry["spans"] = [span[1:] for own in self._left.values() for span in own if span[0] == epoch]
+        entry["stride"] = int((job.get("order") or "1").removeprefix(DATASET_ORDER))
+        if job["exchange"] == Pattern.GOSSIP.value:
+            entry["repetition"], entry["position"], _ = min(self._left[number])
+        else:
+            starts = [span[1] for span in self._left[number] if span[0] == epoch]
+            entry["position"] = min(starts, default=self._batches)
+        # That format has no count of the script's steps. Only in its mode allreduce was every round one step.
+        step = restored.master["batches"] // len(self._numbers)
+        if job["mode"] == "allreduce":
+            step = restored.checkpoint.manifest["rounds"]
+        passes = [entry] if is_within_epoch else []
+        return {"step": step, "is_within_epoch": is_within_epoch, "loaders": {}, "passes": passes}
+
+
+def upgrade_script_state(saved: Tree, state: LoopState) -> None:
+    """Upgrade what needs the script's objects and loaders in a result of `ScriptStates.read`, before it is loaded."""
+    if "optimizer_uses" not in saved["objects"]:  # up to version 0.7.0
+        _upgrade_objects(saved, state.objects)
+    if saved["position"].get("draws") is None:
+        _keep_old_cut(state)
+    for entry in saved["position"]["passes"]:
+        if "index" not in entry:
+            entry["index"] = _count_done_steps(entry, state.iterators.sources.get(FIRST), len(saved["all_passes"]))
+
+
+def _upgrade_objects(saved: Tree, objects: LoopObjects) -> None:
+    old = saved["objects"]
+    optimizers = old["optimizers"]
+    defaults: Tree = {"initial_settings": {}, "meters": [], "late": {}, "attached": {}, "trainable": []}
+    defaults |= {"groups": [[] for _ in optimizers], "optimizer_uses": [OptimizerUse()._asdict() for _ in optimizers]}
+    new = saved["objects"] = defaults | old
+    if "schedulers" in old:
+        return
+    own = objects.state_dict()
+    if "meters" not in old:  # such a checkpoint has no module that overloads ==, as a metric may
+        new["modules"] = list(old["modules"])
+        for index, module in enumerate(objects.first_modules):
+            if not isinstance(module == objects.module, bool):
+                new["modules"].insert(index, own["modules"][index])
+    new["modules"] = rename_modules(new["modules"], [name for name, _ in own["modules"]])
+    new["schedulers"] = [_infer_start(saved, objects, index) for index in range(len(old["others"]))]
+
+
+def _infer_start(saved: Tree, objects: LoopObjects, index: int) -> Tree | None:
+    """The start of one of the saved "others"; None if it is no scheduler, which the checkpoint does not say."""
+    others = saved["objects"]["others"]
+    name, state = others[index]
+    counts_steps = read_position(state) is not None
+    if len(others) != len(objects.first_others):
+        return name_start(name) | {"optimizer": 0} if counts_steps and len(objects.first_optimizers) == 1 else None
+    own = objects.scheduler_starts[index]
+    if not own:
+        return None
+    if own["name"] != name:
+        return name_start(name) | {"optimizer": own["optimizer"]} if counts_steps else None
+
+    def warn(text: str) -> None:
+        if saved["is_first"] and not saved["is_finished"]:
+            LOG.warning("restore: %s", text)
+
+    old_rates = objects.read_initial_rates(saved["objects"]["initial_settings"], own["optimizer"])
+    new_rates = objects.read_initial_rates(objects.initial_settings, own["optimizer"])
+    return infer_start(state, objects.first_others[index], own, bool(find_other_rate(old_rates, new_rates)), warn)
+
+
+def _count_done_steps(saved: Tree, source: LoaderSource | None, workers: int) -> int:
+    """The steps done in a pass that was saved before version 0.2.0; 0 if its sampler has no length."""
+    if source is None or source.is_stream:
+        return int(saved["position"])
+    with suppress(TypeError, NotImplementedError):
+        batches = source.count_batches(WorkerRank(0, 1))
+        return max(0, batches - len(upgrade_pool(saved, batches)["pool"])) // workers
+    return 0
+
+
+def _keep_old_cut(state: LoopState) -> None:
+    """Allow batch slices of one sample in a run from before version 0.3.0, unless it has BatchNorm."""
+    if not any(isinstance(layer, BATCH_NORMS) for model in state.objects.modules for layer in model.modules()):
+        for source in state.iterators.sources.values():
+            source.least_part = source.least_part if source.loader.drop_last else 1

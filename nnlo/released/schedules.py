@@ -1,0 +1,111 @@
+"""Upgrades checkpoints up to version 0.6.0, which do not have the schedule as it was before the training.
+
+That start is made up from the script's own schedulers, so that only what the last state proves counts as a change.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from nnlo.logs import LOG
+from nnlo.optim.optimizer_set import OptimizerSet
+from nnlo.optim.scheduler_config import SchedulerConfig
+from nnlo.roles.context import RankContext
+from nnlo.storage.checkpoint.schedule_changes import (
+    NO_SETTINGS,
+    Warn,
+    compare_torch_settings,
+    describe_settings,
+    find_other_rate,
+    is_torchs,
+    spell_state,
+)
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
+from nnlo.training.job import Job
+
+
+def upgrade_fit_schedule(
+    restored: RestoredCheckpoint,
+    job: Job,
+    context: RankContext,
+    schedule: Tree,
+    configs: Sequence[SchedulerConfig],
+    groups: Sequence[Mapping[str, Any]],
+) -> None:
+    """Give the controller's part of a checkpoint its "schedule", if it lacks one.
+
+    Args:
+        restored: The checkpoint.
+        job: The job that resumes.
+        context: Rank 0's model and data.
+        schedule: The result of `describe_schedule` for the job.
+        configs: The job's schedulers.
+        groups: The parameter groups that they have been created for; empty without schedulers.
+    """
+    control = restored.master["control"]
+    if "schedule" in control:
+        return
+    rates = control["initial_lrs"]
+    optimizer = restored.history["arguments"].get("optimizer")
+    if not rates and isinstance(optimizer, dict) and math.isnan(job.algorithm.rate):
+        rates = [optimizer.get("lr")]
+    # For a manual step, version 0.2.0 stored the rates that the schedulers had set when they were created.
+    is_manual = isinstance(context.optimized.optimizers, OptimizerSet)
+    if is_manual and groups and rates == [float(group["lr"]) for group in groups]:
+        rates = schedule["rates"]
+    states = [state for state in (control["scheduler"], *control["further_schedulers"]) if state is not None]
+    starts = [name_start("a scheduler") for _ in states]
+    if len(states) == len(configs):
+        has_other_rate = find_other_rate(rates, schedule["rates"]) is not None
+        starts = [
+            infer_start(state, config.scheduler, own, has_other_rate, LOG.warning)
+            if _has_same_entries(state, config.scheduler)
+            else name_start("another scheduler")
+            for state, config, own in zip(states, configs, schedule["schedulers"], strict=True)
+        ]
+    control["schedule"] = {"rates": rates, "schedulers": starts, "in_optimizer": schedule["in_optimizer"]}
+
+
+def name_start(name: str) -> Tree:
+    """The start of a saved scheduler that the script does not have any more."""
+    return {"name": name, "position": 0, "state": {}, "settings": {}}
+
+
+def infer_start(state: Tree, scheduler: Any, own: Tree, has_other_rate: bool, warn: Warn) -> Tree:
+    """The start of a saved scheduler of the same class as the script's.
+
+    Args:
+        state: The saved `state_dict`.
+        scheduler: The script's scheduler.
+        own: The result of `describe_start` for `scheduler`.
+        has_other_rate: Whether the initial rates differ. Only then do other settings count as a new schedule.
+        warn: Gets a warning if other settings do not count.
+    """
+    saved = spell_state(state)
+    start = own | {
+        "position": 0,
+        "state": {path: text for path, text in own["state"].items() if saved.get(path) == text},
+    }
+    settings = compare_torch_settings(state, scheduler, own)
+    if has_other_rate:
+        return start | {"settings": own["settings"] | {path: old for path, (old, _) in settings.items()}}
+    if settings:
+        change = describe_settings(own["name"], settings)
+        warn(
+            f"{change.new} goes on as {change.old}, since a checkpoint of version 0.6.0 or earlier does not tell "
+            "whether the training has changed these settings: for a new schedule, begin a new run from its weights"
+        )
+    return start
+
+
+def _has_same_entries(saved: Tree, scheduler: Any) -> bool:
+    """Whether a saved state, whose class `fit` did not store, is that of a scheduler of this class."""
+    state = scheduler.state_dict()
+    if not (isinstance(state, Mapping) and isinstance(saved, Mapping)):
+        return isinstance(state, Mapping) == isinstance(saved, Mapping)
+    own_keys = state.keys() - NO_SETTINGS
+    saved_keys = saved.keys() - NO_SETTINGS
+    return bool(own_keys == saved_keys if is_torchs(scheduler) else own_keys <= saved_keys)
