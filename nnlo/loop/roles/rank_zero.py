@@ -181,6 +181,7 @@ class LoopCheckpointer(Checkpointer):
         """Take `list_shards`, which returns the files of FSDP shards that the workers have written themselves."""
         super().__init__(*arguments)
         self._list_shards = list_shards
+        self._weights: Tree = {}
 
     @property
     def can_save(self) -> bool:
@@ -195,7 +196,19 @@ class LoopCheckpointer(Checkpointer):
         self._status = CheckpointStatus.NONE
         if super().is_due(over or self.owner.stop_at_once, signalled):
             self._status = CheckpointStatus.SAVING if is_resumable else CheckpointStatus.WANTED
+        # The first worker's script goes on once its state is sent, which may be long before `commit`.
+        self._weights = self._copy_weights() if self._status is CheckpointStatus.SAVING else {}
         return self._status
+
+    def _copy_weights(self) -> Tree:
+        """Return the "vector" of the first worker's model in `allreduce`, where no message carries the weights."""
+        if self.context.layout.parameters:
+            return {}
+        layout = self.context.optimized.layout
+        vector = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
+        for slot in layout.parameters:
+            slot.view(vector).copy_(as_real(find_parameter(self.context.module, slot.name).detach()))
+        return {"vector": vector}
 
     def is_due(self, over: bool, signalled: bool) -> bool:
         if self.can_save or over or self._status is CheckpointStatus.WANTED:
@@ -212,15 +225,9 @@ class LoopCheckpointer(Checkpointer):
         self._about["epoch"] = self.validation.clock.locate(samples)
 
     def commit(self, tree: Tree, preempting: bool) -> None:
-        """Complete the checkpoint, adding any FSDP shards that the workers have written.
-
-        In `allreduce`, no message carries the weights, so they are taken from the first worker's model.
-        """
-        if not self.context.layout.parameters:
-            layout = self.context.optimized.layout
-            tree["vector"] = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
-            for slot in layout.parameters:
-                slot.view(tree["vector"]).copy_(as_real(find_parameter(self.context.module, slot.name).detach()))
+        """Complete the checkpoint, adding the weights of `plan` and any FSDP shards that the workers have written."""
+        tree = tree | self._weights
+        self._weights = {}
         assert self._draft is not None
         for shard in self._list_shards():
             self._draft.adopt(shard)

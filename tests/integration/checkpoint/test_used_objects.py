@@ -111,6 +111,13 @@ def test_a_cell_that_is_run_again_after_an_error_decays_once(resuming, caplog):
     assert "restore" not in caplog.text
 
 
+@pytest.mark.parametrize("options", [{}, {"split_batches": True}, {"mode": "local"}])
+def test_a_checkpoint_after_which_the_loop_goes_on_has_the_weights_of_its_own_step(options, tmp_path):
+    whole = Notebook("momentum", None).loop(3, checkpoint=tmp_path, checkpoint_interval=1, keep=3, **options)
+    for name in ("000001", "000002"):
+        assert_same_model(Notebook("momentum", None).loop(3, restore=tmp_path / name, **options), whole)
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(("saved", "used"), [(1, 5), (4, 5), (5, 5), (5, 3)])
 @pytest.mark.parametrize("origin", ["nnlo", "file"])
