@@ -43,7 +43,7 @@ class LoopObjects:
         parts: The other objects and their attributes, as a GradScaler or a scheduler in a wrapper.
         lazy_tensors: The tensors that were lazy when their models were prepared.
         initial_settings: The numbers in the optimizers' groups when they were prepared, by `name_setting`.
-        uses: What each optimizer had been through when the training began.
+        uses: What each optimizer had been through before it was prepared, or before the saved run.
         scheduler_starts: For each of `first_others`, what `note_schedulers` has kept; None if it is no scheduler.
         distributed: The submodules that use DDP or FSDP.
         is_internal: Whether nnlo itself, and not the script, is saving or loading a state.
@@ -90,6 +90,7 @@ class LoopObjects:
                 self._sharded_parameters[item] = list(item.parameters())
         elif isinstance(item, Optimizer):
             self._note_settings(item)
+            self.uses.setdefault(item, OptimizerUse())
             self.optimizers.append(item)
             self._optimizer_states[item] = OptimizerState(item)
         else:
