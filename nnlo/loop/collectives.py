@@ -30,7 +30,6 @@ from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import FOLLOW, START
 from nnlo.reporting.loggers.progress import metric_parts
 from nnlo.storage.checkpoint.serialize import Tree, save_to_bytes
-from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.recorder import NON_METRIC_KEYS
 
@@ -49,7 +48,6 @@ class Collectives:
         self.fetcher = fetcher
         self.options = options
         self.warnings = StepWarnings(progress, options, verbose)
-        self.gathered_lists = ListMemory()
         self._handover = self.driver.handover
         self._published: dict[str, float] = {}
         self._has_late_logs = False
@@ -199,7 +197,8 @@ class Collectives:
             metadata = splitter.describe_part(samples, full, worker)
             assert metadata.rows is not None
             self.progress.warnings.check_part(metadata.share, splitter.schedule.current)
-            part = layout.take(batch, metadata.rows, samples)
+            rows = metadata.rows
+            part = layout.take(batch, rows, samples)
             iterators.drawn.is_advanced = True
             iterators.append(iterators.drawn, part, metadata)
             iterators.track_padding()
@@ -207,11 +206,14 @@ class Collectives:
         else:
             full = max(samples, worker.world_size)
             splitter = splitter.for_evaluation(samples, worker.world_size)
-            part = layout.take(batch, splitter.cut(samples, full, worker)[worker.rank], samples)
+            rows = splitter.cut(samples, full, worker)[worker.rank]
+            part = layout.take(batch, rows, samples)
             queue = BatchQueue() if iterators.drawn_size else iterators.drawn  # a script may draw all batches this way
             queue.take(iterators.append(queue, part, splitter.describe_part(samples, full, worker)))
             self._split_evaluation = self._moment
             self.fetcher.on_part(self.driver.at_close)
+        self.fetcher.gathered_lists.batches.stacks = False
+        self.fetcher.gathered_lists.batches.note(part, rows.stop - rows.start)
         self.state.generators.hold(LOOSE_PART)
         if self._handover.stage is Stage.SETUP and iterators.drawn.waiting and self.state.objects.optimizers:
             self.progress.seeding.begin_stream()  # a loop over a plain range starts only with its first loss

@@ -26,7 +26,6 @@ from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
 from nnlo.reporting.advice import announce_server_wait
 from nnlo.reporting.files import OutputFiles
-from nnlo.reporting.loggers.progress import ProgressLogger
 from nnlo.reporting.loggers.run_log import RunLogger
 from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.reporting.tracking.callback import TrackingCallback
@@ -34,6 +33,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.coordinator.checkpointer import load_callback_states
 from nnlo.roles.coordinator.controller import TrainingController
+from nnlo.roles.coordinator.parts import find_parts
 from nnlo.roles.dispatch import make_coordinator
 from nnlo.roles.plan import Backend
 from nnlo.runtime.status import describe_ending
@@ -118,7 +118,7 @@ async def _train(
     files = reporting.files
     log = RunLogger(job, history, transport.job_ranks)
     aliases = history.get("metric_aliases", ())
-    make_progress = partial(context.choose(ProgressLogger), aliases=aliases, has_staleness=job.has_staleness)
+    make_progress = partial(find_parts(context).progress, aliases=aliases, has_staleness=job.has_staleness)
     progress = [make_progress(job.epochs, context.train_data.samples)] if job.config.verbose else []
     _warn_of_hazards(job, context, history)
     warn_of_separate_states(job)

@@ -133,7 +133,6 @@ class BatchStep:
         weight: What gives a training batch its weight.
         names: The further numbers of the training step.
         validation_names: Those of validation.
-        classes: The number of classes, if the loss is that of a classifier; else 0.
         tracker: Reads the metrics that the model keeps itself, if it has any.
         loss_scale: The first factor for the loss, if the model computes in float16 by itself.
         reduction: That of a loss which the step computes and can defer, as the compiled loss of Keras; else None.
@@ -153,7 +152,6 @@ class BatchStep:
     weight: BatchWeight = BatchWeight.SAMPLES
     names: tuple[str, ...] = ()
     validation_names: tuple[str, ...] = ()
-    classes: int = 0
     tracker: MetricTracker | None = None
     loss_scale: float | None = None
     reduction: LossReduction | None = None

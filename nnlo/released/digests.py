@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import partial
 from itertools import combinations
 
 from torch import nn
 
+from nnlo.logs import LOG
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import named_tensors, saved_name
 from nnlo.torch_compat import COMPILED_MODULE
@@ -53,3 +55,19 @@ def _add_wrappers(places: Collection[str], name: str) -> str:
         is_compiled = path in places or _without_numbers(path) in places
         parts += [COMPILED_MODULE, part] if is_compiled else [part]
     return ".".join(parts)
+
+
+def adopt_earlier_layout(module: nn.Module, changes: StateChanges, layout: Layout, digest: str, warns: bool) -> Layout:
+    """Return the message layout of the resumed or replayed run, which has `digest`; `layout` if that is another model.
+
+    That run may have compiled other submodules, or have sent all buffers and no frozen parameters.
+    """
+    full = Layout.of(module)
+    if full.digest != digest:
+        if had_digest(module, changes, digest):
+            return replace(layout, earlier_digest=digest)
+        if full.digest == layout.digest or not had_digest(module, None, digest):
+            return layout
+    if layout.mutations and warns:
+        LOG.warning("what forward() changes in '%s' is lost, as in the earlier run", layout.mutations[0].name)
+    return replace(full, mutated=layout.mutated, earlier_digest=digest)

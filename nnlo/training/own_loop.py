@@ -26,7 +26,6 @@ class OwnLoop(ABC):
         sends_settings: Whether these end with the optimizer's settings, for whoever applies the update.
         optimizer: Stands for the script's optimizers in an algorithm; None if a copy takes the steps.
         initial_rate: The learning rate of the script's first optimizer, before any scheduler; NaN if it has none.
-        has_several_optimizers: Whether the script has prepared more than one.
         has_shards: Whether it has prepared a model that torch shards.
         lazy_tensors: The tensors that were lazy when it prepared their models.
         has_dataset: Whether the job's data stand for the script's; otherwise they are a placeholder.
@@ -39,7 +38,6 @@ class OwnLoop(ABC):
     sends_settings: bool
     optimizer: FlatOptimizer | None
     initial_rate: float
-    has_several_optimizers: bool
     has_shards: bool
     lazy_tensors: Sequence[Tensor]
     has_dataset: bool

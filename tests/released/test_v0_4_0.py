@@ -19,14 +19,15 @@ def read_expected(kind, name):
 @pytest.mark.parametrize("name", v0_4_0.FITS)
 def test_fit_with_split_batches_resumes_to_the_released_result(name):
     unpack("fits", name, "stored", v0_4_0.FOLDER)
-    assert_close(v0_4_0.fit(name), read_expected("fits", name))
+    options = {"gather_loss": False} if name == "large_outputs" else {}  # as version 0.4.0 had decided
+    assert_close(v0_4_0.fit(name, **options), read_expected("fits", name))
 
 
 @pytest.mark.slow
 def test_loss_of_large_outputs_stays_local_through_a_further_checkpoint():
     unpack("fits", "large_outputs", "stored", v0_4_0.FOLDER)
     with pytest.raises(Preempted):
-        v0_4_0.fit("large_outputs", interrupt_at=MID_EPOCH + SAMPLES)
+        v0_4_0.fit("large_outputs", interrupt_at=MID_EPOCH + SAMPLES, gather_loss=False)
     result = v0_4_0.fit("large_outputs")
     assert_close({**result, "restored_at": result["restored_at"][:1]}, read_expected("fits", "large_outputs"))
 

@@ -32,7 +32,6 @@ KNOWN = {
     },
     "model/user_code.py": {"load_file"},
     "optimize/function/interrupter.py": {"_may_interrupt"},
-    "optimize/training/checks.py": {"_describe_term"},
     "runtime/status.py": {"_find_cause"},
 }
 

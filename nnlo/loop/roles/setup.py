@@ -118,7 +118,6 @@ class LoopRoles(OwnLoop):
     def __post_init__(self) -> None:
         self.monitored = LoggedNames()
         self.initial_rate = self.optimizers.initial_rate
-        self.has_several_optimizers = len(self.state.objects.optimizers) > 1
         self.lazy_tensors = self.state.objects.lazy_tensors
         self.has_shards = self.state.objects.distributed.mesh is not None
         self.optimizer = None if self.sends_settings else self.optimizers.stand_in

@@ -17,7 +17,7 @@ from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_job
 from nnlo.model.batch_step import BatchWeight
 from nnlo.model.manual.trial import TrialStep
-from nnlo.released.digests import had_digest
+from nnlo.released.digests import adopt_earlier_layout
 from nnlo.roles.plan import ExchangePlan, ReplyContent
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import compute_checksum
@@ -114,7 +114,7 @@ async def _agree_on_layout(
     changes = StateChanges(changing, exact, mutated, sends_mutations)
     layout = await run_on_all(transport, partial(Layout.of, module, changes))
     if job.earlier_digest and job.earlier_digest != layout.digest:
-        layout = _adopt_earlier_layout(module, changes, layout, job.earlier_digest, warns=transport.rank == 0)
+        layout = adopt_earlier_layout(module, changes, layout, job.earlier_digest, warns=transport.rank == 0)
     digests = await all_gather_object(transport, [layout.digest, len(job.sum_names)])
     differing = [rank for rank, other in zip(transport.job_ranks, digests, strict=True) if other != digests[0]]
     if mutated:
@@ -125,19 +125,3 @@ async def _agree_on_layout(
         fault = f"rank {differing[0]} built a different model than rank {transport.job_ranks[0]}"
         await raise_on_all(transport, OptionsError(f"{fault}: build_model() must do the same everywhere"))
     return layout
-
-
-def _adopt_earlier_layout(module: nn.Module, changes: StateChanges, layout: Layout, digest: str, warns: bool) -> Layout:
-    """Return the message layout of the resumed or replayed run, which has `digest`; `layout` if that is another model.
-
-    That run may have compiled other submodules, or have sent all buffers and no frozen parameters.
-    """
-    full = Layout.of(module)
-    if full.digest != digest:
-        if had_digest(module, changes, digest):
-            return replace(layout, earlier_digest=digest)
-        if full.digest == layout.digest or not had_digest(module, None, digest):
-            return layout
-    if layout.mutations and warns:
-        LOG.warning("what forward() changes in '%s' is lost, as in the earlier run", layout.mutations[0].name)
-    return replace(full, mutated=layout.mutated, earlier_digest=digest)

@@ -26,13 +26,11 @@ from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.state import SavedState, find_state_changes
 from nnlo.model.inspect.trial_modes import differentiable_rnns
-from nnlo.model.labels import ClassLabels
-from nnlo.model.losses import name_torch_loss
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import CustomMetric, batch_metrics, make_lenient
 from nnlo.model.own_loss import TargetRecorder, find_label_name, find_loss_weight, may_give_loss
 from nnlo.model.replica import batch_on_device, try_on_device
-from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold
+from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold, refuse_unused_kind
 from nnlo.model.scores.whole_set import depends_on_batches
 from nnlo.model.step import eval_mode, in_mode
 from nnlo.runtime.rng import isolated_rng
@@ -70,7 +68,6 @@ class StepFacts:
     label_name: str = ""
     weight: BatchWeight = BatchWeight.SAMPLES
     names: Collection[str] = ()
-    classes: int = 0
     is_weight_known: bool = True
     divisor_ratios: Collection[float] = ()
     fits_default_metrics: bool = False
@@ -185,6 +182,7 @@ def _try_training(
     if loss.step.validation:
         metrics = batch_metrics(metrics)
     check_result(result, loss, metrics)
+    refuse_unused_kind(loss, result)
     facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
     if isinstance(loss.step.training, TrialStep):
         return facts
@@ -251,7 +249,7 @@ def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
 def adapt_job(job: Job, facts: StepFacts) -> Job:
     """Return the job with its step configured from the trial's `facts`, and without default metrics that fail."""
     step = replace(job.loss.step, input_names=tuple(facts.input_names), names=tuple(facts.names))
-    step = replace(step, label_name=facts.label_name, weight=BatchWeight(facts.weight), classes=facts.classes)
+    step = replace(step, label_name=facts.label_name, weight=BatchWeight(facts.weight))
     if facts.has_several_means:
         step = replace(step, reduction=LossReduction.SEVERAL_MEANS)
     if job.has_default_metrics:
@@ -310,23 +308,6 @@ def _fits_default_metrics(job: Job, loss: Loss, result: StepResult) -> bool:
     return True
 
 
-def _count_classes(loss: Loss, result: StepResult) -> int:
-    """Return the number of classes, from the output's shape; 0 unless the loss is known to be a classifier's."""
-    output = getattr(result.output, "logits", result.output)
-    labels = result.labels
-    if not (isinstance(output, Tensor) and isinstance(labels, Tensor) and labels.numel()):
-        return 0
-    loss = name_torch_loss(loss)
-    if loss.step.training or not loss.classifies:
-        return 0
-    if output.numel() > labels.numel():
-        return output.numel() // labels.numel()
-    if result.loss is not None:  # the model's own loss may be that of a regression
-        return 0
-    is_one_hot = isinstance(loss.labels, ClassLabels) and output.dim() > 1
-    return output.shape[1] if is_one_hot else 2
-
-
 def _read_result(
     job: Job,
     module: nn.Module,
@@ -337,7 +318,7 @@ def _read_result(
     validates: bool = False,
 ) -> StepFacts:
     step = loss.step.adapted_to(module, result, batch.samples)
-    facts = StepFacts(step.input_names, step.label_name, step.weight, step.names, _count_classes(loss, result))
+    facts = StepFacts(step.input_names, step.label_name, step.weight, step.names)
     facts = replace(facts, fits_default_metrics=_fits_default_metrics(job, loss, result))
     outputs = list_rows(result.output)
     has_single_value = batch.samples > 1 and any(tensor.numel() == 1 for tensor in outputs)

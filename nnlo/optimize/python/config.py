@@ -56,7 +56,7 @@ from nnlo.runtime.scoped import collect_afterwards, collect_now
 from nnlo.runtime.watchdog import Hung
 from nnlo.storage.provenance import list_layers, spell_value
 from nnlo.tensors.pt_files import read_pt
-from nnlo.training.config.core import TrainingArguments, model_option_names
+from nnlo.training.config.core import TrainingArguments
 from nnlo.training.seeds import JobSeeds, read_script_seed, seed_construction
 from nnlo.training.stopping import EarlyStopping
 
@@ -120,7 +120,7 @@ class PythonSearchConfig(SearchConfig):
         self._is_seed_given = keywords.get("seed") is not None
         named = inspect.signature(build).parameters
         is_option = {name: bool(option_set.field(name)) or name in OBJECT_KEYWORDS for name in keywords}
-        is_option["sample_sizes"] = False  # released programs give it to a `build` that has such a parameter
+        is_option |= {"sample_sizes": False, "output_kind": False}  # released programs may give these to `build`
         fixed = {name: value for name, value in keywords.items() if name in named and not is_option[name]}
         if twice := [name for name in self._given_space.names if keywords.get(name) is not None]:
             raise OptionsError(f"{twice[0]} is both in the space and a keyword: drop one, or rename the parameter")
@@ -204,7 +204,7 @@ class PythonSearchConfig(SearchConfig):
         return self._given_space
 
     def _searchable_options(self) -> set[str]:
-        return model_option_names() | {"step", "validation_step", "scheduler", "callbacks"}
+        return super()._searchable_options() | {"step", "validation_step", "scheduler", "callbacks"}
 
     @property
     def trial_options(self) -> TrialOptions:

@@ -12,12 +12,9 @@ from nnlo.comm.base import Transport
 from nnlo.errors import NnloError
 from nnlo.logs import LOG, announce
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
-from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.roles.coordinator.controller import TrainingController
-from nnlo.roles.coordinator.failures import FailureDetector
-from nnlo.roles.coordinator.step_log import StepLog
-from nnlo.roles.validation.scheduler import StopRequest, ValidationScheduler
+from nnlo.roles.coordinator.parts import find_parts
+from nnlo.roles.validation.scheduler import StopRequest
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
@@ -25,7 +22,6 @@ from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint_contents import RestoredCheckpoint, catch_malformed_checkpoint, describe_resume
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.recorder import EpochRecorder
 
 
 class Observers(NamedTuple):
@@ -86,13 +82,14 @@ class Coordinator(ABC):
 
         self._stopwatch = Stopwatch(transport)
         seconds = self._stopwatch.seconds
-        self.recorder = context.choose(EpochRecorder)(job.sum_names, seconds, job.loss.step.tracker)
-        self._step_recorder = context.choose(StepRecorder)(self.recorder, callbacks, self._epoch_samples)
+        parts = find_parts(context)
+        self.recorder = parts.recorder(job.sum_names, seconds, job.loss.step.tracker)
+        self._step_recorder = parts.step_recorder(self.recorder, callbacks, self._epoch_samples)
         self._step_recorder.counts_samples = job.loss.step.counts_terms and job.loss.weighs_batches
-        self._failure_detector = context.choose(FailureDetector)(
+        self._failure_detector = parts.failure_detector(
             transport, job.config.fault_tolerance, self.plan.sync_every, history, seconds
         )
-        self._update_filter = context.choose(UpdateFilter)(
+        self._update_filter = parts.update_filter(
             self.recorder, job.config.training.max_bad_updates, job.algorithm.rate_flag, transport.rank_in_job
         )
         this = weakref.proxy(self)  # a reference cycle would keep shared memory open after the training
@@ -103,14 +100,12 @@ class Coordinator(ABC):
             self._step_recorder.around_hooks = self.controller.attributes.watch
         if every := job.config.observation.log_every:
             arguments = (every, this, self._epoch_samples, history, callbacks)
-            self._step_recorder.step_log = context.choose(StepLog)(*arguments)
-        self.validation = context.choose(ValidationScheduler)(
+            self._step_recorder.step_log = parts.step_log(*arguments)
+        self.validation = parts.validation(
             transport, job, context, self.recorder, callbacks, stop_request, history, self.controller
         )
         self._sync_points = self.validation.sync_points
-        self.checkpointer = context.choose(Checkpointer)(
-            transport, job, context, self.validation, stop_request, history, seconds
-        )
+        self.checkpointer = parts.checkpointer(transport, job, context, self.validation, stop_request, history, seconds)
         self.validation.model.copy_to(self.arena)
 
     @property

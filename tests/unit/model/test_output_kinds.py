@@ -88,6 +88,11 @@ def test_a_given_kind_decides_and_no_other_weights_are_tried(kind, boundary, in_
     assert first_weights == pytest.approx([1] * len(first_weights))
 
 
+def test_a_kind_is_refused_beside_a_loss_that_defines_it():
+    with pytest.raises(OptionsError, match="BCEWithLogitsLoss already says what the model returns: drop output_kind"):
+        measure(make_model(1), BINARY, loss=nn.BCEWithLogitsLoss(), output_kind="probabilities")
+
+
 def test_an_unknown_kind_is_refused():
     with pytest.raises(OptionsError, match=r"output.kind.*logits, probabilities"):
         nnlo.Algo(output_kind="chances")
