@@ -1,4 +1,4 @@
-"""Outside nnlo/check, only the places that docs/architecture.md lists look into the interpreter."""
+"""Outside nnlo/check, only the places in docs/architecture.md look into the interpreter or walk the user's objects."""
 
 import ast
 import re
@@ -33,6 +33,19 @@ KNOWN = {
     "model/user_code.py": {"load_file"},
     "optimize/function/interrupter.py": {"_may_interrupt"},
     "runtime/status.py": {"_find_cause"},
+}
+#: What walks the user's objects, of nnlo/model/inspect, and the modules that may import one of these.
+WALKS = {"walk", "list_members", "list_settings", "ObjectState", "ModelFingerprint", "describe_state"}
+WALKERS = {
+    "loop/data/contents.py",
+    "loop/data/marks.py",
+    "manager/setup/held_generators.py",
+    "manager/setup/reachable.py",
+    "optimize/training/shared_objects.py",
+    "roles/attributes.py",
+    "roles/coordinator/controller.py",
+    "roles/validation/shared_pass.py",
+    "storage/checkpoint/schedule_changes.py",
 }
 
 
@@ -75,14 +88,35 @@ def test_a_use_is_found(source):
     assert find_functions(ast.parse(f"def look():\n    {source}")) == {"look"}
 
 
-@pytest.mark.slow
-def test_there_is_no_further_use():
+def can_walk(tree):
+    """Whether a module imports one of WALKS, or a whole module of nnlo.model.inspect."""
+    for node in ast.walk(tree):
+        names = list_names(node) if isinstance(node, ast.Import | ast.ImportFrom) else []
+        for name in names[1:] if isinstance(node, ast.ImportFrom) else names:
+            if re.fullmatch(rf"nnlo\.model\.inspect\.\w+(\.({'|'.join(WALKS)}))?", name):
+                return True
+    return False
+
+
+@pytest.fixture(scope="module")
+def trees():
     paths = [path for folder in ("nnlo", "drivers", "models") for path in (ROOT / folder).rglob("*.py")]
     sources = {str(path.relative_to(ROOT)).removeprefix("nnlo/"): path.read_text() for path in paths}
-    found = {name: find_functions(ast.parse(text)) for name, text in sources.items() if not name.startswith("check/")}
+    return {name: ast.parse(text) for name, text in sources.items() if not name.startswith("check/")}
+
+
+@pytest.mark.slow
+def test_there_is_no_further_use(trees):
+    found = {name: find_functions(tree) for name, tree in trees.items()}
     assert {name: functions for name, functions in found.items() if functions} == KNOWN
 
 
-def test_the_architecture_gives_each_a_reason():
-    section = (ROOT / "docs" / "architecture.md").read_text().split("\n## Introspection\n")[1].split("\n## ")[0]
-    assert [name for name in KNOWN if f"`{name}`" not in section] == []
+@pytest.mark.slow
+def test_no_further_module_walks_the_users_objects(trees):
+    assert {name for name, tree in trees.items() if can_walk(tree) and not name.startswith("model/inspect/")} == WALKERS
+
+
+@pytest.mark.parametrize(("heading", "names"), [("Introspection", KNOWN), ("What nnlo tries", WALKERS)])
+def test_the_architecture_gives_each_a_reason(heading, names):
+    section = (ROOT / "docs" / "architecture.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    assert [name for name in names if f"`{name}`" not in section] == []
