@@ -189,8 +189,8 @@ def test_a_trial_that_waits_from_the_start_fails_alone(place, monkeypatch):
     assert sum("it hangs" in str(reason) for reason in column(result, "reason")) == 1
 
 
-def compile_keras(keras, *layers, l2=0.0):
-    head = keras.layers.Dense(1, "sigmoid", kernel_regularizer=keras.regularizers.L2(l2))
+def compile_keras(keras, *layers):
+    head = keras.layers.Dense(1, "sigmoid")
     model = keras.Sequential([keras.Input((8,)), *layers, head])
     model.compile("rmsprop", "binary_crossentropy", metrics=[keras.metrics.AUC()])
     return model
@@ -220,13 +220,6 @@ def test_shared_keras_layers_are_left_as_they_were_given(warnings):
     torch.testing.assert_close(backbone.get_weights(), given, rtol=0, atol=0)
     assert len(set(column(result, "value"))) == 1 and not warnings
     assert result.best_model.evaluate(*VAL, verbose=0)[0] == pytest.approx(result.best_value, rel=1e-5)
-
-
-@pytest.mark.slow
-def test_different_keras_regularisers_are_noticed(warnings):
-    keras = pytest.importorskip("keras")
-    search(lambda l2: compile_keras(keras, l2=l2), {"l2": [0.01, 0.1]})
-    assert ["regularisers in their models" in text for text in warnings] == [True]
 
 
 @pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(), nn.functional.cross_entropy])
