@@ -40,6 +40,10 @@ class Observer(ABC):
         """A model has moved to its device."""
 
     @abstractmethod
+    def see_functions(self, step: Any, loss: Any) -> None:
+        """`fit` is going to train with this step, which may be None, and this loss function."""
+
+    @abstractmethod
     def watch_reading(self, keys: Any) -> ReadingWatcher:
         """These `PartKeys` are going to be read."""
 

@@ -18,27 +18,19 @@ from nnlo.errors import is_user_file
 from nnlo.model.inspect.settings import list_settings
 from nnlo.model.inspect.walker import CONTAINERS, iterate_items, walk
 from nnlo.tensors.structure import is_array
-from nnlo.training.job import Job
 
 #: These limit the time of a walk: the objects that are visited, and the elements of each that are compared.
 _MOST_MEMBERS = 100_000
 _MOST_ELEMENTS = 4096
 
 
-def list_roots() -> dict[str, Any]:
-    """Return what a step may use beside the model: the step and loss of `fit`, or the variables of a custom loop.
-
-    Call it when the first batch is handed over. The training's `Job`, or the loop, is then among the callers.
-    """
-    roots: dict[str, Any] = {}
+def list_loop_variables() -> dict[str, Any]:
+    """Return the variables of a custom loop. Call it when a batch is handed over, since the loop is a caller then."""
+    variables: dict[str, Any] = {}
     for frame in list_callers():
-        job = frame.f_locals.get("job")
-        if isinstance(job, Job) and job.loop is None:
-            step = job.loss.step.training
-            return {"step": getattr(step, "function", step), "loss": job.loss.function}
         if is_user_file(frame.f_code.co_filename):
-            roots = {**frame.f_globals, **frame.f_locals, **roots}
-    return {name: value for name, value in roots.items() if not name.startswith("__")}
+            variables = {**frame.f_globals, **frame.f_locals, **variables}
+    return {name: value for name, value in variables.items() if not name.startswith("__")}
 
 
 def digest_values(roots: Mapping[str, Any]) -> dict[str, int]:

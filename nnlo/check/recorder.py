@@ -19,7 +19,7 @@ from torch.nn.modules import module as hooks
 
 from nnlo.check import generators
 from nnlo.check.arrays import Summary, are_close, list_summarised, read_values, sketch, summarise
-from nnlo.check.constants import digest_values, list_roots
+from nnlo.check.constants import digest_values, list_loop_variables
 from nnlo.check.draws import Draws, describe_line, list_callers
 from nnlo.check.reading import PartWatcher
 from nnlo.check.record import (
@@ -115,6 +115,7 @@ class Recorder(Observer):
         self._rereadings: SharedLog[Rereading] | None = SharedLog() if rereads else None
         self._reads = 0
         self._micro_batch = 1
+        self._functions: dict[str, Any] = {}  # the step and the loss of `fit`
 
     def install(self) -> None:
         """Register this recorder with nnlo's observer hooks and torch's module hooks. Call it before the script."""
@@ -220,6 +221,9 @@ class Recorder(Observer):
         weight = rows.stop - rows.start if samples is None else float(samples)
         self._events.append(LossCall(float(read_values(loss).sum()), weight, is_summed, is_of_fit))
 
+    def see_functions(self, step: Any, loss: Any) -> None:
+        self._functions = {"step": getattr(step, "function", step), "loss": loss}
+
     # Batches.
 
     @_own_code
@@ -248,7 +252,7 @@ class Recorder(Observer):
         if not self._draws.parts:
             self._first_states = generators.digest_own()
             model = next((layer for layer, name in self._names.items() if name == ""), None)
-            self.record.constants = digest_values({"model": model} | list_roots())
+            self.record.constants = digest_values({"model": model} | (self._functions or list_loop_variables()))
         self.record.has_other_micro_batches |= rows.start % self._micro_batch != 0
         self._draws.parts.append((rows, samples))
 

@@ -51,6 +51,7 @@ from nnlo.model.labels import warn_of_labels_first
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.replica import place_objective
+from nnlo.observer import Observer
 from nnlo.optim import OptimizerSpec, groups_of
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, NeedsClosure
@@ -135,6 +136,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
                 train_data = plan_training_collation(job, train_data)
                 val_data = val_data and plan_validation_collation(job, val_data)
                 agreement = replace(agreement, job=job)
+    if Observer.current and job.loop is None:
+        Observer.current.see_functions(job.loss.step.training, job.loss.function)
     with report_if_slow("trying the optimizer, and connecting the ranks"):
         job, context = await build_rank(transport, agreement, module, train_data, val_data, place)
     for trainer in list_stand_ins(module):
