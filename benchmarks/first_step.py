@@ -55,7 +55,7 @@ def train_by_loop(model: nn.Module, optimizer: torch.optim.Optimizer, loader: Da
 
 
 def run_rank(program: str, steps: int, is_tiny: bool) -> None:
-    """One process of a job; the first prints its seconds before the first step and in a step, and its extra passes."""
+    """One process of a job; the first prints the seconds before the first step, and those of a step."""
     comm = world_comm()
     torch.manual_seed(0)
     model = load_encoder(is_tiny)
@@ -69,8 +69,8 @@ def run_rank(program: str, steps: int, is_tiny: bool) -> None:
         train_by_loop(model, optimizer, loader)
     else:
         nnlo.fit(model, loader, optimizer=optimizer, epochs=1, split_batches=True, verbose=False, **FITS[program])
-    first = starts[-len(loader)]
-    own = {"before": first - called, "step": (starts[-1] - first) / steps, "passes": len(starts) - len(loader)}
+    first = starts[-len(loader)]  # earlier passes are trials
+    own = {"before": first - called, "step": (starts[-1] - first) / steps}
     ranks = comm.allgather(own)
     if comm.rank == 0:
         print(json.dumps({name: max(rank[name] for rank in ranks) for name in own}))
@@ -94,10 +94,10 @@ def main() -> None:
     middle = medians(results)
     loop = middle[LOOP]
     lines = [
-        [name, f"{own['passes']:.0f}", f"{own['before']:.1f}", f"{(own['before'] - loop['before']) / loop['step']:.1f}"]
+        [name, f"{own['before']:.1f}", f"{(own['before'] - loop['before']) / loop['step']:.1f}"]
         for name, own in middle.items()
     ]
-    print(table(["program", "extra forward passes", "seconds before the first step", "steps after the loop"], lines))
+    print(table(["program", "seconds before the first step", "steps after the loop"], lines))
     print(f"a step of the loop takes {loop['step']:.2f} s")
     if arguments.out:
         arguments.out.write_text(json.dumps(results, indent=1))

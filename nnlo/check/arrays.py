@@ -149,7 +149,7 @@ def summarise(structure: Any, is_batch: bool = False) -> list[Summary]:
         terms = _make_terms(values)
         summary = Summary(tuple(array.shape), _sum_rows(terms))
         for axis in range(1, values.ndim if values.size else 0):
-            summary.ends[axis] = _sum_rows(terms.take(0, axis)), _sum_rows(terms.take(-1, axis))
+            summary.ends[axis] = _sum_rows(terms.take([0], axis)), _sum_rows(terms.take([-1], axis))
         may_be_indices = (is_batch or "int" in str(array.dtype)) and values.ndim <= 2 and values.size <= _MOST_INDICES
         if may_be_indices or summary.is_scalar:
             summary.values = values.copy()

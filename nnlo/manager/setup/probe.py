@@ -360,8 +360,8 @@ def _with_loss_weight(
     own_labels = split_labels(module, loss.step.name_inputs(x))[1] if y is None else y
 
     def run_with(labels: Any) -> None:
-        inputs = map_tensors((x, y), lambda tensor: labels if tensor is own_labels else tensor)
-        run_step(module, *inputs, loss, validates)
+        other_x, other_y = map_tensors((x, y), lambda tensor: labels if tensor is own_labels else tensor)
+        run_step(module, other_x, other_y, loss, validates)
 
     kind, is_known = find_loss_weight(result, recorder, samples, run_with)
     weight = samples if kind is BatchWeight.SAMPLES else kind.weigh(result.labels)
