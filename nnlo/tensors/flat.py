@@ -31,6 +31,8 @@ HEADER_BYTES = 64
 ALIGNMENT = 64
 #: A device's fast kernels need weights at multiples of so many bytes.
 PARAMETER_ALIGNMENT = 16
+#: On these, a view can get a storage of its own.
+_DLPACK_DEVICES = ("cpu", "cuda")
 
 NamedShape: TypeAlias = tuple[str, Sequence[int]]
 
@@ -350,7 +352,10 @@ class FlatModel:
         self.buffers = buffers
         tensors = named_tensors(module)
         floats = layout.buffers[: len(layout.buffers) - len(layout.mutations)]
-        self._float_buffers = [(*find_owner(module, slot.name), slot.view(buffers)) for slot in floats]
+        views = [slot.view(buffers) for slot in floats]
+        if buffers.device.type in _DLPACK_DEVICES:  # else `resize_` would enlarge a buffer into its neighbours
+            views = list(map(_with_own_storage, views))
+        self._float_buffers = [(*find_owner(module, slot.name), view) for slot, view in zip(floats, views, strict=True)]
         counters = zip(layout.counters, layout.counter_shapes, strict=False)
         self._integer_buffers = [(*find_owner(module, slot.name), slot, shape) for slot, shape in counters]
         self._resizable: list[tuple[nn.Module, str, Tensor, Tensor]] = []  # own memory, and the part of `buffers`
@@ -375,14 +380,11 @@ class FlatModel:
             buffer.data = buffer.data.contiguous()  # what expand() returns cannot be written to
 
     def separate_storages(self) -> None:
-        """Give each view a storage of its own, in the same memory, so that it is saved as an ordinary tensor is."""
-        if self.vector.device.type not in ("cpu", "cuda"):
+        """Give each parameter a storage of its own, in the same memory, so that it is saved as an ordinary tensor."""
+        if self.vector.device.type not in _DLPACK_DEVICES:
             return
         for parameter, view in self._attached.items():
             parameter.data = self._attached[parameter] = _with_own_storage(view)
-        self._float_buffers = [(owner, name, _with_own_storage(view)) for owner, name, view in self._float_buffers]
-        for buffer, view in self._pair_float_buffers():
-            buffer.data = view
 
     def allow_resizing(self) -> None:
         """Give the float buffers memory of their own, which `resize_` can extend; use them only in `lend_buffers`.
@@ -555,7 +557,7 @@ def _with_aligned_offset(view: Tensor) -> Tensor:
 
 
 def _with_own_storage(view: Tensor) -> Tensor:
-    return from_dlpack(view).view(view.shape) if view.numel() else view
+    return from_dlpack(view).view(view.shape) if view.numel() else view.clone()
 
 
 def is_all_finite(vector: Tensor) -> bool:

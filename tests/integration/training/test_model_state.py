@@ -2,6 +2,7 @@
 
 import copy
 import logging
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -9,7 +10,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from nnlo import Algo, MPIManager
+from nnlo import Algo, MPIManager, fit
 from nnlo.comm.costs import Host
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
@@ -357,3 +358,31 @@ def test_saved_names_are_those_without_compilation(tmp_path):
         compiled = build()
         load_weights(compiled, path)
         assert_same_state(compiled._orig_mod, plain_loop(Teacher))
+
+
+class LateBank(nn.Linear):
+    """Enlarges a buffer from its fourth batch on. The buffer behind it is a constant."""
+
+    def __init__(self, rows, in_place):
+        super().__init__(8, 4)
+        self.register_buffer("bank", torch.zeros(rows, 2))
+        self.register_buffer("other", torch.ones(4))
+        self.in_place = in_place
+        self.calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        if self.calls > 3 and self.in_place:
+            self.bank.resize_(len(self.bank) + 1, 2)[-1] = 7
+        elif self.calls > 3:
+            self.bank = torch.cat([self.bank, torch.full((1, 2), 7.0)])
+        return super().forward(x)
+
+
+@pytest.mark.parametrize(("rows", "in_place", "fails"), [(4, True, True), (4, False, False), (0, True, False)])
+def test_a_buffer_that_grows_late_never_overwrites_its_neighbour(rows, in_place, fails):
+    model = LateBank(rows, in_place)
+    with pytest.raises(Exception, match="not resizable") if fails else nullcontext():
+        fit(model, (X, Y), batch=8, epochs=1, split_batches=True, verbose=False)
+    assert model.other.tolist() == [1] * 4
+    assert fails or model.bank[rows:].tolist() == [[7, 7]] * 3
