@@ -89,7 +89,7 @@ def test_a_given_kind_decides_and_no_other_weights_are_tried(kind, boundary, in_
 
 
 def test_a_kind_is_refused_beside_a_loss_that_defines_it():
-    with pytest.raises(OptionsError, match="BCEWithLogitsLoss already says what the model returns: drop output_kind"):
+    with pytest.raises(OptionsError, match="already says what the model returns: drop `output_kind`"):
         measure(make_model(1), BINARY, loss=nn.BCEWithLogitsLoss(), output_kind="probabilities")
 
 
