@@ -45,7 +45,7 @@ _INSTEAD = {
     **dict.fromkeys(option_names(ScheduleArguments), "use a torch scheduler, and prepare it"),
     **dict.fromkeys(("clip_norm", "clip_value"), "clip after run.backward()"),
     **dict.fromkeys(("loss", "metrics"), "compute it in your loop, and call run.log()"),
-    "output_kind": "compute your metrics in your loop, and call run.log()",
+    **dict.fromkeys(("output_kind", "class_axis"), "compute your metrics in your loop, and call run.log()"),
     "gather_loss": "write output, y = nnlo.gather((model(x), y)) in your loop",
     "batch": "give your DataLoader a batch_size",
     "amp": "use torch.autocast in your loop",

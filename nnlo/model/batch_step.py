@@ -127,6 +127,7 @@ class BatchStep:
         prefers_model_loss: No loss was given, so that of the model's output is used if it has one.
         takes_logits: Of an output that has `logits`, the loss function gets only these.
         output_kind: The option of that name, such as "logits"; None if it is not given.
+        class_axis: The option of that name, 1 or -1; None if it is not given.
         input_names: The keywords of a list of inputs. This and the following are found on a first batch.
         label_name: The keyword by which the model gets the labels, if it has a loss only then, and the batch has them
             under another key or under none.
@@ -147,6 +148,7 @@ class BatchStep:
     prefers_model_loss: bool = False
     takes_logits: bool = True
     output_kind: str | None = None
+    class_axis: int | None = None
     input_names: tuple[str, ...] = ()
     label_name: str = ""
     weight: BatchWeight = BatchWeight.SAMPLES

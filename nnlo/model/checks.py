@@ -29,7 +29,7 @@ from nnlo.model.labels import (
     squeezed_shape,
 )
 from nnlo.model.losses import LOSSES, Loss
-from nnlo.model.metrics import CustomMetric, Metric, batch_metrics, format_other_metrics
+from nnlo.model.metrics import CustomMetric, Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.step import eval_mode, eval_without_grad, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
@@ -85,12 +85,13 @@ def check_result(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> N
         accumulators.check(output, result.labels)
         for metric in batch_metrics(metrics):
             subject = f"metric '{metric.name}'"
-            fix = f"choose other --metrics: {format_other_metrics(metric)}"
+            fix = metric.advise(output)
             if isinstance(metric, CustomMetric):
                 _check_broadcasting(subject, metric.function, output, y)
             else:
                 _require_tensors(subject, output, y)
-                _check_labels(subject, metric.labels, first_tensor(output), first_tensor(y), fix)
+                scores, labels, _ = metric.align(output, y)
+                _check_labels(subject, metric.labels, scores, labels, fix)
             _check_call(subject, metric, output, y, fix)
 
 

@@ -31,12 +31,13 @@ from nnlo.model.labels import (
 )
 from nnlo.model.losses import Loss
 from nnlo.model.scores import scikit_learn
-from nnlo.model.scores.class_scores import F1, Auc, ScoreByLabels
-from nnlo.model.scores.whole_set import WholeSetMetric
+from nnlo.model.scores.class_scores import F1, Auc, MeanScore, ScoreByLabels
+from nnlo.model.scores.tokens import Aligned, TokenLayout
+from nnlo.model.scores.whole_set import UnpaddedMetric, WholeSetMetric
 from nnlo.model.user_code import check_name, load_object, user_code
 from nnlo.registry import Registry
 from nnlo.runtime.forks import EndForks
-from nnlo.tensors.placement import copy_to
+from nnlo.tensors.placement import copy_to, sum_dtype
 
 #: The keys of an epoch or a validation in the history, which no metric may take.
 _RESERVED_NAME = re.compile(
@@ -53,6 +54,7 @@ class Metric:
     with their mean. A single output above `threshold`, which is 0 for logits, means the second of two classes; with
     `is_multilabel`, each of several outputs is such a decision. `mode` is "min" or "max" if it is known which is
     better. `validation_threshold` is set if the outputs of validation were observed, which may be of another kind.
+    With `tokens`, a metric for classes is the mean over those labels of the batch that are not ignored.
     """
 
     name: str
@@ -62,20 +64,39 @@ class Metric:
     is_multilabel: bool = False
     mode: str | None = None
     validation_threshold: float | None = None
+    tokens: TokenLayout | None = None
+
+    @property
+    def scores_classes(self) -> bool:
+        """Whether the metric takes one axis of the output for the classes."""
+        return isinstance(self.labels, (AccuracyLabels, TopKLabels))
 
     def for_validation(self) -> Metric:
         """The metric as a validation measures it."""
-        return self if self.validation_threshold is None else replace(self, threshold=self.validation_threshold)
+        threshold = self.threshold if self.validation_threshold is None else self.validation_threshold
+        metric = replace(self, threshold=threshold)
+        if type(self) is Metric and self.tokens and not self.tokens.weighs_by_tokens:
+            return TokenMean(**vars(metric))
+        return metric
 
     def needs_threshold(self, output: Tensors) -> bool:
         """Whether the value for an output of this shape depends on `threshold`."""
         if self.function is _accuracy:
-            return is_single_logit(first_tensor(output))
+            scores = first_tensor(output)
+            return is_single_logit(scores.movedim(self.tokens.class_axis, 1) if self.tokens else scores)
         return self.function is _binary_accuracy
 
+    def align(self, output: Tensors, target: Tensors) -> Aligned:
+        """The first output with its classes on axis 1, its labels, and which of these count."""
+        pair = (first_tensor(output), first_tensor(target))
+        return self.tokens.align(*pair) if self.tokens else Aligned(*pair, None)
+
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
-        labels = first_tensor(target)
-        scores = self.scores(first_tensor(output), labels)
+        first, labels, counted = self.align(output, target)
+        scores = self.scores(first, labels)
+        if counted is not None:
+            total = (scores.reshape(counted.shape) * counted).sum(dtype=sum_dtype(counted.device))
+            return total * len(labels) / counted.sum().clamp(min=1)
         total = scores.sum()
         samples = labels.shape[0]
         return total if scores.numel() == samples else total / (scores.numel() // samples)
@@ -90,8 +111,16 @@ class Metric:
         try:
             return self.labels.prepare(output, target)
         except LabelsError as error:
-            error.fix = f"choose other --metrics: {format_other_metrics(self)} (metric '{self.name}')"
+            error.fix = f"{self.advise(output)} (metric '{self.name}')"
             raise
+
+    def advise(self, output: Tensors) -> str:
+        """What to do about labels that do not fit this output, for a message."""
+        others = ", ".join(name for name in METRICS if name != self.name)
+        advice = f"choose other --metrics: {others} or module:function"
+        if self.scores_classes and isinstance(output, Tensor) and output.dim() > 2:
+            return f"name the axis of the classes, as --class-axis -1 for transformers' logits, or {advice}"
+        return advice
 
 
 class CustomMetric(Metric):
@@ -108,11 +137,15 @@ class RegressionMetric(CustomMetric):
     """A metric of scikit-learn for regression. Training has its mean over batches, and validation its exact value."""
 
     def for_validation(self) -> Metric:
-        return replace(_wrap(self.name, WholeSetMetric(self.function)), mode=self.mode)
+        return replace(_wrap(self.name, UnpaddedMetric(self.function)), mode=self.mode)
 
 
 class DatasetMetric(Metric):
     """A metric that is no mean over samples, such as AUC. `function` makes its `ClassScore`."""
+
+    @property
+    def scores_classes(self) -> bool:
+        return True
 
     def needs_threshold(self, output: Tensors) -> bool:
         return True
@@ -124,12 +157,23 @@ class DatasetMetric(Metric):
         return make_score(self.is_multilabel) if self.is_multilabel or is_exclusive else ScoreByLabels(make_score)
 
 
+class TokenMean(DatasetMetric):
+    """A mean over all tokens of a validation, whose batches count by something else in the loss."""
+
+    def make_accumulator(self, device: torch.device, loss: Loss) -> Any:
+        return MeanScore(self.scores)
+
+
 class ClassificationMetric(DatasetMetric):
     """A metric of scikit-learn for classification."""
 
 
 class ObjectMetric(DatasetMetric):
     """A user's object with `update(all outputs, all labels)`, `compute()` and `reset()`. Only copies are used."""
+
+    @property
+    def scores_classes(self) -> bool:
+        return False
 
     def needs_threshold(self, output: Tensors) -> bool:
         return False
@@ -140,6 +184,8 @@ class ObjectMetric(DatasetMetric):
             for module in accumulator.to(device).modules():
                 if hasattr(module, "distributed_available_fn"):  # torchmetrics would wait for ranks that never compute
                     vars(module)["distributed_available_fn"] = lambda: False
+        if isinstance(accumulator, WholeSetMetric) and accumulator.ignore_label is None:
+            accumulator.ignore_label = getattr(loss.function, "ignore_index", None)
         accumulator.reset()
         return accumulator
 
@@ -205,11 +251,6 @@ def get_metric(name: str, threshold: float = 0.0) -> Metric:
     return replace(METRICS[name], threshold=threshold)
 
 
-def format_other_metrics(metric: Metric) -> str:
-    """The alternatives to this metric, for a message."""
-    return f"{', '.join(name for name in METRICS if name != metric.name)} or module:function"
-
-
 def get_metrics(names: Iterable[Any] | Mapping[str, Any], loss: Loss) -> tuple[Metric, ...]:
     """The metrics that a user asks for, each once, in the order given.
 
@@ -244,6 +285,11 @@ def make_lenient(metric: Metric) -> Metric:
     if not isinstance(metric.labels, AccuracyLabels):
         return metric
     return replace(metric, labels=LenientAccuracyLabels(metric.is_multilabel))
+
+
+def read_as_tokens(metrics: Iterable[Metric], tokens: TokenLayout) -> tuple[Metric, ...]:
+    """The metrics, of which those for classes read outputs and labels in this layout."""
+    return tuple(replace(metric, tokens=tokens) if metric.scores_classes else metric for metric in metrics)
 
 
 def batch_metrics(metrics: Iterable[Metric]) -> tuple[Metric, ...]:

@@ -388,7 +388,7 @@ def _check_labels_on_host(result: StepResult, loss: Loss, metrics: Sequence[Metr
     if result.output is None or result.labels is None:
         return
     has_rule = result.loss is None and loss.labels is not None
-    ruled = [metric for metric in metrics if type(metric) is Metric]
+    ruled = [metric for metric in metrics if type(metric) is Metric and not metric.tokens]
     if not (has_rule or (ruled and host_values(first_tensor(result.labels)) is not None)):
         return
     output = map_tensors(result.output, lambda tensor: tensor.new_zeros((), device="cpu").expand(tensor.shape))

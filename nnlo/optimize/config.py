@@ -283,7 +283,7 @@ class SearchConfig:
 
     def _searchable_options(self) -> set[str]:
         """The options that a search space may set."""
-        return model_option_names() - {"output_kind"}  # released spaces may have that name for the model
+        return model_option_names() - {"output_kind", "class_axis"}  # released spaces may have these for the model
 
     @property
     def _names(self) -> SearchedNames:

@@ -386,6 +386,7 @@ def make_algo(
         loss=objects.get("loss", model.loss if any("loss" in layer for layer in layers) else None),
         metrics=objects.get("metrics", model.metrics or None),
         output_kind=model.output_kind,
+        class_axis=model.class_axis,
         class_weights=data.class_weights or None,
         ignore_label=data.ignore_label,
         validate_every=training.validate_every,

@@ -113,6 +113,7 @@ class SearchSignature(Protocol):
         loss: Name | Function = None,
         metrics: Any = None,
         output_kind: Name = None,
+        class_axis: Integer = None,
         weights: PathName = None,
         features_name: Text | Words = None,
         labels_name: Text | Words = None,

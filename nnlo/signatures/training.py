@@ -28,6 +28,7 @@ class FitKeywords(TypedDict, total=False):
     loss: Name | Function
     metrics: Any
     output_kind: Name
+    class_axis: Integer
     weights: PathName
     export: Words
     features_name: Text | Words

@@ -57,6 +57,8 @@ class Algo:
             `reset`; as a dict, by their names in the history. Accuracy by default if the loss is for classification.
         output_kind: Whether the model returns "logits", "probabilities" or "log_probabilities", for metrics beside a
             loss function or a step of your own. By default, nnlo tries the model with random weights.
+        class_axis: The axis of the output on which metrics such as `acc` and `f1` find the classes, 1 or -1, beside a
+            loss of your own or the model's. By default the one that the labels of a first batch fit, or else 1.
         class_weights: The weights of the classes in the loss and the metrics: a number for each, a dict with the
             weights that are not 1, or "balanced".
         ignore_label: The value of labels that count in neither the loss nor the metrics.
@@ -94,6 +96,7 @@ class Algo:
         loss: str | Callable[..., Any] | None = DEFAULT_LOSS,
         metrics: Sequence[Any] | Mapping[str, Any] | None = None,
         output_kind: str | None = None,
+        class_axis: int | None = None,
         class_weights: Any = None,
         ignore_label: int | None = None,
         step: StepFunction | None = None,
@@ -140,8 +143,9 @@ class Algo:
             )
         self.mode_options = mode_options
         self.loss = get_loss(loss)
-        output_kind = ModelArguments.from_keywords(output_kind=output_kind).output_kind
-        batch_step = replace(self.loss.step, training=step, validation=validation_step, output_kind=output_kind)
+        model = ModelArguments.from_keywords(output_kind=output_kind, class_axis=class_axis)
+        batch_step = replace(self.loss.step, training=step, validation=validation_step)
+        batch_step = replace(batch_step, output_kind=model.output_kind, class_axis=model.class_axis)
         self.loss = self.loss.with_step(batch_step)
         self.weighting = Weighting.of(False, class_weights, ignore_label)
         self.has_default_metrics = metrics is None

@@ -86,7 +86,8 @@ def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[
         weights = [step.weight for step in training if step.weight != BatchWeight.SAMPLES]
         facts = replace(training[0], weight=weights[0] if weights else BatchWeight.SAMPLES)
         fits = all(step.fits_default_metrics for step in (*training, *validation))
-        job = adapt_job(job, replace(facts, fits_default_metrics=fits))
+        class_axis = next((step.class_axis for step in (*training, *validation) if step.class_axis), None)
+        job = adapt_job(job, replace(facts, fits_default_metrics=fits, class_axis=class_axis))
     if validation:
         job = replace(job, loss=job.loss.with_step(replace(job.loss.step, validation_names=tuple(validation[0].names))))
         metrics = (replace(metric, validation_threshold=validation[0].threshold) for metric in job.metrics)

@@ -27,10 +27,11 @@ from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.state import SavedState, find_state_changes
 from nnlo.model.inspect.trial_modes import differentiable_rnns
 from nnlo.model.manual.trial import TrialStep
-from nnlo.model.metrics import CustomMetric, batch_metrics, make_lenient
+from nnlo.model.metrics import CustomMetric, batch_metrics, make_lenient, read_as_tokens
 from nnlo.model.own_loss import TargetRecorder, find_label_name, find_loss_weight, may_give_loss
 from nnlo.model.replica import batch_on_device, try_on_device
 from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold, refuse_unused_kind
+from nnlo.model.scores.tokens import TokenLayout, find_class_axis
 from nnlo.model.scores.whole_set import depends_on_batches
 from nnlo.model.step import eval_mode, in_mode
 from nnlo.runtime.rng import isolated_rng
@@ -55,6 +56,7 @@ class StepFacts:
         unused: The trainable parameters that got no gradient, if they were asked for.
         needs_threshold: Whether a metric has to know if outputs are logits, and the loss does not tell.
         threshold: In that case, the observed `Metric.threshold`.
+        class_axis: The axis of the classes, if the metrics have to read the output as one for tokens.
         batch_dependent: The names of metric functions that turned out not to be means over samples in validation.
         gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
         output_bytes: The size of a sample's output; None unless the rows of output and labels are the samples.
@@ -74,6 +76,7 @@ class StepFacts:
     unused: Collection[str] = ()
     needs_threshold: bool = False
     threshold: float | None = None
+    class_axis: int | None = None
     batch_dependent: Collection[str] = ()
     gives_loss: bool = False
     output_bytes: float | None = None
@@ -183,6 +186,7 @@ def _try_training(
         metrics = batch_metrics(metrics)
     check_result(result, loss, metrics)
     refuse_unused_kind(loss, result)
+    _refuse_unused_axis(loss, metrics, result)
     facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
     if isinstance(loss.step.training, TrialStep):
         return facts
@@ -257,7 +261,18 @@ def adapt_job(job: Job, facts: StepFacts) -> Job:
         job = replace(job, metrics=metrics)
     if facts.threshold is not None:
         job = replace(job, metrics=tuple(replace(metric, threshold=facts.threshold) for metric in job.metrics))
+    if class_axis := step.class_axis or facts.class_axis:
+        job = replace(job, metrics=read_as_tokens(job.metrics, TokenLayout(class_axis, step.weight)))
     return replace(job, loss=job.loss.with_step(step))
+
+
+def _refuse_unused_axis(loss: Loss, metrics: Collection[Metric], result: StepResult) -> None:
+    if not loss.step.class_axis or loss.step.validation:
+        return
+    if is_told_by_loss(loss, result):
+        raise OptionsError(f"the loss {loss.name} already says which axis has the classes: drop --class-axis")
+    if not any(metric.scores_classes for metric in metrics):
+        raise OptionsError("no metric reads --class-axis: give --metrics such as acc or f1, or drop it")
 
 
 def _needs_threshold(loss: Loss, metrics: Collection[Metric], result: StepResult) -> bool:
@@ -320,6 +335,8 @@ def _read_result(
     step = loss.step.adapted_to(module, result, batch.samples)
     facts = StepFacts(step.input_names, step.label_name, step.weight, step.names)
     facts = replace(facts, fits_default_metrics=_fits_default_metrics(job, loss, result))
+    if not is_told_by_loss(loss, result):
+        facts = replace(facts, class_axis=find_class_axis(result.output, result.labels))
     outputs = list_rows(result.output)
     has_single_value = batch.samples > 1 and any(tensor.numel() == 1 for tensor in outputs)
     facts = replace(facts, gives_loss=result.loss is not None, has_single_value=has_single_value)

@@ -1,4 +1,4 @@
-"""AUC and F1 of a whole data set, from the classes' scores in each batch.
+"""AUC, F1 and means over the labels of a whole data set, from the classes' scores in each batch.
 
 Each class is compared with the rest, and the result is the mean over the classes for which it is defined. Shapes: M
 labels, C classes.
@@ -143,6 +143,29 @@ class F1(ClassScore):
 
     def compute(self) -> float:
         return torch.as_tensor(2 * self._hits / self._predicted_and_true, device="cpu").nanmean().item()
+
+
+class MeanScore:
+    """The mean over all labels that count of `score(output, labels)`, which has a value for each label."""
+
+    def __init__(self, score: Callable[[Tensor, Tensor], Tensor]) -> None:
+        self._score = score
+        self._total = 0.0
+        self._count = 0
+
+    def update(self, output: Tensor, target: Tensor, counted: Tensor | None = None) -> None:
+        """Add a batch. `counted` is a mask for its labels; None if all count."""
+        scores = self._score(output, target).flatten()
+        if counted is not None:
+            scores = scores[counted.flatten()]
+        self._total += float(scores.sum(dtype=torch.float64))
+        self._count += len(scores)
+
+    def compute(self) -> float:
+        """The mean; NaN if no label has counted."""
+        return self._total / self._count if self._count else math.nan
+
+    check = compute
 
 
 def _as_columns(tensor: Tensor) -> Tensor:

@@ -14,7 +14,7 @@ from torch import Tensor
 from nnlo.errors import OptionsError
 from nnlo.model.labels import LabelsError, Tensors, first_tensor
 from nnlo.model.losses import Loss
-from nnlo.model.metrics import DatasetMetric, Metric, ObjectMetric, format_other_metrics
+from nnlo.model.metrics import DatasetMetric, Metric, ObjectMetric
 from nnlo.model.user_code import user_code
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.tensors.staging import Staging
@@ -47,14 +47,14 @@ class MetricAccumulators:
     def _update(self, metric: DatasetMetric, output: Tensors, target: Tensors) -> None:
         accumulator = self._accumulators[metric.name]
         arguments: tuple[Any, ...]
-        with _suggest_others(metric):
+        with _add_advice(metric, output):
             if isinstance(metric, ObjectMetric):
                 accumulator.update(output, target)
                 return
-            if isinstance(self._loss, WeightedLoss):
+            if isinstance(self._loss, WeightedLoss) and not metric.tokens:
                 arguments = (first_tensor(output), *self._loss.weighted_labels(output, target))
             else:
-                arguments = (first_tensor(output), first_tensor(target))
+                arguments = tuple(metric.align(output, target))
             if arguments[0].is_cpu:
                 accumulator.update(*arguments)
                 return
@@ -77,7 +77,7 @@ class MetricAccumulators:
         self._pending = []
         self._pending_bytes = 0
         for metric, arguments in arrived:
-            with user_code(f"metric '{metric.name}'"), _suggest_others(metric):
+            with user_code(f"metric '{metric.name}'"), _add_advice(metric, arguments[0]):
                 self._accumulators[metric.name].update(*arguments)
 
     def compute(self) -> dict[str, float]:
@@ -105,11 +105,11 @@ class MetricAccumulators:
 
 
 @contextmanager
-def _suggest_others(metric: DatasetMetric) -> Iterator[None]:
+def _add_advice(metric: DatasetMetric, output: Tensors) -> Iterator[None]:
     try:
         yield
     except LabelsError as error:
-        error.fix = f"choose other --metrics: {format_other_metrics(metric)} (metric '{metric.name}')"
+        error.fix = f"{metric.advise(output)} (metric '{metric.name}')"
         raise
 
 

@@ -11,26 +11,39 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from nnlo.model.batch_step import IGNORED_LABEL
 from nnlo.model.labels import Tensors, first_tensor, with_output_first
 
 
 class WholeSetMetric:
     """Calls `function(output, labels)` once for each validation, with all samples, as tensors on the CPU.
 
-    A function that is not a mean over samples, such as a correlation, needs this class: its mean over batches depends
-    on their size. Of several outputs, the function gets the first. The samples must have one shape, and are kept in
-    memory.
+    A function that is not a mean over samples, such as a correlation or a tagger's F1, needs this class: its mean over
+    batches depends on their size. Of several outputs, the function gets the first. All samples are kept in memory.
+
+    Batches of unequal length are padded at the end: the outputs with 0, and the labels with the ignored label, which
+    the function has to leave out.
 
     Args:
         function: Returns one number.
         higher_is_better: Tells stopping rules, searches and reports the direction; by default the function's attribute.
+        ignore_label: The padding of the labels; by default the `ignore_index` of the loss if it has one, else -100.
     """
 
-    def __init__(self, function: Callable[[Tensor, Tensor], Any], higher_is_better: bool | None = None) -> None:
+    ignore_label: int | None = None
+
+    def __init__(
+        self,
+        function: Callable[[Tensor, Tensor], Any],
+        higher_is_better: bool | None = None,
+        ignore_label: int | None = None,
+    ) -> None:
         self.function = function
         if higher_is_better is None:
             higher_is_better = getattr(function, "higher_is_better", None)
         self.higher_is_better = higher_is_better
+        if ignore_label is not None:
+            self.ignore_label = ignore_label
         self.reset()
 
     def reset(self) -> None:
@@ -46,7 +59,28 @@ class WholeSetMetric:
 
     def compute(self) -> Any:
         """The function's value for all batches since `reset`."""
-        return with_output_first(self.function)(torch.cat(self._outputs), torch.cat(self._labels))
+        padding = IGNORED_LABEL if self.ignore_label is None else self.ignore_label
+        return with_output_first(self.function)(_join(self._outputs, 0), _join(self._labels, padding))
+
+
+class UnpaddedMetric(WholeSetMetric):
+    """For a function that would count the padding, as those of scikit-learn for regression do."""
+
+    def compute(self) -> Any:
+        return self.function(torch.cat(self._outputs), torch.cat(self._labels))
+
+
+def _join(batches: list[Tensor], padding: int) -> Tensor:
+    """The batches as one tensor, in which each further axis has its largest size."""
+    shapes = {batch.shape[1:] for batch in batches}
+    if len(shapes) < 2 or len(set(map(len, shapes))) > 1:
+        return torch.cat(batches)
+    dtype = batches[0].dtype if batches[0].is_signed() or not padding else torch.int64
+    sizes = map(max, zip(*shapes, strict=True))
+    joined = torch.full((sum(map(len, batches)), *sizes), padding, dtype=dtype, device="cpu")
+    for rows, batch in zip(joined.split(list(map(len, batches))), batches, strict=True):
+        rows[tuple(map(slice, batch.shape))] = batch
+    return joined
 
 
 def depends_on_batches(function: Callable[..., Any], output: Any, labels: Any) -> bool:

@@ -120,7 +120,8 @@ class PythonSearchConfig(SearchConfig):
         self._is_seed_given = keywords.get("seed") is not None
         named = inspect.signature(build).parameters
         is_option = {name: bool(option_set.field(name)) or name in OBJECT_KEYWORDS for name in keywords}
-        is_option |= {"sample_sizes": False, "output_kind": False}  # released programs may give these to `build`
+        # Released programs may give these to `build`.
+        is_option |= dict.fromkeys(("sample_sizes", "output_kind", "class_axis"), False)
         fixed = {name: value for name, value in keywords.items() if name in named and not is_option[name]}
         if twice := [name for name in self._given_space.names if keywords.get(name) is not None]:
             raise OptionsError(f"{twice[0]} is both in the space and a keyword: drop one, or rename the parameter")

@@ -48,12 +48,20 @@ class ModelArguments(Options):
         choices=lambda: THRESHOLDS,
         metavar="KIND",
     )
+    class_axis: int | None = option(
+        None,
+        help="the axis of the output that has the classes, 1 or -1, for metrics such as acc and f1 beside a loss of "
+        "your own or the model's (default: the one that the labels of a first batch fit, or else 1)",
+        metavar="AXIS",
+    )
+
+    def check(self) -> None:
+        if self.class_axis not in (None, 1, -1):
+            raise OptionsError(f"--class-axis must be 1, or -1 for the last axis, not {self.class_axis}")
 
     def recorded(self) -> dict[str, Any]:
-        recorded = super().recorded()
-        if self.output_kind is None:
-            del recorded["output_kind"]
-        return recorded
+        unset = [name for name in ("output_kind", "class_axis") if getattr(self, name) is None]
+        return {name: value for name, value in super().recorded().items() if name not in unset}
 
 
 @dataclass(frozen=True, kw_only=True)

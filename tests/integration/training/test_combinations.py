@@ -33,7 +33,7 @@ TESTED_ELSEWHERE = """
     max_bad_updates max_gpus min_workers mode model model_params monitor n_servers on_bad_file on_worker_loss output
     overwrite predict preload_data replay report restore sample_axis save_model save_trainable_only split_batches
     stall_timeout team_backend tensorboard track train_data transport trial_name val_data verbose wait weights
-    output_kind sample_sizes val_features_name val_labels_name val_sample_weights_name
+    class_axis output_kind sample_sizes val_features_name val_labels_name val_sample_weights_name
 """.split()  # noqa: SIM905
 
 
