@@ -13,6 +13,7 @@ from itertools import groupby
 from pathlib import Path
 
 import torch
+import transformers
 from torch.utils.data import DataLoader
 from transformers import AutoModelForTokenClassification, AutoTokenizer, DataCollatorForTokenClassification
 
@@ -48,6 +49,8 @@ def read_own_sentences():
 
 def read_sentences(path):
     """The same from a file."""
+    if not path.is_file():
+        raise SystemExit(f"there is no file {path}: name one with tagged words, or none")
     lines = [line.split() for line in path.read_text(encoding="utf-8").splitlines()]
     blocks = [list(block) for has_words, block in groupby(lines, key=bool) if has_words]
     if any(len(columns) < 2 for block in blocks for columns in block):
@@ -71,10 +74,10 @@ def find_entities(numbers, tags):
     """The kind and the first and last word of each entity, given the numbers of a sentence's tags."""
     entities = []
     for word, number in enumerate(numbers):
-        position, _, kind = tags[number].partition("-")
+        position, _, kind = tags[number].rpartition("-")
         if position == "I" and entities and entities[-1][0] == kind and entities[-1][2] == word - 1:
             entities[-1] = (kind, entities[-1][1], word)
-        elif kind:
+        elif kind != "O":
             entities.append((kind, word, word))
     return set(entities)
 
@@ -106,6 +109,11 @@ def parse_arguments():
 
 def main():
     arguments = parse_arguments()
+    is_main = world_comm().rank == 0
+    transformers.logging.disable_progress_bar()
+    if not is_main:
+        transformers.logging.set_verbosity_error()  # one report on the new layer is enough
+
     sentences = read_sentences(arguments.file) if arguments.file else read_own_sentences()
     tags = sorted({tag for sentence in sentences for _, tag in sentence})
     tokenizer = AutoTokenizer.from_pretrained(arguments.model, add_prefix_space=True)
@@ -136,7 +144,7 @@ def main():
         restore="auto",
     )
 
-    if world_comm().rank == 0:
+    if is_main:
         model.save_pretrained(arguments.output)
         tokenizer.save_pretrained(arguments.output)
         print(f"the F1 of entities is {history['epochs'][-1]['val_entity_f1']:.6f}; the model is in {arguments.output}")
