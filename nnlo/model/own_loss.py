@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -41,8 +41,16 @@ def find_label_name(step: BatchStep, state: SavedState, x: Any, y: Any) -> str:
     return next(filter(has_loss, names), "")
 
 
+class CrossEntropyCall(NamedTuple):
+    """A call of torch's cross entropy with class numbers. `target` is a flat copy of them."""
+
+    target: Tensor
+    ignore_index: int
+    result: Tensor
+
+
 class TargetRecorder(TorchFunctionMode):
-    """Records the class numbers that torch's cross entropy is given, with `IGNORED_LABEL` for those that it ignores.
+    """Records the `calls` of torch's cross entropy with class numbers.
 
     Attributes:
         has_ctc_mean: Whether torch's CTC loss has taken its mean, which is one over samples whatever their labels.
@@ -50,18 +58,23 @@ class TargetRecorder(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self.targets: list[Tensor] = []
+        self.calls: list[CrossEntropyCall] = []
         self.has_ctc_mean = False
+
+    @property
+    def targets(self) -> list[Tensor]:
+        """The class numbers of each call, with `IGNORED_LABEL` for those that it ignores."""
+        return [target.masked_fill(target == ignored, IGNORED_LABEL) for target, ignored, _ in self.calls]
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
+        result = func(*args, **kwargs)
         if func in (F.cross_entropy, F.nll_loss) and not args[1].is_floating_point():
-            target = args[1].flatten().long()
-            self.targets.append(target.masked_fill(target == kwargs["ignore_index"], IGNORED_LABEL))
+            self.calls.append(CrossEntropyCall(args[1].flatten().long().clone(), kwargs["ignore_index"], result))
         self.has_ctc_mean |= func is F.ctc_loss and kwargs["reduction"] == "mean"
-        return func(*args, **kwargs)
+        return result
 
 
 def find_loss_weight(

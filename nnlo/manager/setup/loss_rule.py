@@ -205,6 +205,7 @@ def _decide(
         most_bytes = math.inf if wanted or nbytes > _MOST_BYTES else 2 * _MOST_BYTES  # with the labels
         summary = f"the loss gets the global batch, with {format_size(nbytes)} of outputs: {FOR_MEAN}"
         rule = LossRule(most_bytes, bool(wanted), calls_gather, summary, "batch")
+    rule = replace(rule, ignored_label=steps[0].ignored_label, has_sample_sizes=job.config.sample_sizes is not None)
     if rule.calls_gather and (job.topology.processes > 1 or not _can_read_one_batch(job)):
         raise OptionsError(
             "nnlo.gather() cannot join the parts of --n-processes, or the micro-batches of --batch all from a stream "
@@ -260,7 +261,7 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
         cures.append(f"in a step, {_GATHER_IN_STEP}, {_GATHER_INPUTS}")
     elif not _can_defer(job, facts):
         cures.append(f"in a step, {_GATHER_IN_STEP}")
-    elif any(found.needs_whole_collation for found in findings):
+    elif any(found.needs_whole_collation for found in findings) and job.config.sample_sizes is None:
         cures.append("give --collate-whole (collate_whole=True)")
     elif any(found.obstacle for found in findings) and facts.has_single_value:
         cures.append("return an output of the shape (1,), such as a temperature, as a scalar, by .squeeze()")

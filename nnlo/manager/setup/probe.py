@@ -23,6 +23,7 @@ from nnlo.model.global_batch.divisors import list_divisors
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
+from nnlo.model.global_batch.token_padding import find_ignored_label
 from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.state import SavedState, find_state_changes
 from nnlo.model.inspect.trial_modes import differentiable_rnns
@@ -62,6 +63,7 @@ class StepFacts:
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
         failure_on_part: The error on one worker's part of a batch, if the step works only on a whole batch.
         has_several_means: Whether the step's own loss is of the kind `LossReduction.SEVERAL_MEANS`.
+        ignored_label: As in `LossRule`.
     """
 
     input_names: Collection[str] = ()
@@ -81,6 +83,7 @@ class StepFacts:
     calls_gather: bool = False
     failure_on_part: str = ""
     has_several_means: bool = False
+    ignored_label: int | None = None
 
 
 @dataclass(frozen=True)
@@ -186,7 +189,12 @@ def _try_training(
     facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
     if isinstance(loss.step.training, TrialStep):
         return facts
-    value = require_gradient(result, loss) if needs_gradient else loss.of(result)
+    may_pad = job.splits_batches and result.loss is None and loss.reduction is not LossReduction.MEAN
+    in_loss = TargetRecorder()
+    with in_loss if may_pad else nullcontext():
+        value = require_gradient(result, loss) if needs_gradient else loss.of(result)
+    if in_loss.calls:
+        facts = replace(facts, ignored_label=find_ignored_label(value, list_loss_rows(result), in_loss.calls))
     return replace(facts, unused=_list_unused(module, value)) if finds_unused else facts
 
 

@@ -19,6 +19,7 @@ from nnlo.model.batch_step import StepResult
 from nnlo.model.losses import Loss
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.gather.rows import Parts
+from nnlo.tensors.placement import upload
 from nnlo.tensors.rows import list_rows
 
 
@@ -34,6 +35,8 @@ class LossRule:
         decision: For checkpoints: "batch" or "part", or "none" if there was nothing to decide.
         divisor_ratios: For a model's own loss, what a `DivisorCheck` expects of each batch; empty for no check.
         divisor_warning: The warning of that check.
+        ignored_label: What the labels of parts of unequal length are padded with; None if the loss allows no padding.
+        has_sample_sizes: Whether the job has that option, which rules out `collate_whole` as a cure.
     """
 
     most_bytes: float = 0
@@ -43,6 +46,8 @@ class LossRule:
     decision: str = "none"
     divisor_ratios: tuple[float, ...] = ()
     divisor_warning: str = ""
+    ignored_label: int | None = None
+    has_sample_sizes: bool = False
 
     @property
     def gathers(self) -> bool:
@@ -94,7 +99,7 @@ def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts) -> S
     factor = sum(parts.weights) / weight if weight else 0.0
     own = parts.joining.pack_own(read_loss_part(result, samples, ListMemory()))
     scaled = zip(parts.by_tensor(), (_scale_gradient(tensor, factor) for tensor in own), strict=True)
-    rows = [part.join(part.select(tensor)) for part, tensor in scaled]
+    rows = [part.join(_pad_like(part.select(tensor), part.rows[parts.own])) for part, tensor in scaled]
     joined = replace_loss_inputs(result, parts.joining.fill(get_loss_inputs(result), rows))
     if criterion := joined.criterion:
         return result._replace(loss=criterion.function(*criterion.arguments))
@@ -104,6 +109,15 @@ def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts) -> S
 def describe_shapes(tensors: Sequence[Tensor]) -> str:
     """Return the tensors' shapes as comma-separated text, for an error message."""
     return ", ".join(str(tuple(tensor.shape)) for tensor in tensors)
+
+
+def _pad_like(own: Tensor, received: Tensor) -> Tensor:
+    """Return this worker's tensor, with its graph, and with the padding that its `received` copy has been given."""
+    if own.shape[1:] == received.shape[1:]:
+        return own
+    padded = upload(received.clone(), own.device)
+    padded[tuple(map(slice, own.shape))] = own
+    return padded
 
 
 def _scale_gradient(tensor: Tensor, factor: float) -> Any:

@@ -2,34 +2,38 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from torch import Tensor
+
 from nnlo.errors import TrainingError, describe_error
 from nnlo.logs import LOG
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.gathered_loss import LossRule, describe_shapes, join_result, list_loss_rows
+from nnlo.model.global_batch.token_padding import pad_parts
 from nnlo.model.losses import Loss
-from nnlo.roles.compute.step_calls import Obstacle
 from nnlo.tensors.gather.rows import Parts
 
-_CURES = {
-    Obstacle.SHAPES: (
-        "if a collate_fn pads them, give --collate-whole (collate_whole=True), or write a step that returns a mean "
-        "over tokens with their number as 'samples'; if they belong to single samples, put them in an nnlo.PerSample"
-    ),
-    Obstacle.SIZE: "give --gather-loss (gather_loss=True) to join them all the same",
-}
 FOR_MEAN = "for a mean over samples, give --no-gather-loss (gather_loss=False)"
 
 
-def describe_obstacle(obstacle: Obstacle, own_shapes: str) -> str:
-    """Why the parts of a batch were not joined, and the cure."""
-    return f"{obstacle.value}, here {own_shapes}: {_CURES[obstacle]}"
+def describe_unequal_parts(own: Sequence[Tensor], rule: LossRule) -> str:
+    """Why the parts of a batch were not joined, of which this worker has the tensors `own`, and the cures."""
+    collate_whole = "" if rule.has_sample_sizes else "give --collate-whole (collate_whole=True), or "
+    return (
+        f"the workers' tensors differ in more than their first axis, here {describe_shapes(own)}: if a collate_fn pads "
+        f"them, {collate_whole}write a step that returns a mean over tokens with their number as 'samples', or one "
+        "that gathers only the real tokens, as by nnlo.gather((output[mask], labels[mask])); if they belong to single "
+        "samples, put them in an nnlo.PerSample"
+    )
 
 
 class LossJoiner:
     """Completes the result of each forward pass. Set-up has tried only a first batch, and later ones may differ.
 
     Attributes:
-        parts: What the workers have exchanged for the current batch. A step that fp16 repeats uses them again.
+        parts: What the workers have exchanged for the current batch, or None if that is too large. A step that fp16
+            repeats uses them again.
         samples: The size of this worker's part of that batch.
     """
 
@@ -40,7 +44,7 @@ class LossJoiner:
         self._given: set[str] = set()
         self._has_fallen_back = False
         self.most_bytes = rule.most_bytes
-        self.parts: Parts | Obstacle | None = None
+        self.parts: Parts | None = None
         self.samples = 0
 
     def __call__(self, result: StepResult) -> StepResult:
@@ -49,9 +53,15 @@ class LossJoiner:
         Raises:
             TrainingError: If the user has asked for a gathered loss, and the parts cannot be joined.
         """
-        assert self.parts is not None
-        if isinstance(self.parts, Obstacle):
-            self._fall_back(describe_obstacle(self.parts, describe_shapes(list_loss_rows(result))))
+        if self.parts and not self.parts.can_join and self._rule.ignored_label is not None:
+            self.parts = pad_parts(self.parts, self._rule.ignored_label)
+        if self.parts is None:
+            self._fall_back(
+                f"the tensors of the global batch are too large, here {describe_shapes(list_loss_rows(result))}: give "
+                "--gather-loss (gather_loss=True) to join them all the same"
+            )
+        elif not self.parts.can_join:
+            self._fall_back(describe_unequal_parts(list_loss_rows(result), self._rule))
         else:
             for doubt in self.parts.joining.doubts:
                 self._warn(doubt)

@@ -16,14 +16,13 @@ from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model.global_batch.backflow import Backflow, join_with_gradients, stop_nan
-from nnlo.model.global_batch.gathered_loss import describe_shapes
 from nnlo.model.global_batch.step_group import list_warnings, read_part
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm import list_norms
 from nnlo.model.sync_norm.counts import BatchCounts
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
-from nnlo.roles.compute.loss_joiner import describe_obstacle
-from nnlo.roles.compute.step_calls import COUNTS, WEIGHTS, NormCalls, Obstacle, StepCalls
+from nnlo.roles.compute.loss_joiner import describe_unequal_parts
+from nnlo.roles.compute.step_calls import COUNTS, WEIGHTS, NormCalls, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
@@ -71,6 +70,7 @@ class PausingEngine(GradientEngine):
         self._derivative_pass: int | None = None  # the last backward pass in which a gather has taken a plain sum
         self._warns = context.local_state.warns
         self._warnings: set[str] = set()
+        self._rule = job.loss_rule
         self._syncs_norms = context.plan.syncs_norms
         includes_plain = bool(job.config.ranks.sync_batchnorm)
         self._counts = BatchCounts(list_norms(context.module, includes_plain) if self._syncs_norms else [])
@@ -195,9 +195,9 @@ class PausingEngine(GradientEngine):
         part = read_part(value, [self.step_samples], self._lists)
         gather = partial(self.calls.gather, part.on_host(), self.step_samples, math.inf)
         parts = self.wait_for(gather, is_device_idle=True)
-        if isinstance(parts, Obstacle):
-            shapes = describe_shapes(part.tensors)
-            raise TrainingError(f"nnlo.gather(): {describe_obstacle(parts, shapes)}")
+        assert parts is not None
+        if not parts.can_join:
+            raise TrainingError(f"nnlo.gather(): {describe_unequal_parts(part.tensors, self._rule)}")
         joining = parts.joining
         joining.check(part)
         own = joining.pack_own(part)

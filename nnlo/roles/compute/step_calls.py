@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from enum import Enum
 from itertools import compress
 from typing import NamedTuple
 
@@ -48,13 +47,6 @@ _MISMATCH = (
 )
 
 
-class Obstacle(Enum):
-    """Why the parts of a batch were not joined."""
-
-    SHAPES = "the workers' tensors differ in more than their first axis"
-    SIZE = "the tensors of the global batch are too large"
-
-
 class _CallSum(NamedTuple):
     """A call, the number of workers that have made it, and the sum of their vectors. Without callers, all are done."""
 
@@ -90,8 +82,8 @@ class StepCalls:
             raise TrainingError(_MISMATCH)
         return torch.from_numpy(np.sum(vectors, axis=0))
 
-    async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
-        """The parts of all workers. All meet the same obstacle, if there is one.
+    async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | None:
+        """The parts of all workers, whose shapes may differ; None on all of them if the parts are too large.
 
         Args:
             part: This worker's part.
@@ -100,9 +92,7 @@ class StepCalls:
         """
         message = write_part(part)
         await self._meet(GATHER, [message] if len(message) <= most_bytes else (), weight, len(message), most_bytes)
-        if self._is_too_large:
-            return Obstacle.SIZE
-        return await self._receive_parts(part)
+        return None if self._is_too_large else await self._receive_parts(part)
 
     async def follow_gather(self, dummy: Part) -> Parts | None:
         """Take part in the gather that the other workers call next, with a batch that does not count.
@@ -114,14 +104,12 @@ class StepCalls:
             await self._join_call()
             return None
         parts = await self._receive_parts(dummy)
-        return parts if isinstance(parts, Parts) and parts.joining.joins_items else None
+        return parts if parts.can_join and parts.joining.joins_items else None
 
-    async def _receive_parts(self, own: Part) -> Parts | Obstacle:
+    async def _receive_parts(self, own: Part) -> Parts:
         received = zip(await self._receive(), self._are_callers, strict=True)
         messages = [read_message(data if is_caller else data[:0]) for data, is_caller in received]
-        parts = pack_parts(messages, self._workers.rank, self._read_weights(), own.memory)
-        forms = {tuple([(tensor.dtype, tensor.shape[1:]) for tensor in tensors]) for tensors in parts.tensors}
-        return Obstacle.SHAPES if len(forms) > 1 else parts
+        return pack_parts(messages, self._workers.rank, self._read_weights(), own.memory)
 
     async def exchange_gradients(self, rows: Tensor, flags: list[bool], scale: float) -> tuple[Tensor, list[bool]]:
         """See `Backflow.exchange`. The result allows for `scale`, by which this worker's gradient is later multiplied.
@@ -232,7 +220,7 @@ class NormCalls(StepCalls):
         assert total is not None
         return total
 
-    async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | Obstacle:
+    async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | None:
         await self._call(GATHER)
         return await super().gather(part, weight, most_bytes)
 

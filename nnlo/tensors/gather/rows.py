@@ -94,6 +94,11 @@ class Parts(NamedTuple):
     counts: Sequence[bool]
     tracked: Collection[int] = ()
 
+    @property
+    def can_join(self) -> bool:
+        """Whether the workers' tensors differ only in their numbers of rows."""
+        return len({tuple([(tensor.dtype, tensor.shape[1:]) for tensor in tensors]) for tensors in self.tensors}) == 1
+
     def by_tensor(self) -> list[TensorParts]:
         """Return the parts of each packed tensor. All workers must have equally many tensors."""
         by_position = enumerate(zip(*self.tensors, strict=True))

@@ -1,0 +1,74 @@
+"""Pads parts of unequal length to one width, so that a loss over tokens can get the global batch.
+
+The labels get the value that the loss ignores, and the outputs get zeros. That is exact if the loss reads the outputs
+only through torch's cross entropy with these labels, which leaves out whatever stands at an ignored place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from nnlo.model.global_batch.backflow import walk_graph
+from nnlo.model.own_loss import CrossEntropyCall
+from nnlo.tensors.gather.rows import Parts
+
+
+def find_ignored_label(loss: Tensor, inputs: Sequence[Tensor], calls: Sequence[CrossEntropyCall]) -> int | None:
+    """Return the label to pad with; None if padding could change the loss.
+
+    Args:
+        loss: The loss of a batch, with its graph.
+        inputs: The outputs and labels that it was computed from.
+        calls: The cross entropies that it has called.
+    """
+    labels = [tensor for tensor in inputs if not tensor.requires_grad]
+    ends = {call.result.grad_fn for call in calls if any(_takes(call, tensor) for tensor in labels)}
+    read_otherwise = set(walk_graph([loss.grad_fn], ends.__contains__))
+    if any(tensor.dim() > 1 and tensor.grad_fn in read_otherwise for tensor in inputs):
+        return None
+    ignored = {_find_ignore_index(calls, tensor) for tensor in labels if tensor.dim() > 1}
+    return ignored.pop() if len(ignored) == 1 else None
+
+
+def _find_ignore_index(calls: Sequence[CrossEntropyCall], labels: Tensor) -> int | None:
+    ignored = {call.ignore_index for call in calls if _takes(call, labels)}
+    return ignored.pop() if len(ignored) == 1 else None
+
+
+def _takes(call: CrossEntropyCall, labels: Tensor) -> bool:
+    """Whether the call counts just these labels, or all but each sample's first, in any order."""
+    if labels.is_floating_point() or (call.ignore_index < 0 and not labels.dtype.is_signed):
+        return False
+    counted = call.target[call.target != call.ignore_index]
+    if call.result.dim() and len(counted) == len(call.target):  # the caller may mask by another label
+        return False
+    candidates = (tensor[tensor != call.ignore_index] for tensor in (labels.long(), labels[..., 1:].long()))
+    return any(torch.equal(tensor.sort().values, counted.sort().values) for tensor in candidates)
+
+
+def pad_parts(parts: Parts, ignored_label: int) -> Parts:
+    """Return the parts with one shape of rows for each tensor; unchanged unless labels and outputs are short alike."""
+    if len({tuple(map(Tensor.dim, tensors)) for tensors in parts.tensors}) > 1:
+        return parts
+    widest = [torch.tensor([row.shape for row in one.rows], device="cpu").amax(0).tolist() for one in parts.by_tensor()]
+    padded = []
+    for tensors in parts.tensors:
+        output_gaps: set[tuple[int, ...]] = set()
+        label_gaps: set[tuple[int, ...]] = set()
+        own = []
+        for tensor, shape in zip(tensors, widest, strict=True):
+            gaps = [wide - size for wide, size in zip(shape[1:], tensor.shape[1:], strict=True)]
+            is_output = tensor.is_floating_point()
+            if any(gaps):
+                (output_gaps if is_output else label_gaps).add(tuple(filter(None, gaps)))
+                sides = [side for gap in reversed(gaps) for side in (0, gap)]
+                tensor = F.pad(tensor, sides, value=0 if is_output else ignored_label)
+            own.append(tensor)
+        if not label_gaps <= output_gaps or (output_gaps and not label_gaps):
+            return parts
+        padded.append(own)
+    return parts._replace(tensors=padded)
