@@ -19,7 +19,7 @@ from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inputs import forward, split_labels
 from nnlo.model.tracker import MetricTracker
 from nnlo.runtime.forks import EndForks
-from nnlo.tensors.placement import read_on_host
+from nnlo.tensors.placement import forget_host_values
 from nnlo.tensors.structure import count_samples, get_entry
 
 #: A user's step: (model, batch) -> the loss, or a mapping with "loss".
@@ -46,8 +46,7 @@ class BatchWeight(StrEnum):
             return len(labels)
         if self not in (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS):
             return None
-        tokens = read_on_host(labels)
-        return int(((tokens if self is BatchWeight.TOKENS else tokens[..., 1:]) != IGNORED_LABEL).sum())
+        return int(((labels if self is BatchWeight.TOKENS else labels[..., 1:]) != IGNORED_LABEL).sum())
 
 
 class Criterion(NamedTuple):
@@ -200,11 +199,13 @@ class BatchStep:
         if self.input_names:
             x = self.name_inputs(x)
         if function := self.function(validates):
+            forget_host_values((x, y))
             returned = call_with_derivatives(function, module, x if y is None else (x, y))
             is_validation_step = function is self.validation
             return read_result(returned, "validation_step" if is_validation_step else "the step", is_validation_step)
         if y is None:
             x, y = split_labels(module, x)
+        forget_host_values((x, y) if self.label_name else x)
         output = call_with_derivatives(forward, module, x, {self.label_name: y} if self.label_name else {})
         if y is not None and self.weight is BatchWeight.SAMPLES and isinstance(output, Tensor) and output.dim():
             return StepResult(output, y)

@@ -383,7 +383,7 @@ def _add_numbers(sums: Tensor, numbers: Sequence[Any], weight: float) -> None:
 def _check_labels_on_host(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> None:
     """Raise what the loss and the metrics raise on a CPU for the values of labels, which they do not read on a device.
 
-    The host still has the labels of the batch, and knows the shape of the output.
+    The host knows the shape of the output. It still has the labels, unless a step or the model may have changed them.
     """
     if result.output is None or result.labels is None:
         return

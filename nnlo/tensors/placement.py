@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 from nnlo.runtime.accelerator import has_float64, has_streams
 from nnlo.tensors.named import list_places
 from nnlo.tensors.sharded import has_shards, is_sharded
+from nnlo.tensors.structure import list_children
 from nnlo.torch_compat import MODULE_INTERNALS, accumulation_hooks, backward_hooks
 
 T = TypeVar("T")
@@ -35,13 +36,25 @@ def sum_dtype(device: torch.device) -> torch.dtype:
 
 
 def remember_host_values(moved: Tensor, original: Tensor) -> Tensor:
-    """Have `host_values` find the original of a tensor that does not change; returns `moved`."""
+    """Have `host_values` find the original of a tensor, until `forget_host_values`; returns `moved`."""
     setattr(moved, _HOST_VALUES, original)
     return moved
 
 
+def forget_host_values(value: Any) -> None:
+    """Call this before the user's code gets the tensors in `value`, since it may change them in place.
+
+    A tensor's version would not tell: it misses a change through `.data`, and inference mode has none.
+    """
+    if isinstance(value, Tensor):
+        vars(value).pop(_HOST_VALUES, None)
+    else:
+        for child in list_children(value) or ():
+            forget_host_values(child)
+
+
 def host_values(tensor: Tensor) -> Tensor | None:
-    """The tensor itself on the CPU; for one of a batch or a loss, what it was copied from; else None."""
+    """The tensor itself on the CPU; what it was copied from, if only nnlo has had it since; else None."""
     return tensor if tensor.is_cpu else getattr(tensor, _HOST_VALUES, None)
 
 
@@ -76,7 +89,7 @@ class _CopyingTo(TorchFunctionMode):
         self.has_moved |= tensor.device != self._device
         copied = tensor.detach().to(self._device, supported_dtype(tensor.dtype, self._device), copy=True)
         if self._remembers and tensor.is_cpu:
-            remember_host_values(copied, tensor)
+            remember_host_values(copied, tensor.detach().clone())  # the user still has the original
         return copied.requires_grad_(tensor.requires_grad and tensor.is_leaf)
 
 

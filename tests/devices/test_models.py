@@ -112,6 +112,15 @@ def step_with_numbers(model: nn.Module, batch: Any) -> dict[str, Any]:
     return {"loss": F.cross_entropy(output, batch[1]), "size": output.abs().mean(), "rows": 3}
 
 
+def changing_step(model: nn.Module, batch: Any) -> dict[str, Any]:
+    """Its labels are classes only once it has changed them in place."""
+    x, y = batch
+    x[:, 0].mul_(2)
+    y.data.sub_(10)
+    output = model(x)
+    return {"loss": F.cross_entropy(output, y), "output": output, "labels": y}
+
+
 def manual_step(model: nn.Module, batch: Any, optimizers: Any) -> dict[str, Any]:
     for optimizer in optimizers:
         model.zero_grad()
@@ -145,6 +154,7 @@ CASES: dict[str, tuple[Callable[[], nn.Module], dict[str, Any]]] = {
     ),
     "aggregate": (plain, {"aggregate": 3}),
     "numbers": (plain, {"step": step_with_numbers}),
+    "changed batch": (plain, {"step": changing_step, "metrics": "acc", "data": (X, Y + 10)}),
     "manual": (plain, {"step": manual_step, "optimizer": two_optimizers}),
     "manual easgd": (plain, {"step": manual_step, "optimizer": two_optimizers, "mode": "easgd", "sync_every": 2}),
 }

@@ -163,7 +163,7 @@ def check_waits(comm):
         measure_fit(comm, synchronised),
         measure_fit(comm, loss=whole_batch_loss),
     ]
-    assert found == [1, 1, 3, 2], found
+    assert found == [1, 1, 3, 3], found
 
 
 def check_ring(comm):

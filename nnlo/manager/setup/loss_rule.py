@@ -164,7 +164,7 @@ def _try_loss(job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFa
             findings = replace(findings, adds_no_mean=may_add_terms and observe_added_terms(job, passes, data))
             passes.members.restore()
         if may_join:
-            findings = observe_labels(job, module, findings)
+            findings = observe_labels(job, module, findings, facts.ignored_label)
     return replace(findings, can_repeat=job.data.is_full_batch and _can_repeat(module, members, data.sample))
 
 
@@ -205,7 +205,8 @@ def _decide(
         most_bytes = math.inf if wanted or nbytes > _MOST_BYTES else 2 * _MOST_BYTES  # with the labels
         summary = f"the loss gets the global batch, with {format_size(nbytes)} of outputs: {FOR_MEAN}"
         rule = LossRule(most_bytes, bool(wanted), calls_gather, summary, "batch")
-    rule = replace(rule, ignored_label=steps[0].ignored_label, has_sample_sizes=job.config.sample_sizes is not None)
+    ignored_label = None if any(found.counts_padding for found in findings) else steps[0].ignored_label
+    rule = replace(rule, ignored_label=ignored_label, has_sample_sizes=job.config.sample_sizes is not None)
     if rule.calls_gather and (job.topology.processes > 1 or not _can_read_one_batch(job)):
         raise OptionsError(
             "nnlo.gather() cannot join the parts of --n-processes, or the micro-batches of --batch all from a stream "

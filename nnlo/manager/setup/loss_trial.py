@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from typing import Any
 
 import numpy as np
 import torch
@@ -50,6 +51,7 @@ class LossFindings:
         obstacle: Why the loss cannot be computed from the joined rows of the parts; empty if it can.
         doubt: Why the loss of the joined rows may not be the loss of the whole batch; empty if it is.
         needs_whole_collation: Whether `collate_fn` makes labels that depend on the batch, and `collate_whole` helps.
+        counts_padding: Whether `collate_fn` pads the labels with a value that the loss does not ignore.
         gathers_itself: Whether the loss calls `nnlo.gather`, or the model returns gathered rows.
         input_bytes: The size of a sample.
         output_bytes: The size of the model's output for a sample.
@@ -62,6 +64,7 @@ class LossFindings:
     obstacle: str = ""
     doubt: str = ""
     needs_whole_collation: bool = False
+    counts_padding: bool = False
     gathers_itself: bool = False
     input_bytes: float = 0
     output_bytes: float = 0
@@ -235,15 +238,20 @@ def _join(passes: TrialPasses, batch: Batch, whole: BatchLoss) -> LossFindings:
     return LossFindings(not is_mean)
 
 
-def observe_labels(job: Job, module: nn.Module, findings: LossFindings) -> LossFindings:
+def observe_labels(job: Job, module: nn.Module, findings: LossFindings, ignored_label: int | None) -> LossFindings:
     """Return `findings` with an obstacle if `collate_fn` makes labels that depend on the batch. This runs no model."""
     if findings.obstacle or job.topology.workers == 1:
         return findings
     with suppress_unless_io_error("--train-data"):  # collate_fn may need a full batch, or samples without copies
         batches = _collate(job, module, _HALVED_SAMPLES, _cut_in_two)
-        if batches and _have_labels_by_part(module, batches[1:]):
+        labels = [split_labels(module, batch.x)[1] if batch.y is None else batch.y for batch in batches[1:]]
+        if batches and _have_labels_by_part(labels, batches[1:]):
             obstacle = "collate_fn makes labels that depend on the batch"
             return replace(findings, obstacle=obstacle, needs_whole_collation=_can_cut(batches[0]))
+        if batches and ignored_label is not None:
+            for whole, first, second in zip(*map(list_arrays, labels), strict=True):
+                if (whole != ignored_label).sum() > first.numel() + second.numel():
+                    return replace(findings, counts_padding=True)
     return findings
 
 
@@ -258,9 +266,8 @@ def _collate(job: Job, module: nn.Module, most: int, cut: Callable[[int], list[s
     return [make_batch(job.data, *split_batch(batch), parameter_dtype(module), size) for batch, size in collated]
 
 
-def _have_labels_by_part(module: nn.Module, batches: Sequence[Batch]) -> bool:
+def _have_labels_by_part(labels: Sequence[Any], batches: Sequence[Batch]) -> bool:
     """Return whether labels depend on the collated batch, as token counts do; `batches` is a batch and its halves."""
-    labels = [split_labels(module, batch.x)[1] if batch.y is None else batch.y for batch in batches]
     memory = ListMemory()
     parts = [Part([Piece(y, [batch.samples], memory)]) for y, batch in zip(labels, batches, strict=True)]
     joining = Joining([part.outlines for part in parts[1:]])
@@ -268,7 +275,8 @@ def _have_labels_by_part(module: nn.Module, batches: Sequence[Batch]) -> bool:
     # With the items of both halves in its lists of samples, a half must have the numbers of the whole batch.
     fields = len(packed[1]) - joining.columns
     columns = list(map(torch.cat, zip(packed[1][fields:], packed[2][fields:], strict=True)))
-    labels[1:] = [joining.fill(y, [*own[:fields], *columns]) for y, own in zip(labels[1:], packed[1:], strict=True)]
+    filled = [joining.fill(y, [*own[:fields], *columns]) for y, own in zip(labels[1:], packed[1:], strict=True)]
+    labels = [labels[0], *filled]
     whole, *halves = (list_non_tensors(map_tensors(y, lambda t: None if list_rows(t) else t.item())) for y in labels)
     numbers = [[value for value in values if not isinstance(value, str)] for values in (whole, *halves)]
     if any(map(is_array, whole)) or numbers != [numbers[0]] * 3:

@@ -18,7 +18,6 @@ from nnlo.errors import TrainingError
 from nnlo.tensors.gather.joining import Joining
 from nnlo.tensors.gather.parts import ListMemory, Outline, Part
 from nnlo.tensors.gather.rows import Parts
-from nnlo.tensors.placement import read_on_host
 from nnlo.tensors.rows import Bytes, Form, align, as_array, view_tensor
 
 #: The head of a message begins with its own length, in so many bytes.
@@ -110,7 +109,7 @@ def write_part(part: Part, counts: bool = True, leaves_on_device: bool = False) 
     data.data[: len(head.data) + len(pickled)] = head.data + pickled
     for tensor, (way, dtype, shape, start) in zip(part.tensors, head.entries, strict=True):
         if way == _RAW:
-            view_tensor(data, dtype, shape, start).copy_(read_on_host(tensor).detach())
+            view_tensor(data, dtype, shape, start).copy_(tensor.detach().cpu())
     return data
 
 

@@ -16,7 +16,6 @@ from torch import Tensor
 
 from nnlo.errors import OptionsError, describe_error
 from nnlo.tensors.gather.batch_lists import BatchLists, Origin
-from nnlo.tensors.placement import read_on_host
 from nnlo.tensors.rows import Form, digest_rows
 from nnlo.tensors.structure import list_children, map_tensors
 
@@ -246,7 +245,7 @@ class Part:
     def on_host(self) -> Part:
         """A part that sends the same values from the CPU. The host waits for the device."""
         part = copy.copy(self)
-        part.tensors = list(map(read_on_host, self.tensors))
+        part.tensors = [tensor.cpu() for tensor in self.tensors]
         return part
 
 
@@ -257,7 +256,8 @@ def join_fields(pieces: Sequence[list[Tensor]]) -> list[Tensor]:
     if len(set(map(digest_rows, pieces))) > 1:
         raise OptionsError(
             "--micro-batch: the micro-batches give a gather tensors that differ in more than their first axis: pad "
-            "them to one length, or give --collate-whole, with which collate_fn pads the whole batch"
+            "them to one length, or let a step gather only the real tokens, as by nnlo.gather((output[mask], "
+            "labels[mask])); without --sample-sizes, --collate-whole has collate_fn pad the whole batch"
         )
     return [torch.cat(tensors) for tensors in zip(*pieces, strict=True)]
 

@@ -477,7 +477,9 @@ def pad(samples):
 
 
 def sequence_mean(output, labels):
-    return F.cross_entropy(output.movedim(2, 1), labels, reduction="none").sum(1).mean()
+    """It masks by itself, so nnlo does not know what to pad with."""
+    losses = F.cross_entropy(output.movedim(2, 1), labels.clamp(min=0), reduction="none")
+    return (losses * (labels >= 0)).sum(1).mean()
 
 
 def test_parts_that_are_padded_differently_keep_a_mean_right_and_name_the_cure(log):

@@ -1,0 +1,113 @@
+"""A loss over tokens gets the global batch also if each worker has padded its part to another length."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError, TrainingError
+from nnlo.model.global_batch.token_padding import pad_parts
+from nnlo.tensors.gather.joining import Joining
+from nnlo.tensors.gather.rows import Parts
+from tests.support.split_cases import assert_same_weights
+from tests.support.token_losses import LOSSES, Tagging, assert_exact, flat
+
+
+@pytest.mark.parametrize("name", LOSSES)
+def test_the_training_is_that_of_plain_torch(name):
+    assert_exact(name, VirtualWorld(4))
+
+
+@pytest.mark.parametrize("name", ["flat", "summing module"])
+@pytest.mark.parametrize(
+    "options",
+    [{"sample_sizes": None}, {"micro_batch": 2}, {"micro_batch": 1, "sample_sizes": None}, {"gather_loss": True}],
+    ids=str,
+)
+def test_with_other_options(name, options):
+    assert_exact(name, VirtualWorld(3), **options)
+
+
+def test_accumulated_batches_count_by_their_samples():
+    loss, _ = LOSSES["flat"]
+    task = Tagging()
+    weights, _ = task.fit(VirtualWorld(3), loss=loss, sync_every=2)
+    assert_same_weights(weights, task.train_plainly(loss, accumulates=2)[0])
+
+
+def with_z_loss(logits, labels):
+    return flat(logits, labels) + logits[labels != -100].logsumexp(1).square().mean()
+
+
+def mask_by_zero(logits, labels):
+    return (flat(logits, labels, reduction="none") * (labels != 0).flatten()).sum() / (labels != 0).sum()
+
+
+def real_tokens_step(model, batch):
+    tokens, labels = batch
+    mask = tokens != 0
+    logits, labels = nnlo.gather((model(tokens)[mask], labels[mask]))
+    return with_z_loss(logits[None], labels[None])
+
+
+def mean_step(model, batch):
+    return {"loss": with_z_loss(model(batch[0]), batch[1]), "samples": (batch[1] != -100).sum()}
+
+
+@pytest.mark.parametrize(
+    ("loss", "ignored"),
+    [
+        (with_z_loss, -100),
+        (mask_by_zero, 0),
+        (flat, 0),
+        (lambda logits, labels: flat(logits, labels - 1, ignore_index=-1), 0),
+        (lambda logits, labels: flat(logits, labels) + flat(logits, labels.clamp(min=0)), -100),
+        (lambda logits, labels: F.mse_loss(logits[labels > 0][:, 0], labels[labels > 0].double(), reduction="sum"), 0),
+    ],
+)
+def test_a_loss_that_padding_could_change_gets_cures_that_go_with_sample_sizes(loss, ignored):
+    _, history = Tagging(ignored).fit(VirtualWorld(3), loss=loss)
+    warning = history["warnings"][0]
+    assert "differ in more than their first axis" in warning
+    assert "'samples'" in warning and "nnlo.gather((output[mask], labels[mask]))" in warning
+    assert "collate_whole" not in warning
+
+
+def test_micro_batches_that_are_padded_apart_are_refused_with_such_a_cure():
+    with pytest.raises(OptionsError, match="gather only the real tokens"):
+        Tagging().fit(VirtualWorld(3), loss=flat, micro_batch=2, fixed_micro_batches=True)
+
+
+def test_without_sample_sizes_collate_whole_is_a_cure_too():
+    with pytest.raises(TrainingError, match="collate_whole=True"):
+        Tagging().fit(VirtualWorld(3), loss=with_z_loss, sample_sizes=None, gather_loss=True)
+
+
+@pytest.mark.parametrize(
+    "cure",
+    [
+        {"step": real_tokens_step},
+        {"step": real_tokens_step, "micro_batch": 2},
+        {"step": real_tokens_step, "micro_batch": 2, "fixed_micro_batches": True},
+        {"step": mean_step},
+        {"loss": with_z_loss, "sample_sizes": None, "collate_whole": True},
+    ],
+    ids=["gather", "gather in micro-batches", "gather in fixed micro-batches", "samples", "collate_whole"],
+)
+def test_each_cure_is_exact(cure):
+    task = Tagging()
+    weights, history = task.fit(VirtualWorld(4), **cure)
+    assert_same_weights(weights, task.train_plainly(with_z_loss)[0])
+    assert not history.get("warnings")
+
+
+@pytest.mark.parametrize(
+    ("output", "labels", "can_join"),
+    [((3, 4), (3,), True), ((3, 3), (3,), False), ((2, 4), (3,), False), ((3, 4), (5,), False), ((3,), (3,), False)],
+    ids=["both short", "fewer classes", "a shorter prompt", "only the output short", "fewer axes"],
+)
+def test_parts_are_padded_only_if_outputs_and_labels_lack_the_same_tokens(output, labels, can_join):
+    wide = [torch.ones(1, 5, 4), torch.ones(1, 5, dtype=torch.int64)]
+    narrow = [torch.ones(2, *output), torch.ones(2, *labels, dtype=torch.int64)]
+    assert pad_parts(Parts([wide, narrow], 0, [1, 2], Joining(), [True, True]), -100).can_join == can_join
