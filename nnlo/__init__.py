@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from nnlo.comm import excepthook
 from nnlo.comm.shutdown import record_exit_codes
 from nnlo.comm.torch_address import offer_torch_address
-from nnlo.runtime.launcher import launched_size
+from nnlo.runtime.launcher import is_launched
 from nnlo.runtime.status import report_start, supervised_status
 from nnlo.version import __version__
 
@@ -77,7 +77,7 @@ _MODULES = {
 
 os.environ.setdefault("KERAS_BACKEND", "torch")  # for a script that imports keras next
 offer_torch_address()
-if launched_size() > 1 or supervised_status() is not None:
+if is_launched() or supervised_status() is not None:
     excepthook.install()
 report_start()
 record_exit_codes()  # only under `mpirun --with-ft ulfm`

@@ -34,6 +34,7 @@ from nnlo.check.verdict import (
     judge_failure,
 )
 from nnlo.comm import world_comm
+from nnlo.errors import OptionsError
 from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES, launched_rank
 
 #: Tells the main thread to end the process. Neither launchers nor scripts use it.
@@ -137,6 +138,8 @@ class CheckJob:
         os.environ["MPI4PY_RC_THREAD_LEVEL"] = "multiple"
         try:
             self._comm = world_comm().Dup()
+            if self._comm.size == 1:  # under a launcher that gives no size
+                raise OptionsError("there are no ranks to compare one process with: start several")
         except BaseException:
             end_children()
             raise

@@ -32,7 +32,7 @@ from nnlo.options import (
     unwrap_optional,
 )
 from nnlo.resolve.option_set import OptionSet
-from nnlo.runtime.launcher import launched_rank
+from nnlo.runtime.launcher import is_size_unknown, launched_rank
 from nnlo.runtime.status import report_error, report_success
 from nnlo.text.decoding import TextError, expand_path
 from nnlo.text.yaml_reader import read_yaml
@@ -292,19 +292,21 @@ def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
     """Run a command and exit with the code that it returns, or with that of an NnloError, which rank 0 prints.
 
     After an MpiFault, the processes do not know of one another. All but the first exit with 0, so that the launcher
-    does not end the first one before it has printed the error.
+    does not end the first one before it has printed the error. Under a launcher that gives no size, rank 1 reports it
+    too, since rank 0 may take itself for the only process.
     """
     protect_streams()
     atexit.unregister(gc.unfreeze)  # which `nnlo.runtime.fast_import` has registered for scripts
     try:
         code = main()
     except NnloError as error:
-        if launched_rank() == 0:
+        reports = launched_rank() == 0 or (launched_rank() == 1 and isinstance(error, MpiFault) and is_size_unknown())
+        if reports:
             report_error(error)
             log_fatal_error(str(error))
             LOG.debug("the error that ends this job", exc_info=error)
             print(f"{prog}: {' '.join(str(error).splitlines())}", file=sys.stderr, flush=True)
-        sys.exit(0 if isinstance(error, MpiFault) and launched_rank() else error.exit_code)
+        sys.exit(0 if isinstance(error, MpiFault) and not reports else error.exit_code)
     except KeyboardInterrupt:
         print(f"{prog}: interrupted: weights that were not saved are lost", file=sys.stderr, flush=True)
         sys.exit(1)

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from nnlo.runtime.launcher import is_launched
+from nnlo.errors import MpiFault
+from nnlo.runtime.launcher import is_launched, launched_size
 from nnlo.runtime.trial_scope import TrialScope
 
 #: An entry for each open `inside_job`. All threads share it, since validation and reading have their own.
@@ -57,4 +58,9 @@ def choose_comm(comm: Any) -> Any:
         return comm
     if TrialScope.current is not None:
         return TrialScope.current.comm
-    return world_comm() if is_launched() else None
+    try:
+        return world_comm() if is_launched() and world_comm().size > 1 else None
+    except MpiFault:
+        if launched_size() > 1:
+            raise
+        return None  # a single process needs no MPI. If there are others, their ranks tell them so, and they raise.

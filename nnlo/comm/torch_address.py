@@ -19,7 +19,7 @@ from importlib.util import find_spec
 from itertools import chain
 from pathlib import Path
 
-from nnlo.runtime.launcher import launched_size
+from nnlo.runtime.launcher import is_size_unknown, launched_size
 
 #: The variables in which the mpirun of MPICH and that of Open MPI state the job's ranks on this host.
 _LOCAL_SIZES = ("MPI_LOCALNRANKS", "OMPI_COMM_WORLD_LOCAL_SIZE")
@@ -34,7 +34,7 @@ def offer_torch_address() -> None:
     It runs before MPI starts, so the ranks cannot ask each other. On several hosts they do not know that of rank 0.
     """
     size = launched_size()
-    is_on_one_host = any(os.environ.get(name) == str(size) for name in _LOCAL_SIZES)
+    is_on_one_host = not is_size_unknown() and any(os.environ.get(name) == str(size) for name in _LOCAL_SIZES)
     if size == 1 or not is_on_one_host or "MASTER_ADDR" in os.environ or find_spec("accelerate") is None:
         return
     if _PACKAGES.isdisjoint(sys.modules) and _PACKAGES.isdisjoint(_list_imported_packages()):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict
 from nnlo.errors import OptionsError, describe_error
-from nnlo.runtime.launcher import detect_launcher
+from nnlo.runtime.launcher import detect_launcher, is_size_unknown
 from nnlo.runtime.mpi_library import (
     MpiLibrary,
     check_launched_alone,
@@ -100,9 +100,8 @@ def check_mpi(library: MpiLibrary, size: int) -> Verdict:
         except OptionsError as error:
             return mpi_load_failure(error)
     if started_by := detect_launcher():
-        return Verdict(
-            "MPI", OK, f"{library} joins {size} of the {started_by.size} processes that {started_by.name} started"
-        )
+        joined = f"{size}" if is_size_unknown() else f"{size} of the {started_by.size}"
+        return Verdict("MPI", OK, f"{library} joins {joined} processes that {started_by.name} started")
     mpirun = shutil.which("mpirun")
     family = mpirun_family(Path(mpirun)) if mpirun else None
     if family in (None, library.family):

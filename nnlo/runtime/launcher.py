@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
 from nnlo.errors import OptionsError
 
-RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "PALS_RANKID", "SLURM_PROCID", "JSM_NAMESPACE_RANK")
 MPICH = "MPICH"
 OPEN_MPI = "Open MPI"
+#: The id of the process that has started MPI under a launcher that gives no size. Its children are no ranks.
+RANK_PROCESS_VARIABLE = "NNLO_RANK_PROCESS"
 
 
 @dataclass(frozen=True)
@@ -23,30 +25,48 @@ class Launcher:
     name: str
     family: str
     mark: str
-    size_variable: str
+    rank_variable: str
+    size_variable: str = "PMI_SIZE"
 
     @property
     def size(self) -> int:
-        """The number of processes that it started."""
-        return _first_number((self.size_variable,), 1)
+        """The number of processes that it started; a lower bound if it does not give that number."""
+        return self.read_size(os.environ)
+
+    def read_size(self, variables: Mapping[str, str]) -> int:
+        """`size` for the process with this environment."""
+        on_host = _first_number(("MPI_LOCALNRANKS", "PALS_LOCAL_SIZE"), 1, variables)
+        rank = _first_number((self.rank_variable,), 0, variables)
+        return _first_number((self.size_variable,), max(on_host, rank + 1), variables)
 
 
-TORCHRUN = Launcher("torchrun", "", "TORCHELASTIC_RUN_ID", "WORLD_SIZE")
-#: The first match counts, so launchers that may run inside another one come first.
+TORCHRUN = Launcher("torchrun", "", "TORCHELASTIC_RUN_ID", "RANK", "WORLD_SIZE")
+#: The first match counts, so launchers that may run inside another one come first. The last four marks are set by
+#: several launchers: srun and Flux set PALS_RANKID for Cray's MPICH, and Intel's mpirun has the variables of MPICH's.
 LAUNCHERS = (
     TORCHRUN,
-    Launcher("jsrun", "", "JSM_NAMESPACE_SIZE", "JSM_NAMESPACE_SIZE"),
-    Launcher("Open MPI's mpirun", OPEN_MPI, "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_SIZE"),
-    Launcher("PALS' mpiexec", "", "PALS_RANKID", "PMI_SIZE"),
-    Launcher("MPICH's mpirun", MPICH, "MPI_LOCALNRANKS", "PMI_SIZE"),
-    Launcher("srun", "", "SLURM_STEP_NUM_TASKS", "SLURM_STEP_NUM_TASKS"),
-    Launcher("MPICH's mpirun", MPICH, "PMI_SIZE", "PMI_SIZE"),
+    Launcher("jsrun", "", "JSM_NAMESPACE_SIZE", "JSM_NAMESPACE_RANK", "JSM_NAMESPACE_SIZE"),
+    Launcher("Open MPI's mpirun", OPEN_MPI, "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
+    Launcher("MPICH's mpirun", MPICH, "PMI_ID", "PMI_ID"),  # with -pmi-port
+    Launcher("MPICH's mpirun", MPICH, "MPI_LOCALNRANKS", "PMI_RANK"),
+    Launcher("PALS' mpiexec", "", "PALS_LOCAL_SIZE", "PALS_RANKID"),
+    Launcher("Flux", "", "FLUX_JOB_SIZE", "FLUX_TASK_RANK", "FLUX_JOB_SIZE"),
+    Launcher("srun", "", "SLURM_STEP_NUM_TASKS", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
+    Launcher("PALS' mpiexec", "", "PALS_RANKID", "PALS_RANKID"),
+    Launcher("MPICH's mpirun", MPICH, "PMI_SIZE", "PMI_RANK"),
+    Launcher("a PMI launcher", "", "PMI_RANK", "PMI_RANK"),
+    Launcher("a PMIx launcher", "", "PMIX_RANK", "PMIX_RANK"),
 )
+RANK_VARIABLES = tuple(dict.fromkeys(known.rank_variable for known in LAUNCHERS if known is not TORCHRUN))
 
 
 def detect_launcher() -> Launcher | None:
-    """The launcher that started this process; None if there is none, or an unknown one."""
-    return None if _is_in_srun_shell() else _innermost_launcher()
+    """The launcher that started this process; None if there is none, or if the process only inherits its variables."""
+    current = _innermost_launcher()
+    if current is None or _is_in_srun_shell():
+        return None
+    is_child_of_rank = os.environ.get(RANK_PROCESS_VARIABLE) not in (None, str(os.getpid()))
+    return None if is_child_of_rank and current.size_variable not in os.environ else current
 
 
 def _innermost_launcher() -> Launcher | None:
@@ -83,29 +103,41 @@ def detach_from_srun_shell() -> None:
 
 
 def launched_size() -> int:
-    """The number of processes that the launcher started; 1 without a launcher."""
+    """The number of processes that the launcher started, or a lower bound if `is_size_unknown`; 1 without one."""
     current = detect_launcher()
     return current.size if current else 1
 
 
+def is_size_unknown() -> bool:
+    """Whether the launcher gives a rank but no size, so that only MPI knows the number of ranks."""
+    current = detect_launcher()
+    return current is not None and current.size_variable not in os.environ
+
+
 def is_launched() -> bool:
-    """Whether this process may be one of several ranks; a launcher that is not known shows by its use of PMIx."""
-    return launched_size() > 1 or (_innermost_launcher() is None and "PMIX_RANK" in os.environ)
+    """Whether this process may be one of several ranks."""
+    return launched_size() > 1 or is_size_unknown()
 
 
-def _first_number(names: tuple[str, ...], default: int) -> int:
-    return next((int(os.environ[name]) for name in names if os.environ.get(name, "").isdigit()), default)
+def _first_number(names: tuple[str, ...], default: int, variables: Mapping[str, str]) -> int:
+    return next((int(variables[name]) for name in names if variables.get(name, "").isdigit()), default)
 
 
 def launched_rank() -> int:
     """The rank of this process according to its launcher; 0 without a launcher."""
-    return _first_number(("RANK",) if TORCHRUN.mark in os.environ else RANK_VARIABLES, 0)
+    current = _innermost_launcher()
+    names = (current.rank_variable, *RANK_VARIABLES) if current else RANK_VARIABLES
+    return _first_number(names, 0, os.environ)
+
+
+def describe_launched() -> str:
+    """The start of a sentence, such as '4 processes were started'."""
+    size = launched_size()
+    started = f"{size} processes were started" if size > 1 else "1 process was started"
+    return f"at least {started}" if is_size_unknown() else started
 
 
 def check_single_process() -> None:
     """Raises OptionsError if a launcher started several processes of a command that runs in a single one."""
-    launched = launched_size()
-    if launched > 1:
-        raise OptionsError(
-            f"{launched} processes were started for a command that uses one process: run it without mpirun"
-        )
+    if launched_size() > 1:
+        raise OptionsError(f"{describe_launched()} for a command that uses one process: run it without mpirun")

@@ -149,8 +149,8 @@ class Attempt:
                     continue
                 variables = process.environ()
                 ranks.add(tuple(map(variables.get, RANK_VARIABLES)))
-                sizes = (variables.get(known.size_variable, 1) for known in LAUNCHERS if known.mark in variables)
-                if len(ranks) >= int(next(sizes, 1)):
+                sizes = (known.read_size(variables) for known in LAUNCHERS if known.mark in variables)
+                if len(ranks) >= next(sizes, 1):
                     return True
         return False
 

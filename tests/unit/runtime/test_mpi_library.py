@@ -10,14 +10,21 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
+from nnlo import comm
+from nnlo.cli.command import run
 from nnlo.errors import MpiFault, OptionsError
 from nnlo.runtime import mpi_library
 from nnlo.runtime.launcher import (
     LAUNCHERS,
+    RANK_PROCESS_VARIABLE,
     RANK_VARIABLES,
     check_single_process,
     detach_from_srun_shell,
     detect_launcher,
+    is_launched,
+    is_size_unknown,
+    launched_rank,
+    launched_size,
 )
 from nnlo.runtime.mpi_library import (
     MpiLibrary,
@@ -35,6 +42,8 @@ OLD_OPEN_MPI = "Open MPI v4.1.4, package: Debian\0"
 BY_HYDRA = {"PMI_SIZE": "3", "PMI_RANK": "0", "MPI_LOCALNRANKS": "3", "PMI_FD": "9"}
 BY_OPEN_MPI = {"OMPI_COMM_WORLD_SIZE": "3", "PMIX_NAMESPACE": "prterun-1@1", "PMIX_RANK": "0"}
 BY_SRUN = {"SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "0"}
+BY_PALS = {"PALS_RANKID": "0", "PALS_LOCAL_SIZE": "2"}
+BY_FLUX = {"FLUX_JOB_SIZE": "5", "FLUX_TASK_RANK": "3"}
 
 
 @pytest.fixture
@@ -45,6 +54,7 @@ def started(monkeypatch: pytest.MonkeyPatch):
         "PMI_FD",
         "SLURM_PTY_PORT",
         "MPI4PY_RC_THREAD_LEVEL",
+        RANK_PROCESS_VARIABLE,
         *RANK_VARIABLES,
         *(v for o in LAUNCHERS for v in (o.mark, o.size_variable)),
     ):
@@ -79,6 +89,67 @@ def test_the_launcher_is_recognised(started, variables, name, size) -> None:
     assert (found and found.name, found.size if found else 1) == (name, size)
 
 
+#: The variables of a process, its launcher, its rank, and the job's size; None if only MPI knows that.
+PROCESSES = {
+    "PALS": ({"PALS_RANKID": "3", "PALS_LOCAL_SIZE": "2", "PMIX_RANK": "3"}, "PALS' mpiexec", 3, None),
+    "PALS, one rank a host": ({"PALS_RANKID": "0", "PALS_LOCAL_SIZE": "1"}, "PALS' mpiexec", 0, None),
+    "PALS, only a rank": ({"PALS_RANKID": "0"}, "PALS' mpiexec", 0, None),
+    "PALS with Cray's PMI": (BY_PALS | {"PMI_RANK": "0", "PMI_SIZE": "8"}, "PALS' mpiexec", 0, 8),
+    "srun": (BY_SRUN | {"SLURM_PROCID": "2"}, "srun", 2, 4),
+    "srun --mpi=cray_shasta": (BY_SRUN | {"SLURM_PROCID": "2", "PALS_RANKID": "2"}, "srun", 2, 4),
+    "jsrun": ({"JSM_NAMESPACE_SIZE": "6", "JSM_NAMESPACE_RANK": "5"}, "jsrun", 5, 6),
+    "Flux": (BY_FLUX | {"PMI_RANK": "3", "PMI_SIZE": "5"}, "Flux", 3, 5),
+    "Flux with cray-pals": (BY_FLUX | {"PALS_RANKID": "3"}, "Flux", 3, 5),
+    "Flux in srun": (BY_SRUN | BY_FLUX, "Flux", 3, 5),
+    "Open MPI in srun": (
+        BY_SRUN | {"PMI_RANK": "0", "OMPI_COMM_WORLD_SIZE": "3", "OMPI_COMM_WORLD_RANK": "2"},
+        "Open MPI's mpirun",
+        2,
+        3,
+    ),
+    "MPICH and Intel MPI": (BY_HYDRA | {"PMI_RANK": "2"}, "MPICH's mpirun", 2, 3),
+    "MPICH -pmi-port in srun": (BY_SRUN | {"PMI_ID": "1", "MPI_LOCALNRANKS": "1"}, "MPICH's mpirun", 1, None),
+    "torchrun in srun": (BY_SRUN | {"TORCHELASTIC_RUN_ID": "a", "RANK": "1", "WORLD_SIZE": "2"}, "torchrun", 1, 2),
+    "another with PMI": ({"PMI_RANK": "1"}, "a PMI launcher", 1, None),
+    "another with PMIx": ({"PMIX_RANK": "1"}, "a PMIx launcher", 1, None),
+    "the script of sbatch": ({"SLURM_PROCID": "0", "SLURM_NTASKS": "8"}, None, 0, 1),
+    "the script of qsub": ({"PBS_JOBID": "7.server", "PBS_NODEFILE": "nodes"}, None, 0, 1),
+    "a child of a rank of PALS": (BY_PALS | {RANK_PROCESS_VARIABLE: "0"}, None, 0, 1),
+}
+
+
+@pytest.mark.parametrize(("variables", "name", "rank", "size"), PROCESSES.values(), ids=PROCESSES)
+def test_rank_and_size_are_those_of_the_innermost_launcher(started, variables, name, rank, size) -> None:
+    started(variables)
+    found = detect_launcher()
+    assert (found and found.name, launched_rank()) == (name, rank)
+    assert (None if is_size_unknown() else launched_size()) == size
+    assert is_launched() == (size != 1)
+
+
+def fail_without_mpi():
+    raise MpiFault("no MPI library can be loaded")
+
+
+@pytest.mark.parametrize("several", [{"PALS_RANKID": "1"}, {"PALS_LOCAL_SIZE": "2"}])
+def test_only_a_single_process_may_lack_mpi(started, monkeypatch, several) -> None:
+    monkeypatch.setattr(comm, "world_comm", fail_without_mpi)
+    started({"PALS_RANKID": "0", "PALS_LOCAL_SIZE": "1"})
+    assert comm.choose_comm(None) is None
+    started(several)
+    with pytest.raises(MpiFault):
+        comm.choose_comm(None)
+
+
+@pytest.mark.parametrize(("rank", "code"), [("1", 2), ("2", 0)])
+def test_without_a_size_rank_1_reports_that_mpi_fails(started, capsys, rank, code) -> None:
+    started({"PALS_RANKID": rank, "PALS_LOCAL_SIZE": "1"})
+    with pytest.raises(SystemExit) as caught:
+        run("Tool", fail_without_mpi)
+    assert caught.value.code == code
+    assert ("no MPI library" in capsys.readouterr().err) == bool(code)
+
+
 @pytest.mark.parametrize(
     ("variables", "text", "said"),
     [
@@ -88,6 +159,7 @@ def test_the_launcher_is_recognised(started, variables, name, size) -> None:
         (BY_OPEN_MPI, MPICH, "3 .* by Open MPI's mpirun and .*: start them with the mpirun of MPICH 5.0.2"),
         ({"JSM_NAMESPACE_SIZE": "6"}, MPICH, "6 .* jsrun .*: use the MPI library that jsrun is for: .*MPI4PY_LIBMPI="),
         ({"PALS_RANKID": "0", "PMI_SIZE": "5"}, OPEN_MPI, "5 .* that PALS' mpiexec is for"),
+        (BY_PALS, MPICH, "at least 2 processes were started by PALS' mpiexec and MPI sees one"),
     ],
 )
 def test_unconnected_processes_get_an_error_with_the_fix(started, variables, text, said) -> None:
