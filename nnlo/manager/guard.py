@@ -85,6 +85,7 @@ class JobGuard:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._signals.note_ending(error)
         with self._contexts:
             if self._status is None:
                 return

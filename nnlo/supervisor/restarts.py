@@ -34,6 +34,7 @@ from nnlo.supervisor.hostfile import (
 from nnlo.supervisor.options import SuperviseOptions
 from nnlo.supervisor.probes import HostProbes
 from nnlo.text.redaction import redact_command
+from nnlo.training.signals import is_second_ctrl_c, restore_handlers
 
 PROG = "nnlo supervise"
 #: Endings of an attempt besides the states and causes of status.json.
@@ -50,8 +51,6 @@ _EXIT_SECONDS = 2.0
 #: The pause after a failed launch or an I/O error, which doubles with each further one in a row.
 _FIRST_PAUSE_SECONDS = 2.0
 _MAX_PAUSE_SECONDS = 300.0
-#: Signals that arrive within this time count as one: `timeout` and batch systems send them to several processes.
-_REPEAT_SECONDS = 1.0
 #: MPICH's mpirun exits with the number of the signal that has killed a rank, and other launchers with 128 more.
 _KILL_CODES = (signal.SIGKILL, signal.SIGUSR1, signal.SIGTERM)
 
@@ -100,9 +99,9 @@ class Supervisor:
     def run(self) -> int:
         """Run attempts until the training has ended, or none can succeed; returns the exit code."""
         with ExitStack() as stack:
-            for number in _SIGNALS:
-                if signal.getsignal(number) is not signal.SIG_IGN:
-                    stack.callback(signal.signal, number, signal.signal(number, self._on_signal))
+            watched = [number for number in _SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+            handlers = {number: signal.signal(number, self._on_signal) for number in watched}
+            stack.callback(lambda: restore_handlers(handlers, expects_copies=self._signal is not None))
             stack.callback(self._probes.close)
             reservation = self._reserve(SUPERVISOR_FILE, self._name)
             stack.callback(reservation.release, remove=True)
@@ -116,7 +115,7 @@ class Supervisor:
         if self._signal is None:
             self._signal = signal.Signals(number)
             self._signalled_at = time.monotonic()
-        elif number == self._signal != signal.SIGUSR1 and time.monotonic() > self._signalled_at + _REPEAT_SECONDS:
+        elif is_second_ctrl_c(number, self._signalled_at):
             self._is_urgent = True
 
     def _reserve(self, name: str, job: str) -> Reservation:
@@ -242,7 +241,7 @@ class Supervisor:
             status = attempt.read_status()
             attempt.read_heartbeat()
             if self._is_urgent:
-                return Ending(Cause.INTERRUPTED, "a second signal has ended it at once"), None
+                return Ending(Cause.INTERRUPTED, "a second Ctrl-C has ended it at once"), None
             if silent := self._find_lost_hosts(attempt, hosts):
                 return Ending(HOST_LOST, f"no answer from {', '.join(silent)}"), None
             if attempt.has_stalled(status.get("stall_timeout", 0.0)):

@@ -2,22 +2,73 @@
 
 from __future__ import annotations
 
-import os
+import atexit
 import signal
 import sys
 import threading
+import time
 from types import FrameType, TracebackType
 from typing import Any
 
-from nnlo.runtime.forks import ParentOnly
-from nnlo.runtime.status import supervised_status
+from nnlo.errors import Preempted
+from nnlo.runtime.forks import ParentOnly, reset_in_children
+from nnlo.runtime.launcher import is_launched
 from nnlo.runtime.supervision import is_save_requested
 
 PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
+#: Seconds after a job has stopped in which a copy of its signal may still arrive, as by way of a launcher.
+COPY_SECONDS = 5.0
+
+_copies_end = 0.0
+
+
+def is_second_ctrl_c(number: int, first_signal_at: float) -> bool:
+    """Whether a further signal asks to end at once, and is no copy of the first, which came at that monotonic time.
+
+    Copies of SIGINT come faster than a user types, unless a launcher passes them on. Other signals always count as
+    copies: Python handles a signal only after the current native call, so a prompt copy can seem late.
+    """
+    return number == signal.SIGINT and time.monotonic() - first_signal_at > (1.0 if is_launched() else 0.1)
+
+
+def restore_handlers(handlers: dict[signal.Signals, Any], expects_copies: bool) -> None:
+    """Put back earlier signal handlers. With `expects_copies`, those that would kill take effect after COPY_SECONDS."""
+    if expects_copies:
+        _set_copies_end(time.monotonic() + COPY_SECONDS)
+    for number, handler in handlers.items():
+        if handler is None or handler is signal.SIG_DFL:  # None: not set by Python
+            handler = _ignore_copy if expects_copies else signal.SIG_DFL
+        signal.signal(number, handler)
+
+
+def _set_copies_end(moment: float) -> None:
+    global _copies_end
+    _copies_end = moment
+
+
+def _ignore_copy(number: int, _: FrameType | None) -> None:
+    if time.monotonic() > _copies_end:
+        _die_of(number)
+
+
+@atexit.register
+def _ignore_copies_at_exit() -> None:
+    """Python drops its handlers before it unloads torch and ends MPI, and a copy would then replace the exit code."""
+    for number in PREEMPTION_SIGNALS:
+        if signal.getsignal(number) is _ignore_copy and time.monotonic() <= _copies_end:
+            signal.signal(number, signal.SIG_IGN)
+
+
+def _die_of(number: int) -> None:
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+
+
+reset_in_children(lambda: _set_copies_end(0.0))
 
 
 class SignalCatcher:
-    """A context that catches the first such signal and keeps its name as `caught`; a second one has its default effect.
+    """A context that catches such signals and keeps the first one's name as `caught`. A second Ctrl-C ends the process.
 
     Signals that the process ignores stay ignored. Outside the main thread, where Python cannot handle signals, none are
     caught. A request of `nnlo supervise` to save counts as a signal, on any thread.
@@ -28,6 +79,8 @@ class SignalCatcher:
 
     def __init__(self, parent: SignalCatcher | None = None) -> None:
         self._caught: str | None = None
+        self._first_signal_at: float | None = None
+        self._is_preempted = False
         self._parent = parent
         self._previous_handlers: dict[signal.Signals, Any] = {}
         self._parent_only: ParentOnly | None = None
@@ -45,6 +98,8 @@ class SignalCatcher:
 
     def __enter__(self) -> SignalCatcher:
         self.caught = None
+        self._first_signal_at = None
+        self._is_preempted = False
         self._is_entered = True
         if self._parent is None and threading.current_thread() is threading.main_thread():
             watched = [number for number in PREEMPTION_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
@@ -52,27 +107,32 @@ class SignalCatcher:
             self._parent_only = ParentOnly(self._give_up)
         return self
 
-    def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.note_ending(error)
+        self._leave(expects_copies=self._is_preempted or self._first_signal_at is not None)
+
+    def note_ending(self, error: BaseException | None) -> None:
+        """Note what ends the job. If another rank's signal has preempted it, this rank's may still be on its way."""
+        self._is_preempted |= isinstance(error, Preempted)
+
+    def _leave(self, expects_copies: bool) -> None:
         self._is_entered = False
         if self._parent_only is not None:
             self._parent_only.release()
-        for number, handler in self._previous_handlers.items():
-            signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: not set by Python
+        restore_handlers(self._previous_handlers, expects_copies)
         self._previous_handlers = {}
 
     def _give_up(self) -> None:
         """A forked child gets the earlier handlers, but survives the SIGUSR1 that a launcher sends to all processes."""
-        self.__exit__()
-        if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+        self._leave(expects_copies=False)
+        if signal.getsignal(signal.SIGUSR1) in (signal.SIG_DFL, _ignore_copy):
             signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
     def _handle(self, number: int, _: FrameType | None) -> None:
-        if self._caught is None:
-            self.caught = signal.Signals(number).name
-            return
-        if supervised_status() is not None:  # Slurm signals the ranks, which their supervisor may have asked already
-            return
-        if number == signal.SIGINT and hasattr(sys, "ps1"):  # a notebook's kernel is to live on
-            raise KeyboardInterrupt
-        signal.signal(number, signal.SIG_DFL)
-        os.kill(os.getpid(), number)
+        if self._first_signal_at is None:
+            self._first_signal_at = time.monotonic()
+            self.caught = self._caught or signal.Signals(number).name
+        elif is_second_ctrl_c(number, self._first_signal_at):
+            if hasattr(sys, "ps1"):  # a notebook's kernel is to live on
+                raise KeyboardInterrupt
+            _die_of(number)

@@ -1,4 +1,4 @@
-"""Preemption signals: the first one is caught, a second one has its default effect."""
+"""Preemption signals: the first one is caught, its copies do nothing, and a second Ctrl-C ends the process."""
 
 from __future__ import annotations
 
@@ -11,11 +11,15 @@ import time
 import traceback
 from collections.abc import Callable
 from itertools import product
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from nnlo.training.signals import PREEMPTION_SIGNALS, SignalCatcher
+from nnlo.errors import Preempted
+from nnlo.supervisor.options import SuperviseOptions
+from nnlo.supervisor.restarts import Supervisor
+from nnlo.training.signals import COPY_SECONDS, PREEMPTION_SIGNALS, SignalCatcher
 
 SECONDS = 20
 NAMES = {signal.SIGUSR1: "SIGUSR1", signal.SIGTERM: "SIGTERM", signal.SIGINT: "SIGINT"}
@@ -47,6 +51,15 @@ def handlers() -> list[Any]:
     return [signal.getsignal(one) for one in PREEMPTION_SIGNALS]
 
 
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The time of the handlers, which passes only as a test sets `now`."""
+    fake = SimpleNamespace(now=1000.0, monotonic=lambda: fake.now)
+    monkeypatch.setattr("nnlo.training.signals.time", fake)
+    monkeypatch.setattr("nnlo.supervisor.restarts.time", fake)
+    return fake
+
+
 def test_those_that_are_watched() -> None:
     assert set(PREEMPTION_SIGNALS) == set(NAMES)
 
@@ -64,14 +77,46 @@ def test_the_first_is_noted_by_its_name(first: signal.Signals) -> None:
 
 
 @pytest.mark.parametrize(("first", "second"), list(product(PREEMPTION_SIGNALS, PREEMPTION_SIGNALS)))
-def test_a_second_one_ends_the_process(first: signal.Signals, second: signal.Signals) -> None:
+def test_copies_are_one_request(first: signal.Signals, second: signal.Signals, clock: SimpleNamespace) -> None:
     def body() -> None:
         with SignalCatcher() as signals:
             signal.raise_signal(first)
+            for seconds in (0, 0.05) if second == signal.SIGINT else (0, 0.05, 3, 600):
+                clock.now += seconds
+                signal.raise_signal(second)
             assert signals.caught == NAMES[first]
-            signal.raise_signal(second)
 
-    assert left_with(begin(body)) == -second
+    assert left_with(begin(body)) == 0
+
+
+@pytest.mark.parametrize("first", PREEMPTION_SIGNALS)
+@pytest.mark.parametrize(
+    ("ranks", "seconds", "code"), [(1, 0.15, -signal.SIGINT), (2, 0.9, 0), (2, 1.1, -signal.SIGINT)]
+)
+def test_a_second_ctrl_c_ends_the_process(
+    first: signal.Signals, ranks: int, seconds: float, code: int, clock: SimpleNamespace
+) -> None:
+    def body() -> None:
+        os.environ["PMI_SIZE"] = str(ranks)
+        with SignalCatcher():
+            signal.raise_signal(first)
+            clock.now += seconds
+            signal.raise_signal(signal.SIGINT)
+
+    assert left_with(begin(body)) == code
+
+
+@pytest.mark.parametrize(("second", "is_urgent"), [(signal.SIGTERM, False), (signal.SIGINT, True)])
+def test_only_a_second_ctrl_c_makes_the_supervisor_give_up_the_checkpoint(
+    second: signal.Signals, is_urgent: bool, clock: SimpleNamespace, tmp_path: Any
+) -> None:
+    supervisor = Supervisor(SuperviseOptions(), tmp_path, ["true"])
+    supervisor._on_signal(second, None)
+    supervisor._on_signal(second, None)
+    assert not supervisor._is_urgent
+    clock.now += 3
+    supervisor._on_signal(second, None)
+    assert supervisor._is_urgent == is_urgent
 
 
 @pytest.mark.parametrize("number", PREEMPTION_SIGNALS)
@@ -83,6 +128,7 @@ def test_from_another_process(number: signal.Signals) -> None:
             os.write(into, b"ready\n")
             while signals.caught is None:
                 time.sleep(0.01)
+            time.sleep(0.2)  # as long as a user takes to press Ctrl-C again
             os.write(into, f"{signals.caught}\n".encode())
             time.sleep(SECONDS)
 
@@ -91,8 +137,8 @@ def test_from_another_process(number: signal.Signals) -> None:
         assert line_of(out) == "ready"
         os.kill(child, number)
         assert line_of(out) == NAMES[number]
-        os.kill(child, number)
-        assert left_with(child) == -number
+        os.kill(child, signal.SIGINT)
+        assert left_with(child) == -signal.SIGINT
     finally:
         os.close(out)
         os.close(into)
@@ -124,14 +170,33 @@ def test_afterwards_the_handlers_are_as_before(before: Any) -> None:
     assert left_with(begin(body)) == 0
 
 
-def test_afterwards_a_signal_has_the_effect_that_it_had() -> None:
+@pytest.mark.parametrize(("seconds", "code"), [(COPY_SECONDS - 1, 0), (COPY_SECONDS + 1, -signal.SIGTERM)])
+@pytest.mark.parametrize("is_own", [True, False], ids=["its own signal", "another rank's"])
+def test_afterwards_a_signal_has_the_effect_that_it_had_unless_it_is_a_copy(
+    is_own: bool, seconds: float, code: int, clock: SimpleNamespace
+) -> None:
     def body() -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        with SignalCatcher():
-            signal.raise_signal(signal.SIGTERM)
+        with pytest.raises(Preempted), SignalCatcher():
+            if is_own:
+                signal.raise_signal(signal.SIGTERM)
+            raise Preempted("stopped")
+        clock.now += seconds
         signal.raise_signal(signal.SIGTERM)
 
-    assert left_with(begin(body)) == -signal.SIGTERM
+    assert left_with(begin(body)) == code
+
+
+def test_a_child_that_is_forked_afterwards_can_be_terminated(clock: SimpleNamespace) -> None:
+    def body() -> None:
+        with SignalCatcher():
+            signal.raise_signal(signal.SIGTERM)
+        child = os.fork()
+        if child == 0:
+            signal.raise_signal(signal.SIGTERM)
+            os._exit(0)
+        assert left_with(child) == -signal.SIGTERM
+
+    assert left_with(begin(body)) == 0
 
 
 def test_before_it_is_a_context_nothing_is_installed() -> None:
