@@ -37,10 +37,10 @@ def test_what_a_driver_is_told_exists(script: Path) -> None:
 )
 def test_every_line_that_a_site_changes_says_what_it_is(script: Path) -> None:
     """Those of the batch system, and the variables at the top."""
-    lines = re.findall(r"^(?:#(?:SBATCH|BSUB) .*|[A-Z]+=.*)$", script.read_text(), re.MULTILINE)
+    lines = re.findall(r"^(?:#(?:SBATCH|BSUB|PBS) .*|[A-Z]+=.*)$", script.read_text(), re.MULTILINE)
     assert len(lines) > 5
     for line in lines:
-        assert re.search(r"\S +# \S", line) or "-name=" in line or line.startswith("#BSUB"), line
+        assert re.search(r"\S +# \S", line) or "-name=" in line or line.startswith(("#BSUB", "#PBS")), line
 
 
 def test_the_line_for_jsrun(tmp_path: Path) -> None:
@@ -55,6 +55,24 @@ def test_the_line_for_jsrun(tmp_path: Path) -> None:
     assert said.startswith("--nrs 4 --rs_per_host 1 --tasks_per_rs 6 --cpu_per_rs ALL_CPUS --gpu_per_rs ALL_GPUS ")
     assert " --smpiargs=-disable_gpu_hooks env -u OMP_NUM_THREADS TrainingDriver --trial-name 77 " in said
     assert said.endswith("--checkpoint checkpoints/77 --checkpoint-every 30m --restore auto --model mnist\n")
+
+
+@pytest.mark.parametrize(("code", "is_submitted"), [(85, True), (0, False), (1, False)])
+def test_the_job_for_pbs_submits_itself_again_after_a_preemption(tmp_path: Path, code: int, is_submitted: bool) -> None:
+    """With a supervisor that ends with `code` once it is told to stop, and a qsub that notes its arguments."""
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin" / "activate").write_text(f"PATH={tmp_path}/bin:$PATH\n")
+    programs = {"nnlo": f"trap 'exit {code}' TERM; echo $@; while true; do sleep 0.05; done", "qsub": "echo qsub $@"}
+    for name, program in programs.items():
+        (tmp_path / "bin" / name).write_text(f"#!/bin/bash\n{program}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    (tmp_path / "nodes").write_text("a\nb\nb\n")
+    given = {"VENV": str(tmp_path), "PBS_O_WORKDIR": str(tmp_path), "PBS_NODEFILE": "nodes", "PBS_JOBID": "77.server"}
+    given |= {"STOP_AFTER": "0.5", "PATH": "/usr/bin:/bin"}
+    done = subprocess.run([EXAMPLES / "pbs" / "train.sh"], env=given, capture_output=True, text=True, check=False)
+    assert done.returncode == code, done
+    assert done.stdout.startswith("supervise --checkpoint checkpoints/77 -- mpiexec -n 8 --ppn 4 ")
+    assert ("qsub -W depend=afterany:77.server -v RUN=77 examples/pbs/train.sh" in done.stdout) == is_submitted
 
 
 #: Ends with the exit code CODE, and if WAITS is set, only once it is told to.
