@@ -48,6 +48,7 @@ LAUNCHERS = {
     "--nodes",
     "--mpi",
     "--bind-to",
+    "--block-signal",
     "--cpu-bind",
     "--ntasks",
     "--cpus-per-task",
@@ -61,7 +62,7 @@ LAUNCHERS = {
     "--gpus-per-task",
     "--gpus-per-node",
 }
-"""Flags of srun, sbatch, scancel and mpirun."""
+"""Flags of srun, sbatch, scancel, mpirun and env."""
 
 
 def known(command: Command) -> set[str]:
