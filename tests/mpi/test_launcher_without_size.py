@@ -9,7 +9,7 @@ import pytest
 
 from tests.mpi.launch import forking, launch
 
-#: With -pmi-port, MPICH's mpirun gives no size. This turns its variables into those of PALS with one rank on each host.
+#: With -pmi-port, MPICH gives no size. This adds the variables of PALS with one rank on each host; MPI needs PMI_ID.
 AS_PALS = 'export PALS_RANKID=$PMI_ID PALS_LOCAL_SIZE=1; unset MPI_LOCALRANKID MPI_LOCALNRANKS; exec "$@"'
 SCRIPT = """
 import os, subprocess, sys, nnlo, torch
