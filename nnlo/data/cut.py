@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import accumulate, islice, pairwise
 from typing import Any, NamedTuple
@@ -31,6 +31,7 @@ Shares = tuple[int, ...]
 _ROUNDING = 1 + 1e-9
 #: The gain from sample sizes is estimated from at most so many batches.
 _TRIED_BATCHES = 100
+_DATASET_FIX = "give one for each sample of the dataset; if that is a Subset, give [sizes[i] for i in subset.indices]"
 
 
 class BatchSizes(NamedTuple):
@@ -42,14 +43,23 @@ class BatchSizes(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class SampleSizes:
-    """The size of each training sample by its index, and the fewest samples of a worker while there are enough."""
+    """The sizes of the training samples.
+
+    Attributes:
+        values: The size of each sample by its index.
+        least_part: The fewest samples of a worker, while there are enough.
+        files: For a fold of whole files, the files of all folds, which `values` cover, and whether it trains on each.
+    """
 
     values: NDArray[np.float64]
     least_part: int = 1
+    files: Mapping[str, bool] = field(default_factory=dict)
 
     @classmethod
     def of(cls, given: Any, origin: str = "--sample-sizes") -> SampleSizes:
         """The sizes in a list, an array or a tensor. Raises OptionsError, whose message begins with `origin`."""
+        if isinstance(given, SampleSizes):
+            return given
         try:
             values = as_numbers(given, "size")
             if (values < 0).any():
@@ -58,12 +68,11 @@ class SampleSizes:
             raise OptionsError(f"{origin}: {error}: give a number of 0 or more for each sample") from None
         return cls(np.maximum(values, 1e-30))  # the cut divides by sizes
 
-    def require_count(self, samples: int) -> None:
+    def require_count(self, samples: int, fix: str = _DATASET_FIX) -> None:
         """Raises OptionsError unless there is a size for each of so many samples."""
         if len(self.values) != samples:
             raise OptionsError(
-                f"--sample-sizes has {len(self.values)} numbers, and the training data have {samples} samples: give "
-                "one for each sample of the dataset; if that is a Subset, give [sizes[i] for i in subset.indices]"
+                f"--sample-sizes has {len(self.values)} numbers, and the training data have {samples} samples: {fix}"
             )
 
     def argsort(self, keys: Any) -> Rows:

@@ -38,7 +38,6 @@ from nnlo.data.hdf5.missing import MissingDatasetError
 from nnlo.data.hdf5.selection import (
     FEATURES_FLAG,
     LABELS_FLAG,
-    SIZES_FLAG,
     WEIGHTS_FLAG,
     ArraySelection,
     ArraySpec,
@@ -47,6 +46,7 @@ from nnlo.data.hdf5.selection import (
     describe_layout,
     rename_datasets,
     select_arrays,
+    select_sizes,
 )
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
@@ -267,9 +267,7 @@ class H5Data(Data):
     def read_sizes(self, file: str, name: str) -> Arrays:
         """The values of the dataset or column that --sample-sizes names, for all samples of a file."""
         with self._use_file(file) as handle:
-            tables = [selection.spec for selection in self._select(file, handle)[:2]]
-            specs = [tables[0], tables[-1], ArraySpec(name, None, SIZES_FLAG)]
-            sizes = select_arrays(file, handle, specs, self.sample_axis == "last", self.ignore_label)[-1]
+            sizes = select_sizes(file, handle, name, self._features, self._labels, self.sample_axis == "last")
             return read_arrays(sizes.arrays, [(0, sys.maxsize)])[0]
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:

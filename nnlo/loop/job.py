@@ -6,7 +6,6 @@ model and the options of an ordinary training, although the script itself reads 
 
 from __future__ import annotations
 
-from collections.abc import Sized
 from dataclasses import replace
 from typing import Any
 
@@ -15,6 +14,7 @@ from torch.utils.data import DataLoader
 from nnlo.combinations import NO_MODEL, refuse
 from nnlo.comm.base import World
 from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.lengths import find_length
 from nnlo.data.sources import as_data
 from nnlo.loop.data.contents import describe_contents
 from nnlo.loop.data.reading import is_plain
@@ -112,7 +112,7 @@ def _describe_data(first: LoaderSource, seed: int) -> DatasetData | None:
     loader = first.loader
     if first.is_stream or loader.batch_sampler is None or not is_plain(loader):
         return None
-    if isinstance(loader.dataset, Sized) and not len(loader.dataset):  # the loop fills it
+    if find_length(loader.dataset) == 0:  # the loop fills it
         return None
     data = as_data(loader)
     assert isinstance(data, DatasetData)

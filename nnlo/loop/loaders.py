@@ -7,7 +7,7 @@ import threading
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 from weakref import WeakSet
@@ -182,7 +182,7 @@ class Fetcher:
         return [answer.value for answer in self._rendezvous.exchange(call, own)]
 
     def count_batches(self, source: LoaderSource) -> int:
-        batches = source.count_batches(self._driver.worker)
+        batches = source.count_batches(self._driver.worker, len(source.all_batches))
         if source.sharding.first_batches and not source.passes:
             self._warnings.measured.add(source.key)
         return batches
@@ -296,10 +296,8 @@ class Fetcher:
         worker = self._driver.worker
         number = iterator.seeds.number
         epoch = self._progress.policy.epoch
-        first_step = self._state.step
-        with suppress(TypeError, NotImplementedError):  # a stream or a sampler may have no length
-            first_step = number * source.count_batches(worker)
-        info = WorkerInfo(*worker, number if epoch is None else epoch, first_step)
+        step = source.find_step(worker, number)
+        info = WorkerInfo(*worker, number if epoch is None else epoch, self._state.step if step is None else step)
         dtype = parameter_dtype(nn.ModuleList(self._state.objects.list_trained()))
         if source.sizes:  # the script may prepare its models after the loader
             source.sizes = with_least_part(source.sizes, nn.ModuleList(self._state.objects.modules))

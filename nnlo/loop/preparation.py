@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence, Sized
+from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -16,6 +16,7 @@ from nnlo import combinations as terms
 from nnlo.adapter import is_keras
 from nnlo.combinations import check_rules, refuse
 from nnlo.data.cut import SampleSizes
+from nnlo.data.lengths import find_length
 from nnlo.data.loader import mix_seed
 from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
@@ -91,8 +92,8 @@ class Preparation:
         facts = {"--sample-sizes": True, terms.GENERATOR: is_unbatched or isinstance(loader.dataset, IterableDataset)}
         check_rules(build_options(RanksArguments, self._collectives.options).facts() | facts)
         sizes = SampleSizes.of(given)
-        if isinstance(loader.dataset, Sized):
-            sizes.require_count(len(loader.dataset))
+        if (samples := find_length(loader.dataset)) is not None:
+            sizes.require_count(samples)
         return sizes
 
     def _serve_if_complete(self) -> None:

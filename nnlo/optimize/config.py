@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.adapter import adapter_of, is_keras
+from nnlo.data.cut import SampleSizes
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
@@ -47,7 +48,9 @@ from nnlo.optimize.training.stored import (
 )
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
+from nnlo.released.search_sizes import keep_stored_sizes
 from nnlo.resolve.compiled import select_compiled_optimizer
+from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.training import ResolvedConfig, build_manager, may_compile_optimizer
@@ -106,6 +109,8 @@ class SearchConfig:
         self.search = build_options(SearchArguments, user_options)
         check_searcher_options(self.search.hyper_opt, user_options)
         self._options = {**user_options, **build_options(ExampleArguments, user_options).as_model_option(user_options)}
+        if not isinstance(sizes := user_options.get("sample_sizes"), str | None):
+            self._options["sample_sizes"] = SampleSizes.of(sizes).values  # of an array, the journal has a checksum
         self.output = build_options(OutputArguments, user_options)
         self.checkpoints = build_options(CheckpointArguments, user_options)
         for name in SINGLE_TRAINING_OPTIONS:
@@ -359,7 +364,9 @@ class SearchConfig:
         if overrides["checkpoint"] is None:
             overrides["checkpoint_interval"] = CheckpointArguments.checkpoint_interval
         if self.search.n_fold > 1:
-            overrides |= choose_fold_data(self.search, self.resolved, given["train_split"])
+            overrides |= choose_fold_data(
+                self.search, self.resolved, given["train_split"], self._options.get("sample_sizes")
+            )
         return overrides
 
     @property
@@ -367,12 +374,12 @@ class SearchConfig:
         """The number of ranks at the start of a block that are no workers."""
         if self.search.block_size == 1:
             return 0
-        given = build_options(RanksArguments, self._options)
+        given = build_options(RanksArguments, plain_options(self._options))
         return 0 if self._options.get("master_trains", given.split_batches) else given.n_servers
 
     def topology(self, ranks: int) -> Topology:
         """The roles of so many ranks in a training of this search. Raises OptionsError if they cannot take them."""
-        given = build_options(RanksArguments, self._options)
+        given = build_options(RanksArguments, plain_options(self._options))
         return Topology.of(ranks, given.n_masters, given.n_processes, given.n_servers)
 
     def trial_command(self, trial: Trial) -> str:
@@ -430,7 +437,7 @@ class SearchConfig:
             overwrite=self.output.overwrite,
             settings={  # the keys are stored in the journal
                 **{name: getattr(search, name) for name in names},
-                "training": self._stored_options(),
+                "training": keep_stored_sizes(self._stored_options(), self._resumed_settings),
                 SYNCHRONOUS_RECIPES: True,
                 **({KEEPS_OPTIONS: True} if self._keeps_options else {}),
                 **({COMPILED_OPTIMIZER: True} if self._selects_compiled else {}),

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import cached_property
 
 from nnlo.algos import Pattern
+from nnlo.data.lengths import find_length
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.logs import LOG
 from nnlo.loop.data.shards import WorkerRank
@@ -148,10 +148,11 @@ def _count_done_steps(saved: Tree, source: LoaderSource | None, workers: int) ->
     """The steps done in a pass that was saved before version 0.2.0; 0 if its sampler has no length."""
     if source is None or source.is_stream:
         return int(saved["position"])
-    with suppress(TypeError, NotImplementedError):
-        batches = source.count_batches(WorkerRank(0, 1))
-        return max(0, batches - len(upgrade_pool(saved, batches)["pool"])) // workers
-    return 0
+    length = find_length(source.all_batches)
+    if length is None:
+        return 0
+    batches = source.count_batches(WorkerRank(0, 1), length)
+    return max(0, batches - len(upgrade_pool(saved, batches)["pool"])) // workers
 
 
 def _keep_old_cut(state: LoopState) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -27,6 +27,7 @@ from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.reading import Collations, PartKeys
 from nnlo.data.datasets.samplers import SampledEpochs
+from nnlo.data.lengths import find_length
 from nnlo.data.loader import iterate_isolated
 from nnlo.errors import DataError, FileSystemError
 from nnlo.io_errors import report_io_error
@@ -100,12 +101,12 @@ class _MapReader(_Reader):
 
     def set_epoch(self, epoch: int | None) -> None:
         """Raises DataError if that changes the length of the dataset, by which the batches were planned."""
-        if epoch is None or self.epoch in (None, epoch) or not isinstance(self.dataset, Sized):
+        if epoch is None or self.epoch in (None, epoch):
             super().set_epoch(epoch)
             return
-        length = len(self.dataset)
+        length = find_length(self.dataset)
         super().set_epoch(epoch)
-        if len(self.dataset) != length:
+        if find_length(self.dataset) != length:
             fault = f"set_epoch({epoch}) has changed the length of the {type(self.dataset).__name__}"
             raise DataError(f"{fault}: keep all samples in it, and choose among them with a sampler")
 

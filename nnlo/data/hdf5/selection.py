@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
@@ -176,7 +177,7 @@ def select_arrays(
     Args:
         file: The file's name, for messages.
         handle: The open file.
-        specs: The features, perhaps the labels, and after those perhaps the weights or the sizes.
+        specs: The features, perhaps the labels, and after those perhaps the weights.
         samples_last: Whether the samples are on the last axis of a dataset.
         ignore_label: A label that stays a number even if it is the file's fill value.
 
@@ -187,13 +188,38 @@ def select_arrays(
         DataError: If something is missing, damaged or does not hold numbers.
     """
     finder = _ArrayFinder(file, handle, samples_last)
-    try:
+    with _report_damage(file):
         if len(specs) == 1:
             return [finder.select(finder.locate_table(specs[0], specs[0]))]
         features = finder.locate_table(specs[0], specs[1])
         labels = finder.locate_table(specs[1], features)
         selections = [finder.select(features), finder.select(labels, ignore_label)]
         return selections + [finder.select_numbers(numbers, (labels, features)) for numbers in specs[2:]]
+
+
+def select_sizes(
+    file: str, handle: h5py.File, name: str, features: ArraySpec, labels: ArraySpec, samples_last: bool
+) -> ArraySelection:
+    """The dataset `name`, or else that column of the labels, of the features or of a table at the top of the file.
+
+    The file need not have `features` and `labels`, since a subclass of `Data` may read other datasets.
+
+    Raises:
+        DataError: If the sizes are missing, damaged or no numbers.
+    """
+    finder = _ArrayFinder(file, handle, samples_last)
+    with _report_damage(file):
+        features = finder.locate_table(features, labels)
+        tables = [finder.locate_table(labels, features), features]
+        if name not in handle:
+            tables += [ArraySpec(table, None, SIZES_FLAG) for table in finder.list_top_tables() if table != "/"]
+        return finder.select_numbers(ArraySpec(name, None, SIZES_FLAG), tables)
+
+
+@contextmanager
+def _report_damage(file: str) -> Iterator[None]:
+    try:
+        yield
     except (KeyError, RuntimeError, TypeError, ValueError) as error:
         raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
 
@@ -215,7 +241,7 @@ class _ArrayFinder:
             return spec
         if other.name and other.name in self.handle and spec.columns[0] in self._table(other.name):
             return replace(spec, name=other.name)
-        tables = self._top_tables()
+        tables = self.list_top_tables()
         candidates = (
             [name for name, table in tables.items() if all(column in table for column in spec.columns)]
             or [name for name, table in tables.items() if any(column in table for column in spec.columns)]
@@ -270,7 +296,7 @@ class _ArrayFinder:
             return {}
         return open_table(self.file, open_member(self.file, self.handle, name), self.samples_last)
 
-    def _top_tables(self) -> dict[str, Mapping[str, StoredArray]]:
+    def list_top_tables(self) -> dict[str, Mapping[str, StoredArray]]:
         """The file itself, and the tables at its top level; empty for one that cannot be read."""
         tables: dict[str, Mapping[str, StoredArray]] = {}
         for name in ("/", *self.handle):
@@ -287,7 +313,7 @@ class _ArrayFinder:
     def describe_contents(self, spec: ArraySpec) -> str:
         """The names in the file, and the columns of those tables whose columns are not among them."""
         texts = [describe_names(self.handle)]
-        for name, table in self._top_tables().items():
+        for name, table in self.list_top_tables().items():
             if isinstance(table, dict) and table:
                 texts.append(f"'{name}' has the columns {', '.join(table)}, for {_COLUMNS_FLAGS[spec.flag]}")
         return "; ".join(texts)

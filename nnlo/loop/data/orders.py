@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence, Sized
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, islice
 from typing import Any
@@ -29,6 +29,7 @@ from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.samplers import digest_batches, without_shards
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
+from nnlo.data.lengths import find_length
 from nnlo.data.loader import iterate_isolated, mix_seed
 from nnlo.data.partition import DataSplit
 from nnlo.errors import DataError
@@ -81,7 +82,7 @@ def find_rows(loader: DataLoader[Any]) -> Rows | None:
     if type(sampler) not in (SequentialSampler, RandomSampler) or getattr(sampler, "replacement", False):
         return None
     samples = len(sampler)
-    is_whole = isinstance(loader.dataset, Sized) and samples == len(sampler.data_source) == len(loader.dataset)
+    is_whole = samples == find_length(sampler.data_source) == find_length(loader.dataset)
     return np.arange(samples) if is_whole else None
 
 
@@ -226,8 +227,7 @@ class LoaderOrders:
 
     def _list_batches(self, sampler: Any) -> Iterator[tuple[list[Any], bool]]:
         """Yield the sampler's batches in lists of a limited size, each with a flag that is true for the last list."""
-        dataset = self._loader.dataset
-        limit = max(_LISTED_KEYS, _LISTED_KEYS_PER_SAMPLE * len(dataset) if isinstance(dataset, Sized) else 0)
+        limit = max(_LISTED_KEYS, _LISTED_KEYS_PER_SAMPLE * (find_length(self._loader.dataset) or 0))
         batches: list[Any] = []
         listed = 0
         for keys in sampler if self._loader.batch_sampler is None else filter(None, map(list, sampler)):

@@ -22,6 +22,7 @@ from nnlo.data.datasets.reading import Reading, has_getitems
 from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards, set_sampler_epoch
 from nnlo.data.datasets.self_sharding import FirstBatches
 from nnlo.data.datasets.wrappers import set_dataset_epoch
+from nnlo.data.lengths import find_length
 from nnlo.data.loader import mix_seed
 from nnlo.data.partition import DataSplit
 from nnlo.logs import warn_once
@@ -193,9 +194,18 @@ class LoaderSource:
         size = getattr(self.loader.batch_sampler, "batch_size", None)
         return size if isinstance(size, int) else 0
 
-    def count_batches(self, worker: WorkerRank) -> int:
-        """Return `len()` of the prepared loader: this worker's batches, or for training the most of any worker."""
-        batches = len(self.loader if self.is_stream else find_batch_sampler(self.loader))
+    @property
+    def all_batches(self) -> Any:
+        """The loader or sampler whose length, if it has one, is the number of all workers' batches in a pass."""
+        return self.loader if self.is_stream else find_batch_sampler(self.loader)
+
+    def find_step(self, worker: WorkerRank, number: int, index: int = 0) -> int | None:
+        """Return the step of this worker's batch `index` of pass `number`; None if the loader has no length."""
+        batches = find_length(self.all_batches)
+        return None if batches is None else number * self.count_batches(worker, batches) + index
+
+    def count_batches(self, worker: WorkerRank, batches: int) -> int:
+        """Return how many of all `batches` this worker gets, or for training the most that any worker gets."""
         is_settled = self.passes or self._evaluated or not self.sharding.first_batches  # on all workers
         if self.splitter or (self.sharding.kind is Sharding.BY_GROUP and is_settled):
             return batches

@@ -98,9 +98,11 @@ class LoopEngine(GradientEngine):
     def _locate(self) -> WorkerInfo:
         state = self._state
         iterator = state.iterators.lead or state.iterators.latest
-        step = state.step
+        step = None
         if iterator is not None and iterator.is_open and iterator.source.trains and iterator.shard.steps:
-            step = iterator.seeds.number * iterator.source.count_batches(iterator.shard.worker) + iterator.current.index
+            step = iterator.source.find_step(iterator.shard.worker, iterator.seeds.number, iterator.current.index)
+        if step is None:
+            step = state.step
         return WorkerInfo(self._locator.worker, self._locator.workers, state.data_epoch, step)
 
     # Micro-steps.

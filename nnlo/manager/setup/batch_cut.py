@@ -6,7 +6,9 @@ import copy
 import zlib
 from dataclasses import replace
 from functools import partial
+from itertools import compress
 
+import h5py
 import numpy as np
 from numpy.typing import NDArray
 from torch import nn
@@ -30,6 +32,8 @@ from nnlo.roles.compute.prefetch import DEPTH
 from nnlo.roles.context import RankContext
 from nnlo.text.formatting import pluralize
 from nnlo.training.job import Job
+
+_NAME_FIX = "drop it, or give fit() an array"
 
 
 async def prepare_shares(transport: Transport, job: Job, context: RankContext) -> RankContext:
@@ -75,13 +79,12 @@ async def prepare_sizes(transport: Transport, job: Job, context: RankContext) ->
     await _require_same(transport, given)
     if given is None:
         return context
-    if isinstance(given, str) and not isinstance(job.data, H5Data):
-        raise OptionsError("--sample-sizes names a dataset in HDF5 files, and none are read: give fit() an array")
     if plan.index is None:
         sizes = await run_on_all(transport, partial(_find_dataset_sizes, given, job.data))
     else:
         data = copy.copy(job.data)
-        whole = await count_files(transport, data, job.train_files, "--train-data", warns=False)
+        files = list(given.files) if isinstance(given, SampleSizes) and given.files else job.train_files
+        whole = await count_files(transport, data, files, "--train-data", warns=False)
         sizes = await run_on_all(transport, partial(_find_file_sizes, given, data, whole, plan.index))
         await _require_same(transport, sizes)
     plan.cut.sizes = sizes = with_least_part(sizes, context.module)
@@ -105,7 +108,9 @@ def with_least_part(sizes: SampleSizes, module: nn.Module) -> SampleSizes:
 
 def _find_dataset_sizes(given: SampleSizes | str, data: Data) -> SampleSizes:
     """The sizes by the indices of `data.dataset`. Raises OptionsError."""
-    assert isinstance(given, SampleSizes) and isinstance(data, DatasetData)
+    assert isinstance(data, DatasetData)
+    if isinstance(given, str):
+        raise OptionsError(f"--sample-sizes names a dataset in HDF5 files, and none are read: {_NAME_FIX}")
     given.require_count(len(data.dataset.dataset if data.is_loaders_subset else data.dataset))
     return SampleSizes(given.values[to_numpy(data.dataset.indices)]) if data.is_loaders_subset else given
 
@@ -113,17 +118,24 @@ def _find_dataset_sizes(given: SampleSizes | str, data: Data) -> SampleSizes:
 def _find_file_sizes(given: SampleSizes | str, data: Data, whole: SampleIndex, index: SampleIndex) -> SampleSizes:
     """The sizes of the samples in `index`, which are all or some of those in the `whole` files. Raises NnloError."""
     if isinstance(given, SampleSizes):
-        given.require_count(whole.samples)
+        given.require_count(
+            whole.samples, f"give one for each sample of {pluralize(len(whole.files), 'file')}, in order"
+        )
         by_file = np.split(given.values, whole.ends[:-1])
+        if given.files:
+            by_file = list(compress(by_file, given.files.values()))
     else:
-        assert isinstance(data, H5Data)
-        by_file = list(map(partial(_read_sizes, data, given), whole.files, np.diff(whole.ends, prepend=0)))
+        reader = data if isinstance(data, H5Data) else H5Data(data.batch_size)
+        by_file = list(map(partial(_read_sizes, reader, given), whole.files, np.diff(whole.ends, prepend=0)))
     return SampleSizes(np.concatenate([sizes[rows_of([(0, 0), *index.spans(n)])] for n, sizes in enumerate(by_file)]))
 
 
 def _read_sizes(data: H5Data, name: str, file: str, samples: int) -> NDArray[np.float64]:
+    if not h5py.is_hdf5(file):
+        raise OptionsError(f"--sample-sizes names a dataset in HDF5 files, and {file} is none: {_NAME_FIX}")
     sizes = SampleSizes.of(data.read_sizes(file, name), f"{file}: '{name}' (--sample-sizes)").values
     data.drop_handles()
     if len(sizes) != samples:
-        raise DataError(f"{file}: '{name}' has {len(sizes)} numbers for {samples} samples: correct --sample-sizes")
+        counts = f"{len(sizes)} numbers for {samples} samples"
+        raise DataError(f"{file}: '{name}' has {counts}: give --sample-sizes a dataset with one for each sample")
     return sizes

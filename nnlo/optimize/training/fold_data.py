@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
+from nnlo.data.cut import SampleSizes
 from nnlo.data.fold import Fold
 from nnlo.errors import OptionsError
 from nnlo.manager.checks import check_split
@@ -27,11 +29,15 @@ def check_fold_data(search: SearchArguments, resolved: ResolvedConfig, options: 
         _split_files(search, resolved)
 
 
-def choose_fold_data(search: SearchArguments, resolved: ResolvedConfig, fold: Fold) -> dict[str, Any]:
-    """The training and validation data of a fold, as arguments of its manager."""
+def choose_fold_data(search: SearchArguments, resolved: ResolvedConfig, fold: Fold, sizes: Any) -> dict[str, Any]:
+    """The training and validation data of a fold, as arguments of its manager. `sizes` is the option sample_sizes."""
     if search.fold_by == "files":
         files = _split_files(search, resolved)[fold.number]
-        return {"train_list": list(files.train_files), "val_list": list(files.val_files), "train_split": None}
+        chosen = {"train_list": list(files.train_files), "val_list": list(files.val_files), "train_split": None}
+        if isinstance(sizes, str | None):
+            return chosen
+        trains_on = dict.fromkeys(_pool_files(resolved), True) | dict.fromkeys(files.val_files, False)
+        return {**chosen, "sample_sizes": replace(SampleSizes.of(sizes), files=trains_on)}
     if resolved.train_list is None:
         return {"val_list": None}
     return {"train_list": _pool_files(resolved), "val_list": None}

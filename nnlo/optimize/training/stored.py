@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping, Sized
+from collections.abc import Mapping
 from typing import Any
 
 from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.lengths import find_length
 from nnlo.data.lists import resolve_files, summarize_files
 from nnlo.data.sources import open_data
 from nnlo.manager.provenance import fingerprint_data
@@ -63,8 +64,8 @@ def describe_provenance(resolved: ResolvedConfig, space: Space, options: Mapping
             samples = None
             if isinstance(data, DatasetData) and data.sampler:  # whose batches depend on the trial
                 data = DatasetData(data.dataset, 1)
-            if isinstance(data, DatasetData) and isinstance(data.dataset, Sized):
-                samples = len(data.dataset)
+            if isinstance(data, DatasetData):
+                samples = find_length(data.dataset)
             fingerprints[name] = [samples, fingerprint_data(data)]
             data.close_files()
     return {"model_params": params, "data": fingerprints}
