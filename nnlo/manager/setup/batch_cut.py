@@ -6,7 +6,7 @@ import copy
 import zlib
 from dataclasses import replace
 from functools import partial
-from itertools import compress
+from itertools import compress, filterfalse
 
 import h5py
 import numpy as np
@@ -125,14 +125,14 @@ def _find_file_sizes(given: SampleSizes | str, data: Data, whole: SampleIndex, i
         if given.files:
             by_file = list(compress(by_file, given.files.values()))
     else:
+        if data.whole_files and (other := next(filterfalse(h5py.is_hdf5, whole.files), None)):
+            raise OptionsError(f"--sample-sizes names a dataset in HDF5 files, and {other} is not one: {_NAME_FIX}")
         reader = data if isinstance(data, H5Data) else H5Data(data.batch_size)
         by_file = list(map(partial(_read_sizes, reader, given), whole.files, np.diff(whole.ends, prepend=0)))
     return SampleSizes(np.concatenate([sizes[rows_of([(0, 0), *index.spans(n)])] for n, sizes in enumerate(by_file)]))
 
 
 def _read_sizes(data: H5Data, name: str, file: str, samples: int) -> NDArray[np.float64]:
-    if not h5py.is_hdf5(file):
-        raise OptionsError(f"--sample-sizes names a dataset in HDF5 files, and {file} is none: {_NAME_FIX}")
     sizes = SampleSizes.of(data.read_sizes(file, name), f"{file}: '{name}' (--sample-sizes)").values
     data.drop_handles()
     if len(sizes) != samples:

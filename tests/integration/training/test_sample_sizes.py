@@ -1,5 +1,6 @@
 """With `sample_sizes`, batches are sorted and cut by size, and the training stays the same."""
 
+import json
 import random
 import re
 
@@ -16,6 +17,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import buffer
 from nnlo.data.cut import balance_parts, divide_rows
 from nnlo.errors import NnloError, OptionsError
+from nnlo.optimize.journal import read_trial_journal
 from tests.support.driving import prepare_folder, refusal, run_driver
 from tests.support.loops import plain_sgd, running, take_step, warnings_of_nnlo
 from tests.support.sized import Graphs, Sentences, draw_sizes
@@ -225,6 +227,42 @@ def test_a_loop_is_warned_if_only_one_of_two_loaders_is_sorted():
         for batch in zip(features, labels, strict=True):
             take_step(run, model, optimizer, batch)
     assert ["sorts the batches of only one" in text for text in warnings] == [True]
+
+
+def test_a_name_is_refused_for_files_of_another_format(tmp_path):
+    class Archives(nnlo.Data):
+        def load_data(self, file):
+            with np.load(file) as archive:
+                return archive["x"], archive["y"]
+
+    np.savez(tmp_path / "a.npz", x=X, y=Y, sizes=SIZES)
+    data = Archives(10)
+    data.set_file_names([str(tmp_path / "a.npz")])
+    with pytest.raises(OptionsError, match=r"a\.npz is not one: drop it, or give fit.. an array"):
+        fit(data, sample_sizes="sizes")
+
+
+def search(folder, sizes, **options):
+    options |= {"split_batches": True, "sample_sizes": sizes, "epochs": 1, "verbose": False, "checkpoint": folder}
+    return nnlo.search(lambda: nn.Linear(2, 2).double(), {"lr": [0.1, 0.2]}, (X, Y), (X, Y), **options)
+
+
+def test_a_search_resumes_with_the_same_sizes_in_any_form(tmp_path):
+    search(tmp_path, list(SIZES), trials=1)
+    assert read_trial_journal(tmp_path).settings["training"]["sample_sizes"].startswith("<checksum ")
+    with pytest.raises(OptionsError, match="is of another search: sample_sizes is"):
+        search(tmp_path, list(SIZES[::-1]), trials=2, opt_restore=True)
+    assert len(search(tmp_path, torch.tensor(SIZES), trials=2, opt_restore=True).trials) == 2
+
+
+@pytest.mark.parametrize(("sizes", "stored"), [(SIZES.tolist(), SIZES.tolist()), (range(40), "range()")])
+def test_a_search_resumes_whose_journal_has_no_checksum_of_the_sizes(sizes, stored, tmp_path):
+    search(tmp_path, sizes, trials=1)
+    journal = read_trial_journal(tmp_path)
+    checksum = json.dumps(journal.settings["training"]["sample_sizes"])
+    journal.path.write_text(journal.path.read_text().replace(checksum, json.dumps(stored)))
+    assert read_trial_journal(tmp_path).settings["training"]["sample_sizes"] == stored
+    assert len(search(tmp_path, sizes, trials=2, opt_restore=True).trials) == 2
 
 
 def test_a_search_gives_sample_sizes_to_a_build_that_has_this_parameter():
