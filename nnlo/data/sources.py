@@ -24,11 +24,11 @@ from nnlo.data.arrays.names import DataNames
 from nnlo.data.base import DEFAULT_MICRO_BATCH, BatchSize, Data
 from nnlo.data.datasets.batches import PyDatasetData, wrap_batches
 from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.h5 import H5Data
-from nnlo.data.lengths import find_length
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
@@ -248,10 +248,10 @@ def _wrap_batch_sampler(loader: DataLoader[Any], batch_size: int | None, name: s
             f"--batch {batch_size} has no effect, since the sampler of {name} makes the batches: drop it"
         )
     if not isinstance(size, int):  # an estimate, until the first epoch is drawn
-        samples = find_length(loader.dataset)
         with isolated_rng(0):
-            count = None if samples is None else find_length(batches)
-        size = -(-samples // count) if samples is not None and count else DEFAULT_BATCH_SIZE
+            samples = find_length(loader.dataset)
+            count = find_length(batches)
+        size = -(-samples // count) if samples and count else DEFAULT_BATCH_SIZE
     return DatasetData(loader.dataset, max(1, size), loader, sampler=SampledEpochs(batches))
 
 

@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader
 
 from nnlo.combinations import NO_MODEL, refuse
 from nnlo.comm.base import World
+from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.lengths import find_length
 from nnlo.data.sources import as_data
 from nnlo.loop.data.contents import describe_contents
 from nnlo.loop.data.reading import is_plain

@@ -16,7 +16,7 @@ from nnlo import combinations as terms
 from nnlo.adapter import is_keras
 from nnlo.combinations import check_rules, refuse
 from nnlo.data.cut import SampleSizes
-from nnlo.data.lengths import find_length
+from nnlo.data.datasets.lengths import find_length
 from nnlo.data.loader import mix_seed
 from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives

@@ -364,9 +364,8 @@ class SearchConfig:
         if overrides["checkpoint"] is None:
             overrides["checkpoint_interval"] = CheckpointArguments.checkpoint_interval
         if self.search.n_fold > 1:
-            overrides |= choose_fold_data(
-                self.search, self.resolved, given["train_split"], self._options.get("sample_sizes")
-            )
+            sizes = self._options.get("sample_sizes")
+            overrides |= choose_fold_data(self.search, self.resolved, given["train_split"], sizes)
         return overrides
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 
 from nnlo.algos import Pattern
-from nnlo.data.lengths import find_length
+from nnlo.data.datasets.lengths import find_length
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.logs import LOG
 from nnlo.loop.data.shards import WorkerRank

@@ -23,11 +23,11 @@ from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, split_batch
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.reading import Collations, PartKeys
 from nnlo.data.datasets.samplers import SampledEpochs
-from nnlo.data.lengths import find_length
 from nnlo.data.loader import iterate_isolated
 from nnlo.errors import DataError, FileSystemError
 from nnlo.io_errors import report_io_error

@@ -25,11 +25,11 @@ from torch.utils.data import (
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.cut import SampleSizes
 from nnlo.data.datasets.generators import draw_base_seed, with_generator
+from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.samplers import digest_batches, without_shards
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
-from nnlo.data.lengths import find_length
 from nnlo.data.loader import iterate_isolated, mix_seed
 from nnlo.data.partition import DataSplit
 from nnlo.errors import DataError

@@ -18,11 +18,11 @@ from nnlo.comm.torch_group import count_group_ranks
 from nnlo.data.cut import LEAST_PART, SampleSizes, estimate_size_gain
 from nnlo.data.datasets.generators import GatherStates, GeneratorPass, SharedGenerator, find_torch_sampler_generator
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
+from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.reading import Reading, has_getitems
 from nnlo.data.datasets.samplers import find_distributed_sampler, restore_shards, set_sampler_epoch
 from nnlo.data.datasets.self_sharding import FirstBatches
 from nnlo.data.datasets.wrappers import set_dataset_epoch
-from nnlo.data.lengths import find_length
 from nnlo.data.loader import mix_seed
 from nnlo.data.partition import DataSplit
 from nnlo.logs import warn_once

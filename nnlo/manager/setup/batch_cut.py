@@ -118,9 +118,8 @@ def _find_dataset_sizes(given: SampleSizes | str, data: Data) -> SampleSizes:
 def _find_file_sizes(given: SampleSizes | str, data: Data, whole: SampleIndex, index: SampleIndex) -> SampleSizes:
     """The sizes of the samples in `index`, which are all or some of those in the `whole` files. Raises NnloError."""
     if isinstance(given, SampleSizes):
-        given.require_count(
-            whole.samples, f"give one for each sample of {pluralize(len(whole.files), 'file')}, in order"
-        )
+        files = pluralize(len(whole.files), "file")
+        given.require_count(whole.samples, f"give one for each sample of {files}, in order")
         by_file = np.split(given.values, whole.ends[:-1])
         if given.files:
             by_file = list(compress(by_file, given.files.values()))

@@ -6,8 +6,8 @@ import copy
 from collections.abc import Mapping
 from typing import Any
 
+from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.lengths import find_length
 from nnlo.data.lists import resolve_files, summarize_files
 from nnlo.data.sources import open_data
 from nnlo.manager.provenance import fingerprint_data
