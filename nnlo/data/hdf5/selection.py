@@ -202,7 +202,7 @@ def select_sizes(
 ) -> ArraySelection:
     """The dataset `name`, or else that column of the labels, of the features or of a table at the top of the file.
 
-    The file need not have `features` and `labels`, since a subclass of `Data` may read other datasets. Raises DataError.
+    The file need not have `features` and `labels`, since a subclass of `Data` may read others. Raises DataError.
     """
     finder = _ArrayFinder(file, handle, samples_last)
     with _report_damage(file):
