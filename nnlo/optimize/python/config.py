@@ -33,6 +33,7 @@ from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES
 from nnlo.optimize.training.costs import CostFunction, refuse_taken_names
 from nnlo.optimize.training.first_model import list_probe_points
+from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.training.shared_objects import ModelParts, SharedObjects, separate_model
 from nnlo.optimize.training.stored import SEED_OF_BUILD
@@ -122,10 +123,12 @@ class PythonSearchConfig(SearchConfig):
         is_option = {name: bool(option_set.field(name)) or name in OBJECT_KEYWORDS for name in keywords}
         is_option |= {"sample_sizes": False, "output_kind": False}  # released programs may give these to `build`
         fixed = {name: value for name, value in keywords.items() if name in named and not is_option[name]}
-        if twice := [name for name in self._given_space.names if keywords.get(name) is not None]:
+        self._fallbacks = {name: keywords[name] for name in self._given_space.names if keywords.get(name) is not None}
+        if twice := [name for name in self._fallbacks if not self._given_space.conditions[name]]:
             raise OptionsError(f"{twice[0]} is both in the space and a keyword: drop one, or rename the parameter")
         self._build = partial(build, **fixed)
-        keywords = {name: value for name, value in keywords.items() if name not in fixed}
+        taken = {*fixed, *(name for name in self._fallbacks if name in named or not is_option[name])}
+        keywords = {name: value for name, value in keywords.items() if name not in taken}
         self._given_costs = check_costs(keywords.pop("costs", None))
         vars(self._build)["costs"] = self._given_costs or getattr(build, "costs", None)
         source = self._make_source(keywords)
@@ -167,7 +170,8 @@ class PythonSearchConfig(SearchConfig):
         self._is_of_keras = False
         self._is_compiled = False
         self._model_summary: dict[str, Any] = {}
-        for point in map(self._given_space.decode, list_probe_points(self._given_space)):
+        for parameters in list_probe_points(self._given_space):
+            point = self._fallbacks | self._given_space.decode(parameters)
             with suppress(Hung), self._trying_model(seconds):
                 self._try_model({name: value for name, value in point.items() if name in source.parameters}, point)
             if self._model_summary:
@@ -205,6 +209,12 @@ class PythonSearchConfig(SearchConfig):
 
     def _searchable_options(self) -> set[str]:
         return super()._searchable_options() | {"step", "validation_step", "scheduler", "callbacks"}
+
+    @property
+    def _names(self) -> SearchedNames:
+        known = self.space.names
+        fallbacks = {name if name in known else ALIASES[name]: value for name, value in self._fallbacks.items()}
+        return replace(super()._names, keywords=fallbacks)
 
     @property
     def trial_options(self) -> TrialOptions:
@@ -264,7 +274,7 @@ class PythonSearchConfig(SearchConfig):
     def _build_model(self, parameters: Parameters, options: Mapping[str, Any]) -> nn.Module:
         """A new model for the options of a trial, and from its seed."""
         seed_construction(options.get("seed", TrainingArguments.seed))
-        searched = self.spell_as_given(self.space.decode(parameters))
+        searched = self.spell_as_given(self._names.decode(parameters))
         return check_model(self._call_build(options["model_params"], searched))
 
     def restore_objects(self) -> None:
@@ -349,6 +359,7 @@ class PythonSearchConfig(SearchConfig):
 
     def _stored_options(self) -> dict[str, Any]:
         options = {name: _describe(self._options[name]) for name in super()._stored_options()}
+        options |= _describe(self._fallbacks)
         for name, part in zip(("train_data", "val_data"), self._data, strict=True):
             if isinstance(part, DataLoader):
                 options[name] = _summarize_loader(part)

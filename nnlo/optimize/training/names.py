@@ -6,7 +6,7 @@ import inspect
 import math
 import random
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import product
 from typing import Any
 
@@ -30,12 +30,27 @@ class SearchedNames:
         source: The model.
         options: The options that the user has given for all trials.
         searchable: The options that a space may set.
+        keywords: The keywords of `nnlo.search` that have the names of conditional parameters.
     """
 
     space: Space
     source: ModelSpec
     options: dict[str, Any]
     searchable: set[str]
+    keywords: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def fallbacks(self) -> dict[str, Any]:
+        """The given values that take the way of a searched one, in the trials that do not meet its condition.
+
+        A flag is among them if the optimizer's function takes the name, since it would overwrite what that has set.
+        """
+        flags = [name for name in self.space.names if name in self.options and "optimizer" in self.find_takers(name)]
+        return {name: self.options[name] for name in flags} | dict(self.keywords)
+
+    def decode(self, parameters: Parameters) -> dict[str, Any]:
+        """The values that a trial gets for the searched names."""
+        return self.fallbacks | self.space.decode(parameters)
 
     def find_setting(self, name: str) -> tuple[str, str] | None:
         """The option and its key that a searched name sets, as ("optimizer_params", "eps"); None for an option."""
@@ -80,7 +95,7 @@ class SearchedNames:
 
     def function_arguments(self, parameters: Parameters) -> FunctionArguments:
         """The values of a point, as arguments of the user's functions."""
-        values = self.space.decode(parameters)
+        values = self.decode(parameters)
         chosen = {name: values[name] for name in FUNCTION_OPTIONS if name in values and not self.find_setting(name)}
         return FunctionArguments(self.source, self.options | chosen, values, self.list_unknown(values))
 

@@ -64,7 +64,7 @@ class TrialOptions:
         By default a trial has a checkpoint after every epoch, so that a killed search loses only the running epochs.
         `binds` fills in the searched arguments of the options that are functions, which needs a whole point.
         """
-        values = self.names.space.decode(parameters)
+        values = self.names.decode(parameters)
         arguments = self.names.function_arguments(parameters)
         for name in values.keys() - set(self.names.source.parameters):
             is_option = self.names.find_setting(name) is None
@@ -77,7 +77,9 @@ class TrialOptions:
             if values.get(name) is not None:
                 searched[option] = values[name]
         searched = self._check_searched(searched)
-        options = {"checkpoint_interval": 1, "model_params": {}, **self.names.options, **searched}
+        fallbacks = self.names.fallbacks
+        given = {name: value for name, value in self.names.options.items() if name not in fallbacks}
+        options = {"checkpoint_interval": 1, "model_params": {}, **given, **searched}
         if self.selects_compiled and not options.keys() & OPTIMIZER_OPTIONS:
             options |= select_compiled_optimizer(self.resolve(options).training.mode)
         for option in searched.keys() & {"model_params", "optimizer_params"}:

@@ -124,6 +124,19 @@ class SpaceChecks:
             if name in _OPTIMIZER_SETTINGS and name in self._source.parameters:
                 advice = f"to search the optimizer's setting, drop it from {function}"
                 LOG.warning("%s goes to %s alone, and not to the optimizer: %s", name, function, advice)
+            elif self._is_lost_in_kwargs(name):
+                advice = f"to search the optimizer's setting, write optimizer_params.{name}"
+                LOG.warning("%s goes to the **kwargs of %s, and not to the optimizer: %s", name, function, advice)
+
+    def _is_lost_in_kwargs(self, name: str) -> bool:
+        """Whether the model's function takes a name without naming it, and the optimizer of some trial has it too."""
+        if name not in self._source.parameters or name in inspect.signature(self._source.build).parameters:
+            return False
+        if f"optimizer_params.{name}" in self._space.names:
+            return False
+        default = build_options(OptimizerArguments, *self._options.shared.layers).optimizer
+        optimizers = [options.get("optimizer", default) for options in self._names.list_function_choices()]
+        return any(takes_setting(one, name) for one in optimizers if isinstance(getattr(one, "func", one), str | type))
 
     def warn_of_ambiguous_names(self) -> None:
         """Say so if another function takes a name away from the optimizer, as a loss with an eps does."""
