@@ -250,5 +250,7 @@ def _check_calls(answers: list[Answer]) -> None:
         if answer.call != answers[0].call:
             raise TrainingError(
                 f"worker 0 {answers[0].call} where worker {other} {answer.call}: make such calls on all workers, and "
-                "equally often, not only if run.is_main" + _ADVICE.get(answers[0].call, _ADVICE.get(answer.call, ""))
+                "equally often, not only if run.is_main, nor under a condition on values that differ between the "
+                "ranks, such as their own losses or random numbers"
+                + _ADVICE.get(answers[0].call, _ADVICE.get(answer.call, ""))
             )

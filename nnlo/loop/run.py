@@ -39,7 +39,7 @@ from nnlo.loop.preparation import Preparation
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import EXIT, Rendezvous
 from nnlo.loop.roles.setup import Length
-from nnlo.loop.seeding import Seeding
+from nnlo.loop.seeding import Seeding, share_random_states
 from nnlo.loop.state import LoopState
 from nnlo.loop.stepping.averaged import AveragedStepping
 from nnlo.loop.stepping.base import Stepping
@@ -101,7 +101,8 @@ def init(
         **options: The options of `fit` that are not about the data, the loss or the optimizer: `mode`, which is
             "allreduce" by default, the options of that mode, `checkpoint`, `restore`, `device`, `output` and others.
             With `split_batches=True`, a loader's batch is the global batch (the effective batch size), and any number
-            of workers gives the weights of one process. `batch` then states the size of ready batches, such as the
+            of workers gives the weights of one process. All ranks then leave this call with rank 0's states of the
+            global generators of torch, NumPy and Python. `batch` states the size of ready batches, such as the
             items of a loader with `batch_size=None`. `batch_shares`, a list or "auto", gives workers unequal parts.
             `sync_batchnorm=True` lets BatchNorm see the global batch, and `collate_whole=True` a `collate_fn`.
             `micro_batch` and `fixed_micro_batches` are for gradient accumulation with `Run.accumulate`.
@@ -202,6 +203,8 @@ class Run:
         timeout = build_options(FaultToleranceArguments, options).stall_timeout
         group = GroupOptions(backend, timeout, choose_start_timeout(options)) if process_group else None
         driver = RoleDriver(self._world, topology, devices, state.objects, self._build_manager, group)
+        if driver.group is not None and len(driver.group.peers) > 1:
+            driver.ask(partial(share_random_states, driver.group.transport, driver.device, splits_batches))
         stepping = _choose_stepping(algo.algorithm, splits_batches)
         warnings = BatchWarnings(driver, state, "checkpoint" in options)
         rendezvous = Rendezvous(driver, state, warnings, stepping.is_lockstep)

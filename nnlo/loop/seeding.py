@@ -2,9 +2,41 @@
 
 from __future__ import annotations
 
+import torch
+
+from nnlo.comm.base import Transport
+from nnlo.logs import LOG
 from nnlo.loop.state import LoopState
+from nnlo.manager.sharing import all_gather_tensors
+from nnlo.runtime.accelerator import device_generator
+from nnlo.runtime.rng import RngState
 from nnlo.training import seeds
 from nnlo.training.seeds import EARLIER_FITS, JobSeeds, SeedPurpose
+
+
+async def share_random_states(workers: Transport, device: torch.device, splits_batches: bool) -> None:
+    """With split batches, give all workers the first one's global generators, so that their scripts draw alike.
+
+    All workers call this in any case, so that those with other options than the first do not wait for ever.
+    """
+    generator = device_generator(device)
+    own = None
+    if splits_batches and workers.rank == 0:
+        own = (RngState().state_dict(), generator.get_state() if generator else None)
+    offers = await all_gather_tensors(workers, (seeds.read_script_seed(), own))
+    first = offers[0][1]
+    if first is None:
+        return
+    if workers.rank > 0:
+        on_host, on_device = first
+        RngState.from_state_dict(on_host).restore()
+        if generator and on_device is not None:
+            generator.set_state(on_device)
+    elif len({seed for seed, _ in offers} - {None}) > 1:
+        LOG.warning(
+            "the ranks were seeded differently, and with split_batches=True they all go on with the random states of "
+            "rank 0 (dropout still differs between them): to keep a seed for each rank, set it after nnlo.init()"
+        )
 
 
 class Seeding:

@@ -12,9 +12,10 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import nnlo
+from nnlo.runtime.rng import RngState
 from tests.mpi.bodies import bodies_test
 from tests.support import loops
-from tests.support.loops import batches, running
+from tests.support.loops import batches, running, warnings_of_nnlo
 from tests.support.rank_files import shared_folder
 
 test = bodies_test(ranks=(3,), seconds=60, others=())
@@ -231,3 +232,50 @@ def body_without_split_batches_the_context_does_nothing(comm):
         drawn = []
         loops.train(run, loops.network(), batches(5), each_step=lambda _: drawn.append(draw_same()))
     assert len(set(comm.allgather(drawn[0]))) == comm.size
+
+
+def leave_unseeded(comm):
+    """As in new processes, but repeatable: torch starts with a seed of 64 bits."""
+    seed(comm.rank)
+    torch.manual_seed(2**60 + comm.rank)
+
+
+def body_unseeded_ranks_split_and_validate_alike(comm):
+    leave_unseeded(comm)
+    with RngState():
+        first = comm.bcast(draw())
+    with warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+        assert draw() == first
+        train, held_out = torch.utils.data.random_split(loops.dataset(SAMPLES), [18, 9])
+        assert comm.allgather(train.indices) == [train.indices] * 3
+        model = nn.Sequential(nn.Linear(6, 3), nn.Dropout())
+        model, optimizer, loader = run.prepare(model, loops.plain_sgd(model), torch.utils.data.DataLoader(train, 8))
+        for _ in run.epochs(EPOCHS):
+            for x, y, *_ in loader:
+                assert len(set(comm.allgather(draw()))) == 3
+                optimizer.zero_grad()
+                run.backward(F.cross_entropy(model(x), y))
+                optimizer.step()
+            x, *_ = next(iter(torch.utils.data.DataLoader(held_out, 4, shuffle=True)))
+            assert len(set(comm.allgather((x.sum().item(), draw())))) == 1
+    assert not texts
+
+
+def body_seeds_by_rank_count_only_after_init(comm):
+    seed(comm.rank)
+    with warnings_of_nnlo() as texts, running(comm, split_batches=True):
+        assert len(set(comm.allgather(draw()))) == 1
+        seed(comm.rank)
+        with RngState():
+            expected = draw()
+        assert draw() == expected
+    assert ["set it after nnlo.init()" in text for text in texts] == [True] * (comm.rank == 0)
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def body_init_leaves_the_states_of_one_process_and_of_other_runs(comm, is_alone):
+    seed(comm.rank)
+    with RngState():
+        expected = draw()
+    with running(comm.Split(comm.rank) if is_alone else comm, split_batches=is_alone):
+        assert draw() == expected
