@@ -33,6 +33,7 @@ class DoctorOptions(Options):
         several=True,
     )
     output: Path = option(Path("."), help="the folder for the output of runs", metavar="DIR")
+    split_batches: bool = option(False, help="check for a training with this flag, in which rank 0 trains too")
     timeout: float = option(60.0, help="seconds to wait for MPI to start and for ranks to answer", metavar="S", above=0)
     json: bool = option(False, help="print a JSON document instead of lines of text")
 
@@ -62,7 +63,7 @@ def run_doctor(argv: Sequence[str] | None) -> int:
     launchers end a job as soon as one of its processes exits with another code.
     """
     options = build_options(DoctorOptions, command().parse(argv))
-    checks = CheckRunner(options.data, options.output)
+    checks = CheckRunner(options.data, options.output, options.split_batches)
     is_first = launched_rank() == 0
     with CrashGuard(options.timeout, prints=is_first) as guard:
         checks.run(lambda: guard.set_message(_format_report(checks, options.json) + "\n"))

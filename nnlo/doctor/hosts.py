@@ -17,7 +17,6 @@ from nnlo.training.config.devices import CPU, DeviceArguments
 UNBIND_FIX = (
     "start without binding: mpirun --bind-to none (Open MPI), mpirun -bind-to none (MPICH), srun --cpu-bind=none"
 )
-MASTERS = (0,)
 DRIVER = Path("/proc/driver/nvidia/version")
 
 
@@ -84,19 +83,20 @@ def check_hosts(job: Sequence[RankInfo]) -> Verdict:
     return Verdict("hosts", OK, spread)
 
 
-def check_cores(job: Sequence[RankInfo]) -> Verdict:
+def check_cores(job: Sequence[RankInfo], split_batches: bool = False) -> Verdict:
     """Whether the launcher or the batch system binds the ranks of a host to too few of its cores."""
     places = [info.place for info in job]
+    masters = () if split_batches else (0,)
     for host, ranks in ranks_by_host(job).items():
         host_cores = job[ranks[0]].host_cores
-        if warning := binding_warning(ranks[0], places, MASTERS, host_cores):
+        if warning := binding_warning(ranks[0], places, masters, host_cores):
             finding, _, fix = warning.partition(": ")
             return Verdict("cores", WARN, finding, fix)
         allowed = set().union(*(job[rank].cores for rank in ranks))
         if len(allowed) == 1 < host_cores:
             finding = f"{format_ranks(ranks)} on {host} may use 1 of its {host_cores} cores, number {min(allowed)}"
             return Verdict("cores", WARN, finding, UNBIND_FIX)
-    return Verdict("cores", OK, f"{'; '.join(_describe_core_masks(job))}, torch gets {_describe_threads(job)}")
+    return Verdict("cores", OK, f"{'; '.join(_describe_core_masks(job))}, torch gets {_describe_threads(job, masters)}")
 
 
 def _describe_core_masks(job: Sequence[RankInfo]) -> list[str]:
@@ -110,15 +110,15 @@ def _describe_core_masks(job: Sequence[RankInfo]) -> list[str]:
     ]
 
 
-def _describe_threads(job: Sequence[RankInfo]) -> str:
-    """The number of threads that torch will use on each rank of a training with one master, as text."""
+def _describe_threads(job: Sequence[RankInfo], masters: Sequence[int]) -> str:
+    """The number of threads that torch will use on each rank of a training with these `masters`, as text."""
     if job[0].threads:
         return f"{_format_threads(job[0].threads)} a rank (OMP_NUM_THREADS)"
     if len(job) == 1:
         return _format_threads(len(job[0].cores))
     ranks_by_count: dict[int, list[int]] = {}
     for rank in range(len(job)):
-        ranks_by_count.setdefault(threads_per_rank(rank, [info.place for info in job], MASTERS), []).append(rank)
+        ranks_by_count.setdefault(threads_per_rank(rank, [info.place for info in job], masters), []).append(rank)
     if len(ranks_by_count) == 1:
         return f"{_format_threads(*ranks_by_count)} a rank"
     return ", ".join(f"{_format_threads(count)} on {format_ranks(ranks)}" for count, ranks in ranks_by_count.items())
@@ -128,22 +128,33 @@ def _format_threads(count: int) -> str:
     return f"{count} thread{'s' * (count != 1)}"
 
 
-def check_gpus(job: Sequence[RankInfo]) -> Verdict:
-    """Which GPU each worker would get in a training with one master, which only validates on one."""
+def list_workers(ranks: int, split_batches: bool) -> list[int]:
+    """The ranks that would train. With split batches, or in one process, the coordinator has no rank of its own."""
+    from nnlo.topology import Topology
+
+    hosted = int(split_batches or ranks == 1)
+    return [node.rank - hosted for node in Topology.of(ranks + hosted).nodes if node.worker]
+
+
+def check_gpus(job: Sequence[RankInfo], split_batches: bool = False) -> Verdict:
+    """Which GPU each rank would get in a training. A rank 0 that is no worker takes one to validate on."""
     if not any(info.gpus for info in job):
         return _check_without_gpus(job)
     # nnlo.manager imports torch, and the doctor has to run without it.
     from nnlo.manager.devices import VisibleDevices, choose_devices, describe_devices
 
     visible = [VisibleDevices(info.host, info.visible, len(info.gpus), info.kind) for info in job]
-    users = range(1, len(job)) if len(job) > 1 else [0]
+    users = list_workers(len(job), split_batches)
+    validators = [] if 0 in users else [0]
     try:
-        devices = choose_devices(DeviceArguments(), visible, users)
+        devices = choose_devices(DeviceArguments(), visible, users, validators)
     except OptionsError as error:
         finding, fix = str(error).removeprefix("--device auto: ").split(": ", 1)
         return Verdict("GPUs", WARN, finding, fix)
     models = ", ".join(dict.fromkeys(name for info in job for name in info.gpus))
     finding = f"{describe_devices(visible, devices)} ({models})"
+    if validators:
+        finding += "; rank 0 does not train without --split-batches"
     user_counts = Counter((visible[rank], devices[rank]) for rank in users)
     (shared_by, device), sharers = user_counts.most_common(1)[0]
     if sharers > 1:

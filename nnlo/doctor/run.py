@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from nnlo.doctor import fabric, files, memory, network, software, sums
-from nnlo.doctor.hosts import RankInfo, check_cores, check_gpus, check_hosts, ranks_by_host
+from nnlo.doctor.hosts import RankInfo, check_cores, check_gpus, check_hosts, list_workers, ranks_by_host
 from nnlo.doctor.verdict import FAIL, Verdict, merge_verdicts
 from nnlo.errors import NnloError, OptionsError, describe_error
 from nnlo.runtime.launcher import detect_launcher, launched_rank
@@ -18,9 +18,6 @@ if TYPE_CHECKING:
     from nnlo.comm.mpi.transport import MpiTransport
 
 
-JOB_CHECKS = {"hosts": check_hosts, "cores": check_cores, "GPUs": check_gpus}
-
-
 @dataclass
 class CheckRunner:
     """Runs all checks of a job.
@@ -28,16 +25,20 @@ class CheckRunner:
     Attributes:
         data: The training data to check.
         output: The output folder to check.
+        split_batches: Whether the training will have that option, with which rank 0 is a worker too.
         verdicts: The verdicts so far: at first those of this process, in the end those of the whole job.
         ranks: The number of ranks of the job.
         hosts: The names of its hosts.
+        gpu_workers: The number of its workers, if each has a GPU; else 0.
     """
 
     data: Path
     output: Path
+    split_batches: bool = False
     verdicts: list[Verdict] = field(default_factory=list)
     ranks: int = 1
     hosts: list[str] = field(default_factory=list)
+    gpu_workers: int = 0
 
     def run(self, before_mpi: Callable[[], None]) -> None:
         """Run all checks.
@@ -68,6 +69,16 @@ class CheckRunner:
         self.verdicts.append(run_check("thread level", fabric.check_thread_level, query_thread_level()))
         self._announce_risk(before_mpi, _network_failure())
         MpiWorld(MPI.COMM_WORLD).run(self._check_with_mpi)
+        if self.gpu_workers:
+            self._check_gpu_sums(MPI.COMM_WORLD, before_mpi)
+
+    def _check_gpu_sums(self, comm: Any, before_mpi: Callable[[], None]) -> None:
+        """The path through the host comes first: it is the cure for the other, which may end this process."""
+        from nnlo.doctor.gpu_sums import AMONG_GPUS, THROUGH_HOST, check_path
+
+        for path in (THROUGH_HOST, AMONG_GPUS) if self.gpu_workers > 1 else (THROUGH_HOST,):
+            self._announce_risk(before_mpi, path.fail("a rank has failed in them, or they did not end in --timeout"))
+            self.verdicts.append(check_path(path, comm, self.gpu_workers, self.split_batches))
 
     def _announce_risk(self, before_mpi: Callable[[], None], *verdicts: Verdict) -> None:
         self.verdicts += verdicts
@@ -93,6 +104,8 @@ class CheckRunner:
         self._check_job(job)
         if any(info.gpus for info in job):
             self.verdicts.append(run_check("CUDA-aware MPI", memory.check_cuda_aware, loaded_library()))
+            workers = list_workers(len(job), self.split_batches)
+            self.gpu_workers = len(workers) if all(job[rank].gpus for rank in workers) else 0
         can_share = await all_gather_object(transport, cast("MpiTransport", transport).engine.host is not None)
         self.verdicts += memory.check_host_sharing(job, can_share) + await network.check_network(transport, job)
         self.verdicts += await sums.check_sums(cast("MpiTransport", transport), len(self.hosts))
@@ -111,7 +124,11 @@ class CheckRunner:
     def _check_job(self, job: Sequence[RankInfo]) -> None:
         self.ranks = len(job)
         self.hosts = list(ranks_by_host(job))
-        self.verdicts += [run_check(name, check, job) for name, check in JOB_CHECKS.items()]
+        self.verdicts += [
+            run_check("hosts", check_hosts, job),
+            run_check("cores", check_cores, job, self.split_batches),
+            run_check("GPUs", check_gpus, job, self.split_batches),
+        ]
 
 
 def _start_failure() -> Verdict:

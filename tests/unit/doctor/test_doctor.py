@@ -167,9 +167,17 @@ def test_cores_and_threads_of_a_job_that_has_them() -> None:
 def test_who_gets_which_gpu() -> None:
     assert hosts.check_gpus([facts("a", [0])] * 2).found == "none: ranks compute on the CPU"
     told = hosts.check_gpus([facts("a", [0], 2), facts("a", [1], 2), facts("a", [1], 2), facts("b", [0], 1)])
-    assert told == Verdict("GPUs", OK, "a: rank 1 cuda:0, rank 2 cuda:1; b: rank 3 cuda:0 (H200-0, H200-1)")
+    table = "a: rank 0 cuda:0, rank 1 cuda:0, rank 2 cuda:1; b: rank 3 cuda:0 (H200-0, H200-1)"
+    assert told == Verdict("GPUs", OK, f"{table}; rank 0 does not train without --split-batches")
     assert hosts.check_gpus([facts("a", [0], 1)]).found == "a: rank 0 cuda:0 (H200-0)"
     told = hosts.check_gpus([facts("a", [0], 1)] * 3)
+    assert told.status == WARN and told.found.endswith("2 workers share cuda:0 of a")
+
+
+def test_who_gets_which_gpu_with_split_batches() -> None:
+    told = hosts.check_gpus([facts("a", [0], 2), facts("a", [1], 2), facts("b", [0], 1)], split_batches=True)
+    assert told == Verdict("GPUs", OK, "a: rank 0 cuda:0, rank 1 cuda:1; b: rank 2 cuda:0 (H200-0, H200-1)")
+    told = hosts.check_gpus([facts("a", [0], 2)] * 3, split_batches=True)
     assert told.status == WARN and told.found.endswith("2 workers share cuda:0 of a")
 
 
