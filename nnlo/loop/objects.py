@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -16,6 +16,7 @@ from nnlo.combinations import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
+from nnlo.model.local_state import refuse_parameters
 from nnlo.optim.use import OptimizerUse
 from nnlo.optim.wrappers import drives_any, list_states
 from nnlo.released.compiled_names import rename_late_modules
@@ -23,7 +24,15 @@ from nnlo.storage.checkpoint.schedule_changes import Change, compare_torch_setti
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, read_literals, spell_value
 from nnlo.tensors import module_state
-from nnlo.tensors.named import as_real, find_owner, find_parameter, list_places, named_tensors, uncompiled
+from nnlo.tensors.named import (
+    as_real,
+    find_owner,
+    find_parameter,
+    list_places,
+    name_parameters,
+    named_tensors,
+    uncompiled,
+)
 from nnlo.tensors.sharded import has_shards, is_sharded, local_part
 from nnlo.torch_compat import non_persistent_buffers
 
@@ -46,6 +55,7 @@ class LoopObjects:
         uses: What each optimizer had been through before it was prepared, or before the saved run.
         scheduler_starts: For each of `first_others`, what `note_schedulers` has kept; None if it is no scheduler.
         distributed: The submodules that use DDP or FSDP.
+        restored_checks: Run once by `end_restoring`, when the script has had time to repeat its changes of `module`.
         is_internal: Whether nnlo itself, and not the script, is saving or loading a state.
     """
 
@@ -59,6 +69,7 @@ class LoopObjects:
         self.lazy_tensors: list[Any] = []
         self.distributed = DistributedModels()
         self.is_internal = False
+        self.restored_checks = ExitStack()
         self.initial_settings: dict[str, str] = {}
         self.uses: dict[Optimizer, OptimizerUse] = {}
         self.scheduler_starts: list[Tree | None] = []
@@ -257,7 +268,7 @@ class LoopObjects:
         state["meters"] = [[_name_class(item), self._save(item)] for item in self._list_meters()]
         state["late"] = {name: self._describe_late(moments) for name, moments in self._late.items()}
         state["attached"] = self.list_attached()
-        state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
+        state["trainable_by_name"] = {name: one.requires_grad for name, one in name_parameters(self.module).items()}
         names = {parameter: name for name, parameter in self.module.named_parameters()}
         state["groups"] = [
             [[names.get(parameter) for parameter in group["params"]] for group in optimizer.param_groups]
@@ -318,14 +329,19 @@ class LoopObjects:
 
     def load_trainable(self, state: Tree) -> None:
         """Restore each parameter's `requires_grad` from the checkpoint's `state`."""
-        for parameter, is_trainable in zip(self.module.parameters(), state["trainable"], strict=False):
-            parameter.requires_grad = is_trainable
+        parameters = name_parameters(self.module)
+        flags = state.get("trainable_by_name") or dict(zip(parameters, state["trainable"], strict=False))
+        for name in parameters.keys() & flags.keys():
+            parameters[name].requires_grad = flags[name]
 
     def _add_groups(self, optimizer: Optimizer, groups: list[list[str]]) -> None:
         """Add to `optimizer` the parameter groups that the saved run had added, given their parameters' names."""
         for names in groups:
             if not all(names):
                 refuse(OTHER_GROUPS)
+            held = set(list_parameters(optimizer))
+            if replaced := [name for name in names if find_parameter(self.module, name) in held]:
+                refuse_parameters(replaced=replaced)
             optimizer.add_param_group({"params": [find_parameter(self.module, name) for name in names]})
 
     def load_late_objects(self) -> None:
@@ -360,6 +376,7 @@ class LoopObjects:
 
     def end_restoring(self) -> list[str]:
         """Stop loading saved states into newly prepared objects, and return warnings about unmatched states."""
+        self.restored_checks.close()
         warnings = [
             f"{new} goes on as {old}, since it was prepared during the training: to change it, prepare it before"
             for old, new in self._late_changes

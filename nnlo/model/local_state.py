@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
 
+from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.model.inspect.state import DECLARATION
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.module_state import describe_entry, encode_extra, read_extra, write_encoded_extra, write_tensors
-from nnlo.tensors.named import as_bytes, compute_checksum, find_owner, named_tensors, saved_name
+from nnlo.tensors.named import as_bytes, compute_checksum, find_owner, name_parameters, named_tensors, saved_name
 from nnlo.torch_compat import non_persistent_buffers
+
+#: The key of the added and the removed parameters in a checkpoint.
+PARAMETERS_KEY = "nnlo.parameters"
+_CURE = (
+    "give the model its final parameters before the training, as by prune.identity(layer, 'weight') for later "
+    "pruning, and train anew"
+)
 
 
 class LocalState:
@@ -46,6 +54,11 @@ class LocalState:
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         unsent = [name for name in tensors if name not in sent]
         self._checksums = {name: compute_checksum(tensors[name]) for name in unsent if watches}
+        self._first_parameters = set(name_parameters(module))
+        self._trained = {saved_name(slot.name) for slot in layout.parameters}
+        self._layers = {saved_name(name) for name, _ in module.named_modules(remove_duplicate=False)}
+        self._to_remove: list[str] = []  # by a resumed script, as the saved run had
+        self._warns_of_checkpoints = warns
         self._reported: set[str] = set()
         self._extra = {name: describe_entry(value) for name, value in read_extra(module).items()} if watches else None
 
@@ -111,6 +124,49 @@ class LocalState:
                 state[EXTRA_KEY] = encode_extra(extra)
         return state
 
+    def save(self) -> dict[str, Any]:
+        """The `state_dict` for a checkpoint, with the names of the parameters that the training has changed."""
+        state = self.state_dict()
+        now = name_parameters(self._module)
+        added = {name: now[name].requires_grad for name in state if name in now and name not in self._first_parameters}
+        removed = sorted({*(self._first_parameters - now.keys()), *self._to_remove})
+        if self._warns_of_checkpoints and (changes := self._find_lost_changes(state, added, removed)):
+            self._warns_of_checkpoints = False
+            LOG.warning("the checkpoints cannot be resumed, since the run has %s: %s", _describe(changes), _CURE)
+        return state | {PARAMETERS_KEY: [added, removed]} if added or removed else state
+
+    def _find_lost_changes(
+        self, state: Mapping[str, Any], added: Collection[str], removed: Collection[str]
+    ) -> dict[str, Collection[str]]:
+        """The names of the changed tensors by what was done to them, if the first model cannot take this `state`."""
+        in_new_layers = [name for name in state if name != EXTRA_KEY and name.rpartition(".")[0] not in self._layers]
+        resized = self._trained & state.keys()
+        # A parameter that has given way to others is computed by a hook or a class, which no checkpoint holds.
+        if in_new_layers or resized or (added and removed):
+            return {"removed": removed, "added": added or in_new_layers, "resized": resized}
+        return {}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load a result of `save`. Raises OptionsError if only the script could give the model such parameters."""
+        tensors = dict(state)
+        trainable, removed = tensors.pop(PARAMETERS_KEY, ({}, []))
+        known = name_parameters(self._module)
+        added = [name for name in trainable if name not in known]
+        self._to_remove = [name for name in removed if name in known]
+        if changes := self._find_lost_changes(tensors, added, self._to_remove):
+            refuse_parameters(_CURE, **changes)
+        for name in added:
+            owner, leaf = find_owner(self._module, name)
+            empty = next(iter(known.values())).new_empty(0, dtype=getattr(torch, tensors[name][0]))
+            setattr(owner, leaf, nn.Parameter(empty, trainable[name]))
+        self.load_state_dict(tensors)
+
+    def check_removed(self) -> None:
+        """Raise OptionsError for parameters that the saved run had removed, once the script could have done so too."""
+        if left := [name for name in self._to_remove if name in name_parameters(self._module)]:
+            refuse_parameters("remove them in a resumed run too, before its first step", removed=left)
+        self._to_remove = []
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Give the module the contents of a `state_dict`."""
         device = next(self._module.parameters()).device
@@ -128,3 +184,18 @@ class LocalState:
         write_tensors(self._module, tensors)
         if EXTRA_KEY in state:
             write_encoded_extra(self._module, state[EXTRA_KEY])
+
+
+def refuse_parameters(cure: str = _CURE, **changes: Collection[str]) -> NoReturn:
+    """Raise OptionsError for the names of tensors that the saved run had changed, by what it had done to them."""
+    problem = f"the checkpoint's model has other parameters than this one, since its run had {_describe(changes)}"
+    raise OptionsError(f"restore: {problem}: {cure}")
+
+
+def _describe(changes: Mapping[str, Collection[str]]) -> str:
+    return " and ".join(f"{verb} {_list_some(names)}" for verb, names in changes.items() if names)
+
+
+def _list_some(names: Collection[str]) -> str:
+    shown = ", ".join(f"'{name}'" for name in sorted(names)[:3])
+    return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"

@@ -26,6 +26,11 @@ def named_tensors(module: nn.Module) -> dict[str, Tensor]:
     return {**whole, **dict(module.named_buffers())}
 
 
+def name_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
+    """All parameters, by their names without the parts that torch.compile adds; a tied one appears once."""
+    return {saved_name(name): parameter for name, parameter in module.named_parameters()}
+
+
 def list_places(module: nn.Module) -> Iterator[tuple[tuple[nn.Module, str], Tensor]]:
     """Each parameter and buffer, with the submodule that holds it and its name there."""
     for owner in module.modules():

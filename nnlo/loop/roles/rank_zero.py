@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -205,9 +206,12 @@ class LoopCheckpointer(Checkpointer):
         if self.context.layout.parameters:
             return {}
         layout = self.context.optimized.layout
-        vector = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
+        vector = torch.zeros(layout.numel, dtype=layout.dtype, device="cpu")
         for slot in layout.parameters:
-            slot.view(vector).copy_(as_real(find_parameter(self.context.module, slot.name).detach()))
+            with suppress(AttributeError):  # `LocalState` records a parameter that the script has removed or resized
+                weights = as_real(find_parameter(self.context.module, slot.name).detach())
+                if weights.shape == slot.view(vector).shape:
+                    slot.view(vector).copy_(weights)
         return {"vector": vector}
 
     def is_due(self, over: bool, signalled: bool) -> bool:

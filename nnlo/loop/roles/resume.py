@@ -13,6 +13,7 @@ from nnlo.loop.optimizer_state import read_saved_groups
 from nnlo.loop.roles.resumed_schedule import follow_script
 from nnlo.loop.state import LoopState
 from nnlo.loop.values import digest_tree, has_changed_values
+from nnlo.released.added_parameters import check_optimized_names
 from nnlo.released.loop_state import WorkerReader, upgrade_script_state
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import ValidationModel
@@ -159,10 +160,12 @@ def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> No
     for slot in layout.parameters:
         as_real(find_parameter(module, slot.name).data).copy_(slot.view(weights["vector"]))
     ValidationModel(module, replace(layout, parameters=())).load_state_dict(weights | {"vector": weights["vector"][:0]})
-    context.local_state.load_state_dict(saved.pop("local"))
+    context.local_state.restore(saved.pop("local"))
+    state.objects.restored_checks.callback(context.local_state.check_removed)
     if shards := saved.pop("shards"):
         load_shards(shards, state.objects, saved)
     upgrade_script_state(saved, state)
+    check_optimized_names(module, saved["objects"])
     state.values.load_state_dict(saved)  # already here, since the function of a LambdaLR may read `run.state`
     saved["saved_rates"] = [_read_saved_rate(optimizer) for _, optimizer in saved["objects"]["optimizers"]]
     if not saved["is_finished"]:

@@ -274,6 +274,8 @@ class GradientEngine:
 
     def _check_constants(self) -> None:
         self._updates += 1
+        if self._updates == 2:
+            self._local_state.check_removed()
         if self._updates in _STATE_CHECKS:
             self._divisors.report()
             if self._local_state.warns:
@@ -434,14 +436,14 @@ class GradientEngine:
         generator = device_generator(self._device)
         device_state = generator.get_state() if generator else None
         state = {"random": RngState().state_dict(), "step": self._step.state_dict(), "device": device_state}
-        if local := self._local_state.state_dict():
+        if local := self._local_state.save():
             state["local"] = local
         return state
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:
         RngState.from_state_dict(state["random"]).restore()
         self._step.load_state_dict(state["step"])
-        self._local_state.load_state_dict(state.get("local", {}))
+        self._local_state.restore(state.get("local", {}))
         generator = device_generator(self._device)
         if generator and state.get("device") is not None and state["device"].shape == generator.get_state().shape:
             generator.set_state(state["device"])  # else it is from another kind of device
