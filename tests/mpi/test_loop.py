@@ -24,7 +24,7 @@ def read_result(folder):
     ("event", "text"),
     [
         ("raise", "a fault of the script"),
-        ("mean", "on all workers"),
+        ("mean", "on all workers, not only if run.is_main, nor under a condition on values that differ"),
         ("other layer", "layer 1 (7 sums) where worker 1 runs synchronised BatchNorm layer 2"),
         ("last layer", "worker 0 runs a synchronised BatchNorm layer where worker 1 calls run.backward()"),
         ("shape", "the model differs from the model of rank 0"),

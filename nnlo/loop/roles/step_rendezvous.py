@@ -219,7 +219,8 @@ class StepRendezvous:
         first, second = (_DESCRIPTIONS[Call(int(calls[rank]))] for rank in (0, other))
         raise TrainingError(
             f"worker 0 {first} where worker {other} {second.rstrip(',')}: in mode='allreduce', make the same calls "
-            "on all workers; to leave a batch out, give run.backward() samples=0"
+            "on all workers, not only if run.is_main, nor under a condition on values that differ between the ranks; "
+            "to leave a batch out, give run.backward() samples=0"
         )
 
     async def _gather(self, row: list[float], message: Sequence[Bytes]) -> Rows:
