@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import count
+
 import torch
 
 from nnlo.comm.base import Transport
@@ -13,12 +15,16 @@ from nnlo.runtime.rng import RngState
 from nnlo.training import seeds
 from nnlo.training.seeds import EARLIER_FITS, JobSeeds, SeedPurpose
 
+#: Numbers the runs of this process. Before a later one, seeds may differ because the script has set them in the last.
+_RUNS = count()
+
 
 async def share_random_states(workers: Transport, device: torch.device, splits_batches: bool) -> None:
     """With split batches, give all workers the first one's global generators, so that their scripts draw alike.
 
     All workers call this in any case, so that those with other options than the first do not wait for ever.
     """
+    is_first_run = next(_RUNS) == 0
     generator = device_generator(device)
     own = None
     if splits_batches and workers.rank == 0:
@@ -32,7 +38,7 @@ async def share_random_states(workers: Transport, device: torch.device, splits_b
         RngState.from_state_dict(on_host).restore()
         if generator and on_device is not None:
             generator.set_state(on_device)
-    elif len({seed for seed, _ in offers} - {None}) > 1:
+    elif is_first_run and len({seed for seed, _ in offers} - {None}) > 1:
         LOG.warning(
             "the ranks were seeded differently, and with split_batches=True they all go on with the random states of "
             "rank 0 (dropout still differs between them): to keep a seed for each rank, set it after nnlo.init()"

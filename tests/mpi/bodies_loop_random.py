@@ -3,6 +3,7 @@
 import itertools
 import random
 import signal
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -261,15 +262,17 @@ def body_unseeded_ranks_split_and_validate_alike(comm):
     assert not texts
 
 
-def body_seeds_by_rank_count_only_after_init(comm):
+@pytest.mark.parametrize("earlier_runs", [0, 1])
+def body_seeds_by_rank_count_only_after_init(comm, earlier_runs):
     seed(comm.rank)
-    with warnings_of_nnlo() as texts, running(comm, split_batches=True):
+    runs = patch("nnlo.loop.seeding._RUNS", itertools.count(earlier_runs))
+    with runs, warnings_of_nnlo() as texts, running(comm, split_batches=True):
         assert len(set(comm.allgather(draw()))) == 1
         seed(comm.rank)
         with RngState():
             expected = draw()
         assert draw() == expected
-    assert ["set it after nnlo.init()" in text for text in texts] == [True] * (comm.rank == 0)
+    assert ["set it after nnlo.init()" in text for text in texts] == [True] * (comm.rank == earlier_runs == 0)
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
