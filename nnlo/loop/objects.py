@@ -268,7 +268,8 @@ class LoopObjects:
         state["meters"] = [[_name_class(item), self._save(item)] for item in self._list_meters()]
         state["late"] = {name: self._describe_late(moments) for name, moments in self._late.items()}
         state["attached"] = self.list_attached()
-        state["trainable_by_name"] = {name: one.requires_grad for name, one in name_parameters(self.module).items()}
+        state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
+        state["parameter_names"] = list(name_parameters(self.module))
         names = {parameter: name for name, parameter in self.module.named_parameters()}
         state["groups"] = [
             [[names.get(parameter) for parameter in group["params"]] for group in optimizer.param_groups]
@@ -330,7 +331,7 @@ class LoopObjects:
     def load_trainable(self, state: Tree) -> None:
         """Restore each parameter's `requires_grad` from the checkpoint's `state`."""
         parameters = name_parameters(self.module)
-        flags = state.get("trainable_by_name") or dict(zip(parameters, state["trainable"], strict=False))
+        flags = dict(zip(state.get("parameter_names", parameters), state["trainable"], strict=False))
         for name in parameters.keys() & flags.keys():
             parameters[name].requires_grad = flags[name]
 

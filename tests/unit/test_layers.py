@@ -54,6 +54,7 @@ ALIASES = {
     "nnlo.released.digests": "tensors",
     "nnlo.released.master_state": "storage",
     "nnlo.released.schedules": "roles",
+    "nnlo.released.added_parameters": "loop",
     "nnlo.released.batch_groups": "loop",
     "nnlo.released.compiled_names": "loop",
     "nnlo.released.loop_state": "loop",
