@@ -62,7 +62,7 @@ def read_benchmark(row_start):
 
 
 def test_the_speeds_are_those_of_the_benchmarks():
-    transformer = [read_benchmark("equal lengths, 2 ranks"), read_benchmark("log-normal lengths, 2 ranks")]
+    transformer = [read_benchmark("equal lengths, 2 ranks"), read_benchmark("sentences, 2 ranks")]
     others = ["8 hosts at 1 Gbit/s, one 3 times as slow", "`fit` with `bins:bits=8`", "8 hosts at 100 Mbit/s, fp16"]
     expected = [(f"{float(cells[2]):.1f}", cells[0]) for cells in transformer]
     expected += [("", read_benchmark(row)[0]) for row in others]
