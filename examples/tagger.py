@@ -70,6 +70,12 @@ def encode(sentence, tokenizer, tags):
     return {**tokens, "labels": labels}
 
 
+def load(samples, batch, tokenizer, shuffle):
+    """The collator pads only to the longest sentence that it gets, and so a part with short ones takes less time."""
+    pad = DataCollatorForTokenClassification(tokenizer)
+    return DataLoader(samples, batch, shuffle, generator=torch.Generator().manual_seed(0), collate_fn=pad)
+
+
 def find_entities(numbers, tags):
     """The kind and the first and last word of each entity, given the numbers of a sentence's tags."""
     entities = []
@@ -129,12 +135,10 @@ def main():
             if isinstance(module, torch.nn.Dropout):
                 module.p = 0.0
 
-    pad = DataCollatorForTokenClassification(tokenizer)  # to the longest sentence that it gets, which saves the time
-    generator = torch.Generator().manual_seed(0)
     history = nnlo.fit(
         model,
-        DataLoader(training, arguments.batch, shuffle=True, generator=generator, collate_fn=pad),
-        DataLoader(validation, arguments.batch, collate_fn=pad),
+        load(training, arguments.batch, tokenizer, shuffle=True),
+        load(validation, arguments.batch, tokenizer, shuffle=False),
         optimizer=torch.optim.AdamW(model.parameters(), arguments.lr),
         metrics={"acc": "acc", "entity_f1": WholeSetMetric(partial(score_entities, tags=tags), higher_is_better=True)},
         epochs=arguments.epochs,

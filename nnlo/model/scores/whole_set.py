@@ -78,7 +78,7 @@ def _join(batches: list[Tensor], padding: int) -> Tensor:
     dtype = batches[0].dtype if batches[0].is_signed() or not padding else torch.int64
     sizes = map(max, zip(*shapes, strict=True))
     joined = torch.full((sum(map(len, batches)), *sizes), padding, dtype=dtype, device="cpu")
-    for rows, batch in zip(joined.split(list(map(len, batches))), batches, strict=True):
+    for rows, batch in zip(torch.split(joined, list(map(len, batches))), batches, strict=True):
         rows[tuple(map(slice, batch.shape))] = batch
     return joined
 
