@@ -131,6 +131,7 @@ class BatchStep:
         label_name: The keyword by which the model gets the labels, if it has a loss only then, and the batch has them
             under another key or under none.
         weight: What gives a training batch its weight.
+        ignored_label: The label that the cross entropy of the step, the model or a loss function ignores.
         names: The further numbers of the training step.
         validation_names: Those of validation.
         tracker: Reads the metrics that the model keeps itself, if it has any.
@@ -151,6 +152,7 @@ class BatchStep:
     input_names: tuple[str, ...] = ()
     label_name: str = ""
     weight: BatchWeight = BatchWeight.SAMPLES
+    ignored_label: int = IGNORED_LABEL
     names: tuple[str, ...] = ()
     validation_names: tuple[str, ...] = ()
     tracker: MetricTracker | None = None

@@ -67,22 +67,36 @@ def check_training_fit(module: nn.Module, x: Any, y: Any, loss: Loss, metrics: S
 
 def check_result(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> None:
     """Raises OptionsError if the loss or the metrics cannot be computed from what the step has given."""
+    check_loss_inputs(result, loss)
+    check_metric_inputs(result, loss, metrics)
+
+
+def check_loss_inputs(result: StepResult, loss: Loss) -> None:
+    """The first half of `check_result`."""
+    if result.loss is not None:
+        return
+    output = map_tensors(result.output, Tensor.detach)
+    y = result.labels
+    if loss.labels is not None or isinstance(loss, WeightedLoss):
+        _require_tensors(f"loss '{loss.name}'", output, y)
+    if isinstance(loss, WeightedLoss):
+        y = loss.plain_labels(output, y)
+        loss = loss.unweighted
+    with torch.no_grad():
+        _check_loss(loss, map_tensors(result.loss_input, Tensor.detach), y)
+
+
+def check_metric_inputs(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> None:
+    """The second half of `check_result`."""
     output = map_tensors(result.output, Tensor.detach)
     y = result.labels
     if metrics and (output is None or y is None):
         fix = "return 'output' and 'labels' from the step" if output is None else "give batches with labels"
         raise OptionsError(f"metric '{metrics[0].name}' needs the model's output and the labels: {fix}, or drop it")
-    accumulators = MetricAccumulators(metrics, loss)
-    if result.loss is None:
-        if loss.labels is not None or isinstance(loss, WeightedLoss):
-            _require_tensors(f"loss '{loss.name}'", output, y)
-        if isinstance(loss, WeightedLoss):
-            y = loss.plain_labels(output, y)
-            loss = loss.unweighted
+    if result.loss is None and isinstance(loss, WeightedLoss):
+        y = loss.plain_labels(output, y)
     with torch.no_grad():
-        if result.loss is None:
-            _check_loss(loss, map_tensors(result.loss_input, Tensor.detach), y)
-        accumulators.check(output, result.labels)
+        MetricAccumulators(metrics, loss).check(output, result.labels)
         for metric in batch_metrics(metrics):
             subject = f"metric '{metric.name}'"
             fix = metric.advise(output)

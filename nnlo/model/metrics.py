@@ -185,7 +185,7 @@ class ObjectMetric(DatasetMetric):
                 if hasattr(module, "distributed_available_fn"):  # torchmetrics would wait for ranks that never compute
                     vars(module)["distributed_available_fn"] = lambda: False
         if isinstance(accumulator, WholeSetMetric) and accumulator.ignore_label is None:
-            accumulator.ignore_label = getattr(loss.function, "ignore_index", None)
+            accumulator.ignore_label = getattr(loss.function, "ignore_index", loss.step.ignored_label)
         accumulator.reset()
         return accumulator
 

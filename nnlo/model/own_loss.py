@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.overrides import TorchFunctionMode
 
 from nnlo.model.batch_step import IGNORED_LABEL, BatchStep, BatchWeight, StepResult
 from nnlo.model.inputs import list_label_keywords
+from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.step import eval_without_grad
 from nnlo.tensors.structure import map_tensors
@@ -39,42 +39,6 @@ def find_label_name(step: BatchStep, state: SavedState, x: Any, y: Any) -> str:
     if not names or has_loss(""):
         return ""
     return next(filter(has_loss, names), "")
-
-
-class CrossEntropyCall(NamedTuple):
-    """A call of torch's cross entropy with class numbers. `target` is a flat copy of them."""
-
-    target: Tensor
-    ignore_index: int
-    result: Tensor
-
-
-class TargetRecorder(TorchFunctionMode):
-    """Records the `calls` of torch's cross entropy with class numbers.
-
-    Attributes:
-        has_ctc_mean: Whether torch's CTC loss has taken its mean, which is one over samples whatever their labels.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.calls: list[CrossEntropyCall] = []
-        self.has_ctc_mean = False
-
-    @property
-    def targets(self) -> list[Tensor]:
-        """The class numbers of each call, with `IGNORED_LABEL` for those that it ignores."""
-        return [target.masked_fill(target == ignored, IGNORED_LABEL) for target, ignored, _ in self.calls]
-
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
-        kwargs = kwargs or {}
-        result = func(*args, **kwargs)
-        if func in (F.cross_entropy, F.nll_loss) and not args[1].is_floating_point():
-            self.calls.append(CrossEntropyCall(args[1].flatten().long().clone(), kwargs["ignore_index"], result))
-        self.has_ctc_mean |= func is F.ctc_loss and kwargs["reduction"] == "mean"
-        return result
 
 
 def find_loss_weight(

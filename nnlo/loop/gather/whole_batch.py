@@ -190,7 +190,10 @@ class BatchGatherer:
         if splitter.collates_whole:
             return "pad in collate_fn, instead of each part in the loop or the model, and keep the samples first"
         for_tokens = "for a mean over tokens, drop the gather, and give run.backward() their number as samples="
-        return f"if collate_fn pads each part by itself, give nnlo.init() collate_whole=True; or, {for_tokens}"
+        return (
+            "if the samples are not on the first axis, as for CTC, transpose before and after the gather; "
+            f"if collate_fn pads each part by itself, give nnlo.init() collate_whole=True; or, {for_tokens}"
+        )
 
     # The backward pass.
 

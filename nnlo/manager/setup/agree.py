@@ -15,7 +15,7 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_job
-from nnlo.model.batch_step import BatchWeight
+from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
 from nnlo.model.manual.trial import TrialStep
 from nnlo.released.digests import adopt_earlier_layout
 from nnlo.roles.plan import ExchangePlan, ReplyContent
@@ -86,13 +86,19 @@ def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[
         weights = [step.weight for step in training if step.weight != BatchWeight.SAMPLES]
         facts = replace(training[0], weight=weights[0] if weights else BatchWeight.SAMPLES)
         fits = all(step.fits_default_metrics for step in (*training, *validation))
-        class_axis = next((step.class_axis for step in (*training, *validation) if step.class_axis), None)
-        job = adapt_job(job, replace(facts, fits_default_metrics=fits, class_axis=class_axis))
+        shown = max((*training, *validation), key=_rate_token_facts)
+        facts = replace(facts, class_axis=shown.class_axis, unscored_label=shown.unscored_label)
+        job = adapt_job(job, replace(facts, fits_default_metrics=fits, predicts_next=shown.predicts_next))
     if validation:
         job = replace(job, loss=job.loss.with_step(replace(job.loss.step, validation_names=tuple(validation[0].names))))
         metrics = (replace(metric, validation_threshold=validation[0].threshold) for metric in job.metrics)
         job = replace(job, metrics=tuple(metrics))
     return job
+
+
+def _rate_token_facts(step: StepFacts) -> tuple[bool, bool]:
+    """How much a trial has shown of how to read the labels: a step may return none, and shapes may be ambiguous."""
+    return step.class_axis is not None, step.unscored_label != IGNORED_LABEL
 
 
 async def _agree_on_layout(

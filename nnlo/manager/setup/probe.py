@@ -16,8 +16,15 @@ from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
 from nnlo.model import GradientStep, Loss, Metric, check_amp
-from nnlo.model.batch_step import BatchStep, BatchWeight, StepResult
-from nnlo.model.checks import check_result, require_gradient, run_step, with_input_names
+from nnlo.model.batch_step import IGNORED_LABEL, BatchStep, BatchWeight, StepResult
+from nnlo.model.checks import (
+    check_loss_inputs,
+    check_metric_inputs,
+    check_result,
+    require_gradient,
+    run_step,
+    with_input_names,
+)
 from nnlo.model.global_batch.backflow import walk_graph
 from nnlo.model.global_batch.divisors import list_divisors
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
@@ -25,14 +32,15 @@ from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.global_batch.token_padding import find_ignored_label
 from nnlo.model.inputs import split_labels
+from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.inspect.state import SavedState, find_state_changes
 from nnlo.model.inspect.trial_modes import differentiable_rnns
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import CustomMetric, batch_metrics, make_lenient, read_as_tokens
-from nnlo.model.own_loss import TargetRecorder, find_label_name, find_loss_weight, may_give_loss
+from nnlo.model.own_loss import find_label_name, find_loss_weight, may_give_loss
 from nnlo.model.replica import batch_on_device, try_on_device
 from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold, refuse_unused_kind
-from nnlo.model.scores.tokens import TokenLayout, find_class_axis
+from nnlo.model.scores.tokens import TokenLayout, find_class_axis, read_label_use
 from nnlo.model.scores.whole_set import depends_on_batches
 from nnlo.model.step import eval_mode, in_mode
 from nnlo.runtime.rng import isolated_rng
@@ -58,6 +66,8 @@ class StepFacts:
         needs_threshold: Whether a metric has to know if outputs are logits, and the loss does not tell.
         threshold: In that case, the observed `Metric.threshold`.
         class_axis: The axis of the classes, if the metrics have to read the output as one for tokens.
+        unscored_label: The label that metrics leave out then, since the loss does.
+        predicts_next: Whether the loss compares each output with the next label.
         batch_dependent: The names of metric functions that turned out not to be means over samples in validation.
         gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
         output_bytes: The size of a sample's output; None unless the rows of output and labels are the samples.
@@ -79,6 +89,8 @@ class StepFacts:
     needs_threshold: bool = False
     threshold: float | None = None
     class_axis: int | None = None
+    unscored_label: int = IGNORED_LABEL
+    predicts_next: bool = False
     batch_dependent: Collection[str] = ()
     gives_loss: bool = False
     output_bytes: float | None = None
@@ -180,14 +192,15 @@ def _probe_training(job: Job, state: SavedState, sample: ProbeBatch, finds_unuse
 def _try_training(
     job: Job, module: nn.Module, batch: Batch, loss: Loss, finds_unused: bool, needs_gradient: bool = True
 ) -> StepFacts:
-    result, recorder = _run_recorded(module, *batch_on_device(batch, module), loss)
+    result, recorder = _run_recorded(module, *batch_on_device(batch, module), loss, for_metrics=_has_given_metrics(job))
     if any(parameter.grad is not None for parameter in module.parameters()):
         raise OptionsError("the step calls backward(): just return the loss, since nnlo differentiates it and steps")
     facts = _read_result(job, module, loss, result, recorder, batch)
+    facts = _check_loss_for_tokens(job, facts, loss, result, recorder)
     metrics = adapt_job(job, facts).metrics
     if loss.step.validation:
         metrics = batch_metrics(metrics)
-    check_result(result, loss, metrics)
+    check_metric_inputs(result, loss, metrics)
     refuse_unused_kind(loss, result)
     _refuse_unused_axis(loss, metrics, result)
     facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
@@ -202,6 +215,24 @@ def _try_training(
     return replace(facts, unused=_list_unused(module, value)) if finds_unused else facts
 
 
+def _has_given_metrics(job: Job) -> bool:
+    return bool(job.metrics) and not job.has_default_metrics
+
+
+def _check_loss_for_tokens(
+    job: Job, facts: StepFacts, loss: Loss, result: StepResult, recorder: TargetRecorder
+) -> StepFacts:
+    """Check the loss, and return `facts` with how it reads the labels. `recorder` has watched the step."""
+    if is_told_by_loss(loss, result) or not (_has_given_metrics(job) or loss.step.class_axis):
+        check_loss_inputs(result, loss)
+        return facts
+    with recorder:
+        check_loss_inputs(result, loss)
+    ignored, predicts_next = read_label_use(recorder.calls, result.labels)
+    class_axis = loss.step.class_axis or find_class_axis(result.output, result.labels, ignored)
+    return replace(facts, class_axis=class_axis, unscored_label=ignored, predicts_next=predicts_next)
+
+
 def _list_unused(module: nn.Module, loss: Tensor) -> list[str]:
     """Return the names of the trainable parameters that get no gradient from `loss`."""
     if module.training:
@@ -214,11 +245,11 @@ def _list_unused(module: nn.Module, loss: Tensor) -> list[str]:
 
 
 def _run_recorded(
-    module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = False
+    module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = False, for_metrics: bool = False
 ) -> tuple[StepResult, TargetRecorder]:
-    """Run the step; if the model may compute the loss, also record the labels that its cross entropies get."""
+    """Run the step; record the labels of its cross entropies if the model may compute the loss, or `for_metrics`."""
     recorder = TargetRecorder()
-    with recorder if may_give_loss(loss.step) else nullcontext():
+    with recorder if may_give_loss(loss.step) or for_metrics else nullcontext():
         return run_step(module, x, y, loss, validates), recorder
 
 
@@ -230,10 +261,12 @@ def probe_validation(job: Job, module: nn.Module, sample: ProbeBatch, label_name
 
     def try_batch(batch: Batch) -> StepFacts:
         with state.undoing(), eval_mode(module):
-            result, recorder = _run_recorded(module, *batch_on_device(batch, module), loss, validates=True)
+            x, y = batch_on_device(batch, module)
+            result, recorder = _run_recorded(module, x, y, loss, validates=True, for_metrics=_has_given_metrics(job))
             facts = _read_result(job, module, loss, result, recorder, batch, validates=True)
+            facts = _check_loss_for_tokens(job, facts, loss, result, recorder)
             metrics = adapt_job(job, facts).metrics
-            check_result(result, loss, metrics)
+            check_metric_inputs(result, loss, metrics)
             facts = replace(facts, batch_dependent=_list_batch_dependent(metrics, result))
         facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
         return _with_threshold(facts, state, loss, batch, validates=True)
@@ -261,7 +294,9 @@ def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
 def adapt_job(job: Job, facts: StepFacts) -> Job:
     """Return the job with its step configured from the trial's `facts`, and without default metrics that fail."""
     step = replace(job.loss.step, input_names=tuple(facts.input_names), names=tuple(facts.names))
-    step = replace(step, label_name=facts.label_name, weight=BatchWeight(facts.weight))
+    step = replace(
+        step, label_name=facts.label_name, weight=BatchWeight(facts.weight), ignored_label=facts.unscored_label
+    )
     if facts.has_several_means:
         step = replace(step, reduction=LossReduction.SEVERAL_MEANS)
     if job.has_default_metrics:
@@ -269,8 +304,13 @@ def adapt_job(job: Job, facts: StepFacts) -> Job:
         job = replace(job, metrics=metrics)
     if facts.threshold is not None:
         job = replace(job, metrics=tuple(replace(metric, threshold=facts.threshold) for metric in job.metrics))
-    if class_axis := step.class_axis or facts.class_axis:
-        job = replace(job, metrics=read_as_tokens(job.metrics, TokenLayout(class_axis, step.weight)))
+    if facts.class_axis:
+        predicts_next = facts.predicts_next or step.weight is BatchWeight.NEXT_TOKENS
+        is_weighed = (
+            step.weight in (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS) and step.ignored_label == IGNORED_LABEL
+        )
+        tokens = TokenLayout(facts.class_axis, step.ignored_label, predicts_next, is_weighed)
+        job = replace(job, metrics=read_as_tokens(job.metrics, tokens))
     return replace(job, loss=job.loss.with_step(step))
 
 
@@ -343,8 +383,6 @@ def _read_result(
     step = loss.step.adapted_to(module, result, batch.samples)
     facts = StepFacts(step.input_names, step.label_name, step.weight, step.names)
     facts = replace(facts, fits_default_metrics=_fits_default_metrics(job, loss, result))
-    if not is_told_by_loss(loss, result):
-        facts = replace(facts, class_axis=find_class_axis(result.output, result.labels))
     outputs = list_rows(result.output)
     has_single_value = batch.samples > 1 and any(tensor.numel() == 1 for tensor in outputs)
     facts = replace(facts, gives_loss=result.loss is not None, has_single_value=has_single_value)

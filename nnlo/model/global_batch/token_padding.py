@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from nnlo.model.global_batch.backflow import walk_graph
-from nnlo.model.own_loss import CrossEntropyCall
+from nnlo.model.inspect.cross_entropies import CrossEntropyCall
 from nnlo.tensors.gather.rows import Parts
 
 

@@ -5,12 +5,14 @@ Shapes: N samples, K classes, `*` any further dimensions, such as tokens.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
+from nnlo.model.batch_step import IGNORED_LABEL
+from nnlo.model.inspect.cross_entropies import CrossEntropyCall
 
 
 class Aligned(NamedTuple):
@@ -28,15 +30,19 @@ class Aligned(NamedTuple):
 
 
 class TokenLayout(NamedTuple):
-    """Where an output has its classes, 1 or -1, and what the loss of a batch is the mean over."""
+    """How outputs and labels belong together.
+
+    Attributes:
+        class_axis: 1 or -1.
+        ignored_label: The label that the loss ignores. -100 never counts either.
+        predicts_next: Whether the scores at a position are those of the next label.
+        weighs_by_tokens: Whether a batch's weight is its number of counted labels, so that means of batches add up.
+    """
 
     class_axis: int
-    weight: BatchWeight
-
-    @property
-    def weighs_by_tokens(self) -> bool:
-        """Whether the weighted mean of the batches' means is the mean over all tokens."""
-        return self.weight in (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS)
+    ignored_label: int
+    predicts_next: bool
+    weighs_by_tokens: bool
 
     def align(self, output: Tensor, labels: Tensor) -> Aligned:
         """The batch as views, without a wait for the device. Labels that do not fit are left to the metric's rule."""
@@ -47,17 +53,27 @@ class TokenLayout(NamedTuple):
             return Aligned(scores, labels.movedim(self.class_axis, 1), None)
         if labels.shape != scores[:, 0].shape:
             return Aligned(scores, labels, None)
-        if self.weight is BatchWeight.NEXT_TOKENS:
+        if self.predicts_next:
             scores = scores[..., :-1]
             labels = labels[..., 1:]
-        is_ignored = labels.long() == IGNORED_LABEL
+        is_ignored = (labels.long() == IGNORED_LABEL) | (labels.long() == self.ignored_label)
         return Aligned(scores, labels.masked_fill(is_ignored, 0), ~is_ignored.unsqueeze(1))
 
 
-def find_class_axis(output: Any, labels: Any) -> int | None:
-    """The axis of the classes, if the labels fit no other, and it is the last or some labels are ignored; else None.
+def read_label_use(calls: Sequence[CrossEntropyCall], labels: Any) -> tuple[int, bool]:
+    """The `ignore_index` of the first cross entropy with these labels, and whether it lacks each sample's first."""
+    if isinstance(labels, Tensor) and labels.dim() > 0 and not labels.is_floating_point():
+        for call in calls:
+            for taken, predicts_next in ((labels, False), (labels[..., 1:], labels.dim() > 1)):
+                if torch.equal(call.target.sort().values, taken.flatten().long().sort().values):
+                    return call.ignore_index, predicts_next
+    return IGNORED_LABEL, False
 
-    With None, the metrics read the batch as torch's losses do: they take axis 1, and count every label.
+
+def find_class_axis(output: Any, labels: Any, ignored_label: int) -> int | None:
+    """The axis of the classes, if the labels fit no other, and it is the last or they are padded; else None.
+
+    With None, the metrics take axis 1 and count every label. Padding is an ignored label that is no class.
     """
     if not (isinstance(output, Tensor) and isinstance(labels, Tensor)) or output.dim() < 2 or output.is_nested:
         return None
@@ -67,4 +83,5 @@ def find_class_axis(output: Any, labels: Any) -> int | None:
         return None
     if fits_last:
         return -1
-    return 1 if bool((labels.to(torch.int64) == IGNORED_LABEL).any()) else None
+    padding = IGNORED_LABEL if 0 <= ignored_label < output.shape[1] else ignored_label
+    return 1 if bool((labels.long() == padding).any()) else None

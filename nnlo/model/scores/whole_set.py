@@ -27,7 +27,7 @@ class WholeSetMetric:
     Args:
         function: Returns one number.
         higher_is_better: Tells stopping rules, searches and reports the direction; by default the function's attribute.
-        ignore_label: The padding of the labels; by default the `ignore_index` of the loss if it has one, else -100.
+        ignore_label: The padding of the labels; by default the `ignore_index` of the loss's cross entropy, or -100.
     """
 
     ignore_label: int | None = None

@@ -33,8 +33,8 @@ def pad_to_dict(texts):
     return dict(zip(("input_ids", "labels"), pad(texts), strict=True))
 
 
-def token_loss(logits, labels):
-    return F.cross_entropy(logits.flatten(0, -2), labels.flatten())
+def token_loss(logits, labels, **options):
+    return F.cross_entropy(logits.flatten(0, -2), labels.flatten(), **options)
 
 
 class Tagger(nn.Embedding):
@@ -104,6 +104,38 @@ def test_training_has_the_accuracy_of_all_tokens_if_its_loss_counts_them(form):
     assert entry["acc"] == pytest.approx(sk.accuracy_score(TRUTH, PREDICTED))
 
 
+def ignoring_step(model, batch):
+    logits = model(batch[0])
+    return {"loss": token_loss(logits, batch[1], ignore_index=0), "output": logits, "labels": batch[1]}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"loss": lambda *pair: token_loss(*pair, ignore_index=0)},
+        {"step": ignoring_step},
+        {"step": lambda *arguments: ignoring_step(*arguments)["loss"], "validation_step": ignoring_step},
+    ],
+    ids=["function", "step", "validation_step"],
+)
+def test_metrics_leave_out_the_label_that_the_cross_entropy_ignores(options):
+    real = WholeSetMetric(lambda _, labels: labels.count_nonzero())
+    metrics = {"f1": "f1", "real": real} | ({} if "validation_step" in options else {"acc": "acc"})
+    entry = measure(Tagger(), partial(pad, ignored=0), metrics=metrics, **options)
+    pair = TRUTH[TRUTH != 0], PREDICTED[TRUTH != 0]
+    assert entry["val_f1"] == pytest.approx(sk.f1_score(*pair, average="macro"))
+    assert entry["val_real"] == len(pair[0])
+    if "acc" in metrics:
+        assert entry["val_acc"] == pytest.approx(sk.accuracy_score(*pair))
+
+
+def test_a_loss_function_that_shifts_the_labels_is_followed():
+    truth = torch.cat([text[1:] % TAGS for text in TEXTS])
+    predicted = TABLE[torch.cat([text[:-1] for text in TEXTS])].argmax(1)
+    entry = measure(Tagger(), loss=lambda logits, labels: token_loss(logits[:, :-1], labels[:, 1:]), metrics=["acc"])
+    assert entry["val_acc"] == pytest.approx(sk.accuracy_score(truth, predicted))
+
+
 def test_a_causal_language_model_is_scored_on_the_next_token():
     truth = torch.cat([text[1:] % TAGS for text in TEXTS])
     predicted = TABLE[torch.cat([text[:-1] for text in TEXTS])].argmax(1)
@@ -148,7 +180,8 @@ def test_an_axis_without_an_effect_is_refused(options, message):
     [
         (-100, nn.CrossEntropyLoss(), {}),
         (-1, nn.CrossEntropyLoss(ignore_index=-1), {}),
-        (-1, partial(F.cross_entropy, ignore_index=-1), {"ignore_label": -1}),
+        (-1, partial(F.cross_entropy, ignore_index=-1), {}),
+        (-1, lambda output, labels: F.cross_entropy(output, labels.clamp(min=0)), {"ignore_label": -1}),
     ],
 )
 def test_a_whole_set_is_padded_with_the_ignored_label(ignored, loss, arguments):
