@@ -11,6 +11,7 @@ Which mode has which option needs no rule: it follows from the modes' declaratio
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Any, NamedTuple, NoReturn
 
 from nnlo.errors import OptionsError
@@ -560,17 +561,23 @@ def describe_option(name: str, value: Any, default: Any) -> Facts:
 def check_rules(facts: Facts) -> list[str]:
     """Raises OptionsError for the first rule that refuses these facts; returns the warnings."""
     warnings = []
-    for rules in RULES.values():
-        for rule in rules:
-            for subject in filter(facts.get, split_terms(rule.subjects)):
-                others = [term for term in split_terms(rule.beside) if facts.get(term)] if rule.beside else [""]
-                if not others or not all(_is_ruled_out(term, facts) for term in split_terms(rule.without)):
-                    continue
-                message = rule.message.format_map({**facts, "subject": subject, "other": others[0]})
-                if not rule.warns:
-                    raise OptionsError(message)
-                warnings.append(message)
+    for subject, rule in _list_subjects():
+        if not facts.get(subject):
+            continue
+        others = [term for term in split_terms(rule.beside) if facts.get(term)] if rule.beside else [""]
+        if not others or not all(_is_ruled_out(term, facts) for term in split_terms(rule.without)):
+            continue
+        message = rule.message.format_map({**facts, "subject": subject, "other": others[0]})
+        if not rule.warns:
+            raise OptionsError(message)
+        warnings.append(message)
     return warnings
+
+
+@cache
+def _list_subjects() -> list[tuple[str, Rule]]:
+    """Each subject of each rule. It is kept, since every object of options checks all rules."""
+    return [(subject, rule) for rules in RULES.values() for rule in rules for subject in split_terms(rule.subjects)]
 
 
 def refuse(situation: str, **values: Any) -> NoReturn:
