@@ -36,8 +36,8 @@ AMONG_GPUS = SumPath("GPU sums by torch", "torch", "give --collective-backend mp
 
 def check_path(path: SumPath, comm: Any, workers: int, split_batches: bool) -> Verdict:
     """Train on all ranks of `comm`, each worker with a sample of its own. This may hang, or end the job."""
-    samples = torch.linspace(1, 2, workers)[:, None]
-    pattern = torch.linspace(1, 2, WEIGHTS)
+    samples = torch.linspace(1, 2, workers, device="cpu")[:, None]
+    pattern = torch.linspace(1, 2, WEIGHTS, device="cpu")
     model = nn.Linear(WEIGHTS, 1, bias=False)
     nn.init.zeros_(model.weight)
 
