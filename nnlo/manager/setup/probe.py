@@ -75,7 +75,7 @@ class StepFacts:
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
         failure_on_part: The error on one worker's part of a batch, if the step works only on a whole batch.
         has_several_means: Whether the step's own loss is of the kind `LossReduction.SEVERAL_MEANS`.
-        ignored_label: As in `LossRule`.
+        ignored_label: What gathered parts may be padded with, as in `LossRule`; None if that could change the loss.
     """
 
     input_names: Collection[str] = ()

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from nnlo.model.batch_step import IGNORED_LABEL
+from nnlo.torch_compat import is_in_func_transform
 
 
 class CrossEntropyCall(NamedTuple):
@@ -42,7 +43,8 @@ class TargetRecorder(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         result = func(*args, **kwargs)
-        if func in (F.cross_entropy, F.nll_loss) and not args[1].is_floating_point():
+        has_class_numbers = func in (F.cross_entropy, F.nll_loss) and not args[1].is_floating_point()
+        if has_class_numbers and not is_in_func_transform(result):  # tensors cannot be read outside their vmap
             self.calls.append(CrossEntropyCall(args[1].flatten().long().clone(), kwargs["ignore_index"], result))
         self.has_ctc_mean |= func is F.ctc_loss and kwargs["reduction"] == "mean"
         return result

@@ -62,12 +62,19 @@ class TokenLayout(NamedTuple):
 
 def read_label_use(calls: Sequence[CrossEntropyCall], labels: Any) -> tuple[int, bool]:
     """The `ignore_index` of the first cross entropy with these labels, and whether it lacks each sample's first."""
-    if isinstance(labels, Tensor) and labels.dim() > 0 and not labels.is_floating_point():
-        for call in calls:
-            for taken, predicts_next in ((labels, False), (labels[..., 1:], labels.dim() > 1)):
-                if torch.equal(call.target.sort().values, taken.flatten().long().sort().values):
-                    return call.ignore_index, predicts_next
+    if not isinstance(labels, Tensor) or labels.is_nested or labels.is_floating_point():
+        return IGNORED_LABEL, False
+    for call in calls:
+        if _has_labels(call, labels):
+            return call.ignore_index, False
+        if labels.dim() > 1 and _has_labels(call, labels[..., 1:]):
+            return call.ignore_index, True
     return IGNORED_LABEL, False
+
+
+def _has_labels(call: CrossEntropyCall, labels: Tensor) -> bool:
+    """Whether the call got just these labels, in any order."""
+    return torch.equal(call.target.cpu().sort().values, labels.cpu().flatten().long().sort().values)
 
 
 def find_class_axis(output: Any, labels: Any, ignored_label: int) -> int | None:
@@ -75,7 +82,9 @@ def find_class_axis(output: Any, labels: Any, ignored_label: int) -> int | None:
 
     With None, the metrics take axis 1 and count every label. Padding is an ignored label that is no class.
     """
-    if not (isinstance(output, Tensor) and isinstance(labels, Tensor)) or output.dim() < 2 or output.is_nested:
+    if not (isinstance(output, Tensor) and isinstance(labels, Tensor)) or output.dim() < 2:
+        return None
+    if output.is_nested or labels.is_nested:
         return None
     fits_first = labels.shape == (len(output), *output.shape[2:])
     fits_last = output.dim() > 2 and output.shape[-1] > 1 and labels.shape == output.shape[:-1]

@@ -30,6 +30,7 @@ class WholeSetMetric:
         ignore_label: The padding of the labels; by default the `ignore_index` of the loss's cross entropy, or -100.
     """
 
+    #: Set here too, since a subclass may not call `__init__`.
     ignore_label: int | None = None
 
     def __init__(

@@ -111,3 +111,12 @@ def test_parts_are_padded_only_if_outputs_and_labels_lack_the_same_tokens(output
     wide = [torch.ones(1, 5, 4), torch.ones(1, 5, dtype=torch.int64)]
     narrow = [torch.ones(2, *output), torch.ones(2, *labels, dtype=torch.int64)]
     assert pad_parts(Parts([wide, narrow], 0, [1, 2], Joining(), [True, True]), -100).can_join == can_join
+
+
+def test_a_loss_may_compute_its_cross_entropies_within_vmap():
+    def loss(logits, labels):
+        return torch.vmap(lambda *sample: F.cross_entropy(*sample, reduction="sum"))(logits, labels).mean()
+
+    task = Tagging()
+    weights, _ = task.fit(VirtualWorld(3), loss=loss, sample_sizes=None, collate_whole=True)
+    assert_same_weights(weights, task.train_plainly(loss)[0])

@@ -208,3 +208,13 @@ def test_a_regression_metric_of_scikit_learn_gets_no_padding():
 
     with pytest.raises(OptionsError, match="metric 'r2_score'"):
         measure(Tagger(), step=step, metrics=[sk.r2_score])
+
+
+def test_a_step_may_compute_its_cross_entropies_within_vmap():
+    def step(model, batch):
+        logits = model(batch[0])
+        return {"loss": torch.vmap(F.cross_entropy)(logits, batch[1]).mean(), "output": logits, "labels": batch[1]}
+
+    data = TOKENS, TRUTH
+    history = nnlo.fit(Tagger(), data, data, step=step, metrics=["acc"], lr=1e-12, epochs=1, verbose=False)
+    assert history["epochs"][0]["val_acc"] == pytest.approx(sk.accuracy_score(TRUTH, PREDICTED))
