@@ -35,7 +35,8 @@ FENCE = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 DRIVERS = ("TrainingDriver", "OptimizationDriver", "GetData", "PlotHistory")
-TIMEOUT = 100.0
+#: Ends a command that hangs. Beside other tests, one can take four times as long as on an idle machine.
+TIMEOUT = 240.0
 #: A warning as a script prints it, or as a line of a driver's log.
 WARNING = re.compile(r"(nnlo: |\d s  \w+ \d+  )warning: ")
 

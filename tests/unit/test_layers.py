@@ -241,7 +241,7 @@ def test_right_import_passes(module: str, line: str) -> None:
 @pytest.mark.parametrize("module", ["nnlo", "nnlo.drivers", "nnlo.models"])
 def test_importing_the_package_starts_no_mpi(module: str, tmp_path: Path) -> None:
     program = f"import sys, {module}; sys.exit('mpi4py' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=60).returncode == 0
+    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path).returncode == 0
 
 
 def test_training_loads_no_compiler(tmp_path: Path) -> None:
@@ -254,9 +254,9 @@ def test_training_loads_no_compiler(tmp_path: Path) -> None:
         "    optimizer.load_state_dict(optimizer.state_dict())\n"
         "sys.exit('torch._dynamo' in sys.modules)"
     )
-    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=60).returncode == 0
+    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path).returncode == 0
 
 
 def test_a_module_of_the_package_is_imported_on_first_use():
     code = "import nnlo; print(nnlo.topology.__name__, hasattr(nnlo, 'nothing'))"
-    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60) == "nnlo.topology False\n"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "nnlo.topology False\n"

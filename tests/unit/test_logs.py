@@ -157,7 +157,7 @@ def test_a_file_of_something_else_is_refused_and_stays(tmp_path: Path) -> None:
 
 def test_a_folder_is_refused_without_a_word_at_the_end(tmp_path: Path) -> None:
     program = f"import nnlo.logs, pathlib; nnlo.logs.configure_logging('info', pathlib.Path({str(tmp_path)!r}), 0)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert (
         done.stderr.splitlines()[-1].startswith("nnlo.errors.OptionsError: --log-file") and "atexit" not in done.stderr
     )
@@ -204,7 +204,7 @@ def test_an_error_of_all_ranks_is_in_the_file_once(
 )
 def test_a_warning_names_nnlo_unless_the_script_has_a_handler(set_up: str, line: str) -> None:
     program = f"import logging; from nnlo.logs import LOG; {set_up}; LOG.info('no'); LOG.warning('%d %% are left', 5)"
-    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert result.stderr.splitlines() == [line]
 
 

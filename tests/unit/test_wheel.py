@@ -29,7 +29,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name in FOLDERS:
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
     options = ["--quiet", "--no-deps", "--no-build-isolation", "--no-index", "--disable-pip-version-check"]
-    subprocess.run([sys.executable, "-m", "pip", "wheel", *options, "-w", target, source], check=True, timeout=100)
+    subprocess.run([sys.executable, "-m", "pip", "wheel", *options, "-w", target, source], check=True)
     return next(target.glob("nnlo-*.whl"))
 
 
@@ -57,7 +57,7 @@ def test_installed_wheel_works_in_any_folder(wheel: Path, tmp_path: Path) -> Non
     lines = [f"import {name} as m; print(m.__file__); m.main" for name in sorted(modules)]
     env = os.environ | {"PYTHONPATH": str(tmp_path / "site")}
     done = subprocess.run(
-        [sys.executable, "-c", "\n".join(lines)], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60
+        [sys.executable, "-c", "\n".join(lines)], cwd=tmp_path, env=env, capture_output=True, text=True
     )
     assert done.returncode == 0, done.stderr
     installed = tmp_path / "site" / "nnlo"

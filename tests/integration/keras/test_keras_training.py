@@ -399,7 +399,7 @@ def test_the_landscape_has_the_models_own_loss():
 
 def test_nnlo_does_not_import_keras():
     program = "import sys, nnlo.api, nnlo.search_api, nnlo.drivers.TrainingDriver; sys.exit('keras' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", program], timeout=100).returncode == 0
+    assert subprocess.run([sys.executable, "-c", program]).returncode == 0
 
 
 @pytest.mark.parametrize(

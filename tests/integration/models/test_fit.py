@@ -157,4 +157,4 @@ def test_a_single_process_imports_only_what_it_needs(tmp_path):
         "import typing; from nnlo.api import SearchResult, search\n"
         "assert search is nnlo.search and typing.get_type_hints(search)['return'] is SearchResult"
     )
-    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=120).returncode == 0
+    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path).returncode == 0

@@ -191,7 +191,7 @@ def test_a_model_file_without_a_data_does_not_load_its_datasets_for_other_files(
         "import torch\nget_model = lambda: torch.nn.Linear(4, 1)\nget_datasets = lambda: open('loaded', 'w')\n"
     )
     flags = ["--model", "net.py", "--train-data", "scaled.h5", "--loss", "mse", "--epochs", "1"]
-    subprocess.run([sys.executable, "-m", "nnlo.drivers.TrainingDriver", *flags], check=True, timeout=100)
+    subprocess.run([sys.executable, "-m", "nnlo.drivers.TrainingDriver", *flags], check=True)
     assert not Path("loaded").exists()
 
 

@@ -147,4 +147,4 @@ def test_a_run_without_the_option_imports_none_of_it():
         "nnlo.fit(torch.nn.Linear(2, 1), data, data, loss='mse', epochs=1, verbose=False)\n"
         "assert 'nnlo.model.micro_batches' not in sys.modules"
     )
-    subprocess.run([sys.executable, "-c", script], check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", script], check=True)

@@ -95,7 +95,7 @@ def test_a_job_that_dies_and_resumes_from_an_older_checkpoint_is_one_run(read, w
         fit(callbacks=[Kill()], **{options})
     """
     root = str(Path(__file__).parents[3])
-    killed = subprocess.run([sys.executable, "-c", script], env=os.environ | {"PYTHONPATH": root}, timeout=200)
+    killed = subprocess.run([sys.executable, "-c", script], env=os.environ | {"PYTHONPATH": root})
     assert killed.returncode == -9
     wait_for_senders()
     for tracker, status in (("mlflow", "KILLED"), ("wandb", 1)):
@@ -204,7 +204,7 @@ def test_the_named_command_sends_the_rest_to_a_run_that_stays_closed(read, warni
         history = fit(track="mlflow", lr=None, optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.03))
     monkeypatch.delenv("MLFLOW_TRACKING_URI")
     command = shlex.split(warnings[-1].partition("send the rest with: ")[2])
-    subprocess.run([sys.executable, "-m", *command], check=True, timeout=200)
+    subprocess.run([sys.executable, "-m", *command], check=True)
     (run,) = read("mlflow")
     assert (run.status, run.params["nnlo.optimizer.lr"]) == ("FINISHED", "0.03")
     assert run.curves["loss"] == [(entry["samples"], entry["loss"]) for entry in history["epochs"]]

@@ -76,7 +76,7 @@ def test_a_training_imports_nothing_of_the_check():
         "import sys, nnlo.api, nnlo.search_api, nnlo.main, nnlo.drivers.TrainingDriver\n"
         "sys.exit('nnlo.check' in sys.modules)"
     )
-    assert subprocess.run([sys.executable, "-c", program], timeout=120).returncode == 0
+    assert subprocess.run([sys.executable, "-c", program]).returncode == 0
 
 
 def test_a_sketch_keeps_a_relative_distance_roughly():

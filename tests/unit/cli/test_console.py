@@ -39,6 +39,6 @@ run("Tool", main)
 @pytest.mark.slow
 def test_a_command_survives_closed_and_full_streams(where: str, told: str, tmp_path: Path) -> None:
     line = f"set -o pipefail; {sys.executable} -c '{TALKS}' {where}"
-    done = subprocess.run(["bash", "-c", line], cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(["bash", "-c", line], cwd=tmp_path, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "") and done.stdout.startswith(told)
     assert done.stdout.count("\n") == (told != "") and (tmp_path / "done").exists()

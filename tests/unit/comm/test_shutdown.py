@@ -26,7 +26,7 @@ exit_without_finalize()
     [("", 0), ("sys.exit()", 0), ("sys.exit(3)", 3), ("sys.exit('no')", 1), ("sys.exit(True)", 1), ("1 / 0", 1)],
 )
 def test_the_exit_code_is_kept(last: str, code: int) -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM.format(last)], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", PROGRAM.format(last)], capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (code, "said"), done.stderr
     assert ("no" in done.stderr) == ("no" in last)
 
@@ -45,10 +45,10 @@ sys.exit(main())
 def test_the_exit_code_returned_by_main_is_kept() -> None:
     """Python looks up `sys.exit` before it calls the function."""
     env = {**os.environ, ULFM_VARIABLE: "1"}
-    assert subprocess.run([sys.executable, "-c", MAIN], env=env, timeout=60).returncode == 3
+    assert subprocess.run([sys.executable, "-c", MAIN], env=env).returncode == 3
 
 
 def test_open_files_are_flushed(tmp_path: Path) -> None:
     last = f"file = open({str(tmp_path / 'left.txt')!r}, 'w'); print('all of it', file=file)"
-    subprocess.run([sys.executable, "-c", PROGRAM.format(last)], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", PROGRAM.format(last)], check=True)
     assert (tmp_path / "left.txt").read_text() == "all of it\n"

@@ -354,5 +354,5 @@ print(len(psutil.Process().children()), flush=True)
 os.kill(os.getpid(), 9)
 """
     # The output ends only once the loader processes, which share it, have ended too.
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == ["[[0, 2], [1, 3], [4, 6], [5]]", "2"], done.stderr

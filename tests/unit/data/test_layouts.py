@@ -109,9 +109,7 @@ def test_filters_of_hdf5plugin_are_loaded_on_first_need(tmp_path):
     with h5py.File(tmp_path / "x.h5", "w") as file:
         file.create_dataset("features", data=np.arange(40.0).reshape(20, 2), **hdf5plugin.Zstd())
         file.create_dataset("labels", data=np.arange(20), **hdf5plugin.Blosc())
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, tmp_path / "x.h5"], capture_output=True, text=True, timeout=60
-    )
+    done = subprocess.run([sys.executable, "-c", PROGRAM, tmp_path / "x.h5"], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
 

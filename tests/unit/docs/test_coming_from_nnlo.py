@@ -99,9 +99,7 @@ def test_the_example_trains(capsys: pytest.CaptureFixture[str]) -> None:
 def test_the_script_of_a_checkout_runs_from_another_folder(folder: Path) -> None:
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     script, flags = ROOT / "drivers" / "TrainingDriver.py", ["--epochs", "1", "--trial-name", "t", "--batch", "400"]
-    done = subprocess.run(
-        [sys.executable, script, "--model", "mlp", *flags], env=env, capture_output=True, text=True, timeout=100
-    )
+    done = subprocess.run([sys.executable, script, "--model", "mlp", *flags], env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "mlp: 1 epoch in" in done.stdout and (folder / "mlp_t_history.json").is_file()
 

@@ -206,7 +206,7 @@ def test_get_data_names_the_sets(capsys: pytest.CaptureFixture[str]) -> None:
 def test_drivers_run_as_scripts(script: str) -> None:
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     done = subprocess.run(
-        [sys.executable, ROOT / "drivers" / script, "--nonsense"], env=env, capture_output=True, text=True, timeout=60
+        [sys.executable, ROOT / "drivers" / script, "--nonsense"], env=env, capture_output=True, text=True
     )
     assert done.returncode == 2
     name = script.removesuffix(".py")

@@ -109,7 +109,7 @@ def test_hdf5_files(options: dict[str, object], tmp_path: Path) -> None:
         file.create_dataset("features", data=x, **options)
         file["labels"] = y
     line = [sys.executable, "-c", READER, str(tmp_path / "x.h5")]
-    done = subprocess.run(line, cwd=Path(__file__).parents[3], capture_output=True, text=True, timeout=100)
+    done = subprocess.run(line, cwd=Path(__file__).parents[3], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-2000:]
     found = json.loads(done.stdout)
     assert found.count("read") and found.count("refused"), found

@@ -317,5 +317,5 @@ def get_model():
 print(ModelPytorch(None, __file__).build_model().out_features)
 """,
     )
-    done = subprocess.run([sys.executable, path], stdout=subprocess.PIPE, text=True, check=True, timeout=60)
+    done = subprocess.run([sys.executable, path], stdout=subprocess.PIPE, text=True, check=True)
     assert done.stdout.split() == ["begins", "2"]

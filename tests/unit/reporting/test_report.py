@@ -191,7 +191,7 @@ def test_a_browser_shows_it_without_a_complaint(width: int, tmp_path: Path) -> N
     flags = ["--headless", "--no-sandbox", "--no-first-run", "--enable-logging=stderr", "--hide-scrollbars"]
     shot = f"--screenshot={tmp_path / 'r.png'}", f"--window-size={width},2400", f"--user-data-dir={tmp_path / 'p'}"
     command = [str(CHROMIUM), *flags, *(f"--disable-{name}" for name in quiet), *shot, f"file://{tmp_path / 'r.html'}"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=90)
+    done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert not [line for line in done.stderr.splitlines() if "CONSOLE" in line]
     picture = image.open(tmp_path / "r.png").convert("RGB")

@@ -55,19 +55,19 @@ print("all of it", file=result)
 
 @pytest.mark.slow
 def test_imports_and_a_training_leave_the_process_as_it_was(tmp_path: Path) -> None:
-    subprocess.run([sys.executable, "-c", NOTEBOOK], cwd=tmp_path, check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", NOTEBOOK], cwd=tmp_path, check=True)
 
 
 def test_the_exception_hook_is_installed_if_several_ranks_were_launched(tmp_path: Path) -> None:
     program = "import sys, nnlo; sys.exit(sys.excepthook is not sys.__excepthook__)"
     for ranks in (1, 2):
         environment = {**os.environ, "PMI_SIZE": str(ranks)}
-        ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment, timeout=60)
+        ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment)
         assert ended.returncode == ranks - 1
 
 
 @pytest.mark.slow
 def test_a_driver_freezes_torch_and_files_left_open_are_still_written(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(SCRIPT)
-    subprocess.run([sys.executable, "own.py"], cwd=tmp_path, check=True, timeout=120)
+    subprocess.run([sys.executable, "own.py"], cwd=tmp_path, check=True)
     assert "all of it\n" in (tmp_path / "result.txt").read_text()

@@ -78,5 +78,5 @@ def test_a_child_of_a_watched_process_can_have_its_own_watchdog():
 
 
 def test_the_import_alone_does_not_change_how_children_end():
-    result = subprocess.run([sys.executable, "-c", FORKING_SCRIPT], capture_output=True, text=True, timeout=60)
+    result = subprocess.run([sys.executable, "-c", FORKING_SCRIPT], capture_output=True, text=True)
     assert result.stdout.count("exit handler") == 2

@@ -43,7 +43,7 @@ def test_what_was_freed_is_used_again() -> None:
 
     def pages(how: str) -> int:
         command = [sys.executable, "-c", PAGES, how]
-        run = partial(subprocess.run, capture_output=True, text=True, check=True, timeout=60)
+        run = partial(subprocess.run, capture_output=True, text=True, check=True)
         return int(run(command, env=environment).stdout)
 
     assert pages("kept") < 100 < pages("as it is")

@@ -24,7 +24,7 @@ def mixings(graph: str, nodes: int, **options: object) -> tuple[Mixing, ...]:
 
 def test_graph_options_do_not_import_networkx() -> None:
     code = "import sys, nnlo.topology.graphs; sys.exit('networkx' in sys.modules)"
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def edges(mixing: Mixing) -> set[tuple[int, int]]:
