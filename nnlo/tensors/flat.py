@@ -360,6 +360,7 @@ class FlatModel:
         self._integer_buffers = [(*find_owner(module, slot.name), slot, shape) for slot, shape in counters]
         self._resizable: list[tuple[nn.Module, str, Tensor, Tensor]] = []  # own memory, and the part of `buffers`
         self._are_lent = False
+        self._spares: list[tuple[nn.Module, str, Tensor, Tensor]] = []  # the same, for one pass at a time
         self._mutated = [(tensors[slot.name], slot.view(vector)) for slot in layout.mutated]
         self._mutations = [slot.view(buffers) for slot in layout.mutations]
         self._cast: dict[Tensor, Tensor] = {}
@@ -386,19 +387,43 @@ class FlatModel:
         for parameter, view in self._attached.items():
             parameter.data = self._attached[parameter] = _with_own_storage(view)
 
-    def allow_resizing(self) -> None:
+    def allow_resizing(self, lends: bool = False) -> None:
         """Give the float buffers memory of their own, which `resize_` can extend; use them only in `lend_buffers`.
 
         That takes two copies in each step. The statistics of normalisation layers keep their shapes, and stay views.
+        With `lends`, the module's buffers count from now on, as within `lend_buffers`.
         """
+        self._are_lent = lends
         for index, (owner, name, view) in enumerate(self._float_buffers):
-            is_statistic = name in ("running_mean", "running_var") and hasattr(owner, "num_batches_tracked")
-            if not is_statistic:
+            if not _is_norm_statistic(owner, name):
                 own = view.clone()
                 self._float_buffers[index] = (owner, name, own)
                 self._resizable.append((owner, name, own, view))
         for buffer, memory in self._pair_float_buffers():
             buffer.data = memory
+
+    def allow_resizing_in_passes(self) -> None:
+        """As `allow_resizing`, but only within `track_parameters`, and not for frozen parameters, which may be many."""
+        for owner, name, view in self._float_buffers:
+            if not (_is_norm_statistic(owner, name) or isinstance(getattr(owner, name), nn.Parameter)):
+                self._spares.append((owner, name, view.clone(), view))
+                self.needs_tracking = True
+
+    @contextmanager
+    def _use_spare_memory(self) -> Iterator[None]:
+        """A context in which `resize_` can extend the buffers. Those that keep their shapes become views again."""
+        moved = []
+        for owner, name, spare, view in self._spares:
+            buffer = getattr(owner, name)
+            if _has_shape(buffer, view.shape) and buffer.data_ptr() == view.data_ptr():
+                buffer.data = spare.copy_(view)
+                moved.append((buffer, view))
+        try:
+            yield
+        finally:
+            for buffer, view in moved:
+                if buffer.shape == view.shape:
+                    buffer.data = view.copy_(buffer.data)
 
     @contextmanager
     def lend_buffers(self) -> Iterator[None]:
@@ -511,7 +536,8 @@ class FlatModel:
         """
         self.cast_parameters()
         originals = [as_real(parameter.data).clone() for parameter, _ in self._mutated]
-        yield
+        with self._use_spare_memory():
+            yield
         for (parameter, view), old, mutation in zip_longest(self._mutated, originals, self._mutations):
             new = as_real(parameter.data)
             changed = new != old
@@ -530,6 +556,10 @@ class FlatModel:
         for parameter, _ in self._mutated:
             if parameter in self._attached:
                 parameter.data = self._attached[parameter]
+
+
+def _is_norm_statistic(owner: nn.Module, name: str) -> bool:
+    return name in ("running_mean", "running_var") and hasattr(owner, "num_batches_tracked")
 
 
 def _has_shape(buffer: Tensor | None, shape: torch.Size) -> bool:

@@ -154,6 +154,8 @@ class GradientEngine:
         self._warns_of_weightless = job.loss.has_weightless_terms
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
+        if not job.loop:
+            self.flat.allow_resizing_in_passes()
         self._lists = ListMemory(has_lists_of_fields(job.data))
         self._accumulation = None if job.loop else _plan_accumulation(job, context, self._lists)
         self._step = self._make_step(job, context)

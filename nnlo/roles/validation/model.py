@@ -36,12 +36,13 @@ class ValidationModel:
         self._flat = FlatModel(module, layout, vector, buffers, adopts)
         self._flat.separate_storages()
         self._flat.unshare()
+        self._flat.allow_resizing(lends=True)
 
     def copy_to(self, arena: Arena) -> None:
         """Copy the module's weights and buffers into an arena."""
         arena.vector.copy_(self._flat.vector)
-        arena.buffers.copy_(self._flat.buffers)
         self._flat.gather(arena.counters)
+        arena.buffers.copy_(self._flat.buffers)
 
     def update_average(self, weights: Tensor, decay: float) -> None:
         """Add the weights after a step to their exponential moving average, which starts with the first of them."""

@@ -2,7 +2,6 @@
 
 import copy
 import logging
-from contextlib import nullcontext
 
 import pytest
 import torch
@@ -379,10 +378,37 @@ class LateBank(nn.Linear):
         return super().forward(x)
 
 
-@pytest.mark.parametrize(("rows", "in_place", "fails"), [(4, True, True), (4, False, False), (0, True, False)])
-def test_a_buffer_that_grows_late_never_overwrites_its_neighbour(rows, in_place, fails):
+@pytest.mark.parametrize(("rows", "in_place"), [(4, True), (4, False), (0, True)])
+def test_a_buffer_that_grows_late_never_overwrites_its_neighbour(rows, in_place):
     model = LateBank(rows, in_place)
-    with pytest.raises(Exception, match="not resizable") if fails else nullcontext():
-        fit(model, (X, Y), batch=8, epochs=1, split_batches=True, verbose=False)
+    fit(model, (X, Y), batch=8, epochs=1, split_batches=True, verbose=False)
     assert model.other.tolist() == [1] * 4
-    assert fails or model.bank[rows:].tolist() == [[7, 7]] * 3
+    assert model.bank[rows:].tolist() == [[7, 7]] * 3
+
+
+class GrowsInValidation(nn.Linear):
+    """Keeps a running mean in training, and enlarges another buffer once validation sees that mean."""
+
+    def __init__(self):
+        super().__init__(8, 4)
+        self.register_buffer("bank", torch.zeros(1))
+        self.register_buffer("mean", torch.zeros(8))
+
+    def forward(self, x):
+        if self.training:
+            self.bank += 1
+            self.mean.lerp_(x.mean(0), 0.5)
+        elif self.mean.any():
+            self.bank.resize_(40).fill_(7)
+        return super().forward(x)
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_a_buffer_may_grow_in_validation(ranks):
+    model = GrowsInValidation()
+    options = {"batch": 8, "epochs": 2, "shuffle": False, "split_batches": True, "verbose": False}
+    fit(model, (X, Y), val_data=(X, Y), comm=VirtualWorld(ranks), **options)
+    expected = torch.zeros(8)
+    for x in torch.as_tensor(X, dtype=torch.float32).split(8) * 2:
+        expected.lerp_(x.mean(0), 0.5)
+    torch.testing.assert_close(model.mean, expected)
