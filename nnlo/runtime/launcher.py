@@ -11,7 +11,7 @@ from nnlo.errors import OptionsError
 
 MPICH = "MPICH"
 OPEN_MPI = "Open MPI"
-#: The id of the process that has started MPI under a launcher that gives no size. Its children are no ranks.
+#: The id of the rank that has started MPI. Its children are no ranks, unless a launcher gives them a size.
 RANK_PROCESS_VARIABLE = "NNLO_RANK_PROCESS"
 
 
@@ -41,6 +41,7 @@ class Launcher:
 
 
 TORCHRUN = Launcher("torchrun", "", "TORCHELASTIC_RUN_ID", "RANK", "WORLD_SIZE")
+FLUX = Launcher("Flux", "", "FLUX_JOB_SIZE", "FLUX_TASK_RANK", "FLUX_JOB_SIZE")
 #: The first match counts, so launchers that may run inside another one come first. The last four marks are set by
 #: several launchers: srun and Flux set PALS_RANKID for Cray's MPICH, and Intel's mpirun has the variables of MPICH's.
 LAUNCHERS = (
@@ -50,7 +51,7 @@ LAUNCHERS = (
     Launcher("MPICH's mpirun", MPICH, "PMI_ID", "PMI_ID"),  # with -pmi-port
     Launcher("MPICH's mpirun", MPICH, "MPI_LOCALNRANKS", "PMI_RANK"),
     Launcher("PALS' mpiexec", "", "PALS_LOCAL_SIZE", "PALS_RANKID"),
-    Launcher("Flux", "", "FLUX_JOB_SIZE", "FLUX_TASK_RANK", "FLUX_JOB_SIZE"),
+    FLUX,
     Launcher("srun", "", "SLURM_STEP_NUM_TASKS", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
     Launcher("PALS' mpiexec", "", "PALS_RANKID", "PALS_RANKID"),
     Launcher("MPICH's mpirun", MPICH, "PMI_SIZE", "PMI_RANK"),
@@ -65,8 +66,12 @@ def detect_launcher() -> Launcher | None:
     current = _innermost_launcher()
     if current is None or _is_in_srun_shell():
         return None
+    # To start a single process, a rank removes the variables of PMI, and may leave the launcher's others.
+    size_variable = "PMI_SIZE" if current is FLUX else current.size_variable
+    if size_variable in os.environ:
+        return current
     is_child_of_rank = os.environ.get(RANK_PROCESS_VARIABLE) not in (None, str(os.getpid()))
-    return None if is_child_of_rank and current.size_variable not in os.environ else current
+    return None if is_child_of_rank or current.rank_variable not in os.environ else current
 
 
 def _innermost_launcher() -> Launcher | None:

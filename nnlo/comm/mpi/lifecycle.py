@@ -19,7 +19,7 @@ from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.errors import MpiFault
 from nnlo.runtime.alarm import alarm_scope, set_alarm
 from nnlo.runtime.forks import ParentOnly
-from nnlo.runtime.launcher import RANK_PROCESS_VARIABLE, detach_from_srun_shell, is_size_unknown
+from nnlo.runtime.launcher import RANK_PROCESS_VARIABLE, detach_from_srun_shell, is_launched
 from nnlo.runtime.mpi_library import (
     THREAD_LEVELS,
     MpiLibrary,
@@ -98,7 +98,7 @@ if not MPI.Is_initialized():
         warnings.simplefilter("ignore", RuntimeWarning)
         _init_mpi()
 ParentOnly()  # MPI itself, which a forked child must not finalise
-if is_size_unknown():
+if is_launched():
     os.environ[RANK_PROCESS_VARIABLE] = str(os.getpid())
 
 

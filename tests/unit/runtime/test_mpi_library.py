@@ -114,6 +114,14 @@ PROCESSES = {
     "another with PMIx": ({"PMIX_RANK": "1"}, "a PMIx launcher", 1, None),
     "the script of sbatch": ({"SLURM_PROCID": "0", "SLURM_NTASKS": "8"}, None, 0, 1),
     "the script of qsub": ({"PBS_JOBID": "7.server", "PBS_NODEFILE": "nodes"}, None, 0, 1),
+    "a child of MPICH's rank, without PMI": ({"MPI_LOCALNRANKS": "2", "MPI_LOCALRANKID": "1"}, None, 0, 1),
+    "a child of Flux's rank, without PMI": (BY_FLUX | {RANK_PROCESS_VARIABLE: "0"}, None, 3, 1),
+    "a rank that a rank has launched": (
+        BY_HYDRA | {"PMI_RANK": "2", RANK_PROCESS_VARIABLE: "0"},
+        "MPICH's mpirun",
+        2,
+        3,
+    ),
     "a child of a rank of PALS": (BY_PALS | {RANK_PROCESS_VARIABLE: "0"}, None, 0, 1),
 }
 
