@@ -182,6 +182,15 @@ def _can_repeat(module: nn.Module, members: Sequence[Member], sample: ProbeBatch
     return has_sample_rows(sample.to_batch(parameter_dtype(module)))
 
 
+def _add_padding(rule: LossRule, facts: StepFacts, findings: Sequence[LossFindings]) -> LossRule:
+    """Return `rule` with the padding for parts of unequal length, unless that would change the loss."""
+    side = next((found.padded_side for found in findings if found.padded_side), "")
+    reads_padded_output = side == "start" and facts.predicts_next  # which is compared with a sample's first label
+    if not side or reads_padded_output:
+        return rule
+    return replace(rule, ignored_label=facts.ignored_label, pads_at_start=side == "start")
+
+
 def _decide(
     job: Job, data: TrainingDataPlan, steps: Sequence[StepFacts], findings: Sequence[LossFindings], warns: bool
 ) -> LossRule:
@@ -205,8 +214,8 @@ def _decide(
         most_bytes = math.inf if wanted or nbytes > _MOST_BYTES else 2 * _MOST_BYTES  # with the labels
         summary = f"the loss gets the global batch, with {format_size(nbytes)} of outputs: {FOR_MEAN}"
         rule = LossRule(most_bytes, bool(wanted), calls_gather, summary, "batch")
-    ignored_label = None if any(found.counts_padding for found in findings) else steps[0].ignored_label
-    rule = replace(rule, ignored_label=ignored_label, has_sample_sizes=job.config.sample_sizes is not None)
+    rule = _add_padding(rule, steps[0], findings)
+    rule = replace(rule, has_sample_sizes=job.config.sample_sizes is not None)
     if rule.calls_gather and (job.topology.processes > 1 or not _can_read_one_batch(job)):
         raise OptionsError(
             "nnlo.gather() cannot join the parts of --n-processes, or the micro-batches of --batch all from a stream "

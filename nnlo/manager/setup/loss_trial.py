@@ -24,6 +24,7 @@ from nnlo.manager.setup.trial_passes import BatchLoss, TrialPasses
 from nnlo.model.global_batch.gathered_loss import describe_shapes
 from nnlo.model.global_batch.gradient_sample import is_mean_gradient
 from nnlo.model.global_batch.reductions import LossReduction
+from nnlo.model.global_batch.token_padding import find_padded_side
 from nnlo.model.inputs import split_labels
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.gather.joining import Joining
@@ -36,6 +37,7 @@ from nnlo.training.job import Job
 
 _MOST_SAMPLES = 32
 _HALVED_SAMPLES = 4
+_PADDED_SAMPLES = 8
 #: A difference counts if it is this many times that between two runs on the same samples.
 _NOISE_FACTOR = 1000
 
@@ -51,7 +53,7 @@ class LossFindings:
         obstacle: Why the loss cannot be computed from the joined rows of the parts; empty if it can.
         doubt: Why the loss of the joined rows may not be the loss of the whole batch; empty if it is.
         needs_whole_collation: Whether `collate_fn` makes labels that depend on the batch, and `collate_whole` helps.
-        counts_padding: Whether `collate_fn` pads the labels with a value that the loss does not ignore.
+        padded_side: Where `collate_fn` pads the labels with the ignored one, "end" or "start"; empty if not seen.
         gathers_itself: Whether the loss calls `nnlo.gather`, or the model returns gathered rows.
         input_bytes: The size of a sample.
         output_bytes: The size of the model's output for a sample.
@@ -64,7 +66,7 @@ class LossFindings:
     obstacle: str = ""
     doubt: str = ""
     needs_whole_collation: bool = False
-    counts_padding: bool = False
+    padded_side: str = ""
     gathers_itself: bool = False
     input_bytes: float = 0
     output_bytes: float = 0
@@ -239,20 +241,27 @@ def _join(passes: TrialPasses, batch: Batch, whole: BatchLoss) -> LossFindings:
 
 
 def observe_labels(job: Job, module: nn.Module, findings: LossFindings, ignored_label: int | None) -> LossFindings:
-    """Return `findings` with an obstacle if `collate_fn` makes labels that depend on the batch. This runs no model."""
+    """Return `findings` with how `collate_fn` pads the labels, or an obstacle if they depend on the batch otherwise.
+
+    This runs no model.
+    """
     if findings.obstacle or job.topology.workers == 1:
         return findings
     with suppress_unless_io_error("--train-data"):  # collate_fn may need a full batch, or samples without copies
         batches = _collate(job, module, _HALVED_SAMPLES, _cut_in_two)
-        labels = [split_labels(module, batch.x)[1] if batch.y is None else batch.y for batch in batches[1:]]
-        if batches and _have_labels_by_part(labels, batches[1:]):
+        if batches and _have_labels_by_part(_list_labels(module, batches[1:]), batches[1:]):
             obstacle = "collate_fn makes labels that depend on the batch"
             return replace(findings, obstacle=obstacle, needs_whole_collation=_can_cut(batches[0]))
-        if batches and ignored_label is not None:
-            for whole, first, second in zip(*map(list_arrays, labels), strict=True):
-                if (whole != ignored_label).sum() > first.numel() + second.numel():
-                    return replace(findings, counts_padding=True)
+    if ignored_label is not None:
+        with suppress_unless_io_error("--train-data"):
+            if batches := _collate(job, module, _PADDED_SAMPLES, _cut_into_samples):
+                whole, *samples = map(list_arrays, _list_labels(module, batches[1:]))
+                return replace(findings, padded_side=find_padded_side(whole, samples, ignored_label))
     return findings
+
+
+def _list_labels(module: nn.Module, batches: Sequence[Batch]) -> list[Any]:
+    return [split_labels(module, batch.x)[1] if batch.y is None else batch.y for batch in batches]
 
 
 def _collate(job: Job, module: nn.Module, most: int, cut: Callable[[int], list[slice]]) -> list[Batch]:
@@ -301,6 +310,10 @@ def _cut_in_two(size: int) -> list[slice]:
     """Cut `size` samples at a third, or at the half if a third would be a single sample."""
     cut = size // 3 if size >= 6 else size // 2
     return [slice(cut), slice(cut, size)]
+
+
+def _cut_into_samples(size: int) -> list[slice]:
+    return [slice(row, row + 1) for row in range(size)]
 
 
 def _cut_unevenly(size: int, worker: int) -> list[slice]:

@@ -211,7 +211,9 @@ def _try_training(
     with in_loss if may_pad else nullcontext():
         value = require_gradient(result, loss) if needs_gradient else loss.of(result)
     if in_loss.calls:
-        facts = replace(facts, ignored_label=find_ignored_label(value, list_loss_rows(result), in_loss.calls))
+        ignored_label = find_ignored_label(value, list_loss_rows(result), in_loss.calls)
+        _, predicts_next = read_label_use(in_loss.calls, result.labels)
+        facts = replace(facts, ignored_label=ignored_label, predicts_next=predicts_next or facts.predicts_next)
     return replace(facts, unused=_list_unused(module, value)) if finds_unused else facts
 
 

@@ -36,6 +36,7 @@ class LossRule:
         divisor_ratios: For a model's own loss, what a `DivisorCheck` expects of each batch; empty for no check.
         divisor_warning: The warning of that check.
         ignored_label: What the labels of parts of unequal length are padded with; None if the loss allows no padding.
+        pads_at_start: Whether that padding goes before the labels, as that of `collate_fn` does.
         has_sample_sizes: Whether the job has that option, which rules out `collate_whole` as a cure.
     """
 
@@ -47,6 +48,7 @@ class LossRule:
     divisor_ratios: tuple[float, ...] = ()
     divisor_warning: str = ""
     ignored_label: int | None = None
+    pads_at_start: bool = False
     has_sample_sizes: bool = False
 
     @property
@@ -87,7 +89,7 @@ def note_loss_fields(result: StepResult, samples: int, memory: ListMemory) -> No
         memory.batches.note(result.criterion.arguments, samples, stacks=True)
 
 
-def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts) -> StepResult:
+def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts, pads_at_start: bool = False) -> StepResult:
     """Return the step's `result` on so many `samples` with the loss of the global batch, from all workers' `parts`.
 
     Output and labels become the global batch's too, unless the step has its own `criterion`. With one part, `result` is
@@ -99,7 +101,7 @@ def join_result(loss: Loss, result: StepResult, samples: int, parts: Parts) -> S
     factor = sum(parts.weights) / weight if weight else 0.0
     own = parts.joining.pack_own(read_loss_part(result, samples, ListMemory()))
     scaled = zip(parts.by_tensor(), (_scale_gradient(tensor, factor) for tensor in own), strict=True)
-    rows = [part.join(_pad_like(part.select(tensor), part.rows[parts.own])) for part, tensor in scaled]
+    rows = [part.join(_pad_like(part.select(tensor), part.rows[parts.own], pads_at_start)) for part, tensor in scaled]
     joined = replace_loss_inputs(result, parts.joining.fill(get_loss_inputs(result), rows))
     if criterion := joined.criterion:
         return result._replace(loss=criterion.function(*criterion.arguments))
@@ -111,12 +113,13 @@ def describe_shapes(tensors: Sequence[Tensor]) -> str:
     return ", ".join(str(tuple(tensor.shape)) for tensor in tensors)
 
 
-def _pad_like(own: Tensor, received: Tensor) -> Tensor:
+def _pad_like(own: Tensor, received: Tensor, at_start: bool) -> Tensor:
     """Return this worker's tensor, with its graph, and with the padding that its `received` copy has been given."""
     if own.shape[1:] == received.shape[1:]:
         return own
     padded = upload(received.clone(), own.device)
-    padded[tuple(map(slice, own.shape))] = own
+    ends = padded.shape if at_start else own.shape
+    padded[tuple(slice(end - size, end) for end, size in zip(ends, own.shape, strict=True))] = own
     return padded
 
 

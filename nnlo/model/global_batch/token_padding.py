@@ -50,7 +50,39 @@ def _takes(call: CrossEntropyCall, labels: Tensor) -> bool:
     return any(torch.equal(tensor.sort().values, counted.sort().values) for tensor in candidates)
 
 
-def pad_parts(parts: Parts, ignored_label: int) -> Parts:
+def find_padded_side(whole: Sequence[Tensor], samples: Sequence[Sequence[Tensor]], ignored_label: int) -> str:
+    """Return where a batch has the ignored label as its padding, "end" or "start"; "" if that does not show.
+
+    Args:
+        whole: The label tensors of the batch.
+        samples: Those of each of its samples, collated alone.
+        ignored_label: The label that the loss ignores.
+    """
+    for side in ("end", "start"):
+        paddings = [
+            _select_padding(batch[row : row + 1], alone, side == "start")
+            for row, tensors in enumerate(samples)
+            for batch, alone in zip(whole, tensors, strict=True)
+            if batch.shape[1:] != alone.shape[1:]
+        ]
+        if paddings and all((padding == ignored_label).all() for padding in paddings):
+            return side
+    return ""
+
+
+def _select_padding(row: Tensor, alone: Tensor, at_start: bool) -> Tensor:
+    """Return the labels that a sample has in its `row` of a batch, but not `alone`."""
+    gaps = [wide - size for wide, size in zip(row.shape[1:], alone.shape[1:], strict=True)]
+    return row[_pad(torch.zeros_like(alone, dtype=torch.bool), gaps, True, at_start)]
+
+
+def _pad(tensor: Tensor, gaps: Sequence[int], value: int, at_start: bool) -> Tensor:
+    """Extend each axis but the first by its number in `gaps`."""
+    sides = [side for gap in reversed(gaps) for side in ((gap, 0) if at_start else (0, gap))]
+    return F.pad(tensor, sides, value=value)
+
+
+def pad_parts(parts: Parts, ignored_label: int, at_start: bool = False) -> Parts:
     """Return the parts with one shape of rows for each tensor; unchanged unless labels and outputs are short alike."""
     if len({tuple(map(Tensor.dim, tensors)) for tensors in parts.tensors}) > 1:
         return parts
@@ -65,8 +97,7 @@ def pad_parts(parts: Parts, ignored_label: int) -> Parts:
             is_output = tensor.is_floating_point()
             if any(gaps):
                 (output_gaps if is_output else label_gaps).add(tuple(filter(None, gaps)))
-                sides = [side for gap in reversed(gaps) for side in (0, gap)]
-                tensor = F.pad(tensor, sides, value=0 if is_output else ignored_label)
+                tensor = _pad(tensor, gaps, 0 if is_output else ignored_label, at_start)
             own.append(tensor)
         if not label_gaps <= output_gaps or (output_gaps and not label_gaps):
             return parts

@@ -54,7 +54,7 @@ class LossJoiner:
             TrainingError: If the user has asked for a gathered loss, and the parts cannot be joined.
         """
         if self.parts and not self.parts.can_join and self._rule.ignored_label is not None:
-            self.parts = pad_parts(self.parts, self._rule.ignored_label)
+            self.parts = pad_parts(self.parts, self._rule.ignored_label, self._rule.pads_at_start)
         if self.parts is None:
             self._fall_back(
                 f"the tensors of the global batch are too large, here {describe_shapes(list_loss_rows(result))}: give "
@@ -66,7 +66,7 @@ class LossJoiner:
             for doubt in self.parts.joining.doubts:
                 self._warn(doubt)
             try:
-                result = join_result(self._loss, result, self.samples, self.parts)
+                result = join_result(self._loss, result, self.samples, self.parts, self._rule.pads_at_start)
             except Exception as error:
                 if self._rule.is_required:
                     raise

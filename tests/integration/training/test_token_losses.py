@@ -3,6 +3,7 @@
 import pytest
 import torch
 import torch.nn.functional as F
+from torch.nn.utils.rnn import pad_sequence
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
@@ -34,6 +35,46 @@ def test_accumulated_batches_count_by_their_samples():
     task = Tagging()
     weights, _ = task.fit(VirtualWorld(3), loss=loss, sync_every=2)
     assert_same_weights(weights, task.train_plainly(loss, accumulates=2)[0])
+
+
+class LeftPadded(Tagging):
+    def __init__(self):
+        super().__init__()
+        self.model.padding_idx = 0
+        self.model.weight.data[0] = 0
+
+    def collate(self, samples):
+        texts, tags = zip(*samples, strict=True)
+        return pad_sequence(texts, True, 0, "left"), pad_sequence(tags, True, self.ignored, "left")
+
+
+def recent_tokens(logits, labels):
+    decay = 0.8 ** torch.arange(labels.shape[1], dtype=torch.float64).flip(0)
+    return (F.cross_entropy(logits.transpose(1, 2), labels, reduction="none") * decay).sum(1).mean()
+
+
+@pytest.mark.parametrize("loss", [flat, recent_tokens])
+def test_parts_are_padded_on_the_side_of_collate_fn(loss):
+    task = LeftPadded()
+    weights, history = task.fit(VirtualWorld(3), loss=loss)
+    assert_same_weights(weights, task.train_plainly(loss)[0])
+    assert not history.get("warnings")
+
+
+def test_a_shifted_loss_that_reads_outputs_for_the_padding_gets_a_warning():
+    _, history = LeftPadded().fit(VirtualWorld(3), loss=LOSSES["shifted"][0])
+    assert "differ in more than their first axis" in history["warnings"][0]
+
+
+def test_labels_that_are_padded_with_a_class_get_no_other_padding():
+    def probability(logits, labels):
+        return logits.softmax(2).gather(2, labels[..., None]).mean()
+
+    task = Tagging(0)
+    task.samples = [*task.samples[6:11], task.samples[1], *task.samples[6:12] * 3]  # one has another length
+    _, history = task.fit(VirtualWorld(3), loss=flat, sample_sizes=None, metrics=[probability])
+    assert 0 < history["epochs"][0]["probability"] < 1
+    assert any("differ in more than their first axis" in warning for warning in history["warnings"])
 
 
 def with_z_loss(logits, labels):
