@@ -16,13 +16,15 @@ from torch.nn.parameter import is_lazy
 
 from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import assign_setting, list_settings
-from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, walk
+from nnlo.model.inspect.walker import CONTAINERS, MOST_ELEMENTS, SCALARS, Member, count_items, iterate_items, walk
 from nnlo.tensors.named import named_tensors
 from nnlo.text.formatting import format_size
 from nnlo.training.job import Job
 
 #: A larger array is not copied, and so rules out a trial.
 _MOST_BYTES = 256 << 20
+#: So do more arrays in one container, since each is compared after every pass.
+_MOST_ARRAYS = 4096
 #: Larger parameters of other models, such as a teacher, are not copied: a forward pass only reads them.
 _WEIGHT_BYTES = 4 << 20
 
@@ -62,19 +64,25 @@ def find_irreversible(members: Sequence[Member], module: nn.Module) -> str:
     for path, _owner, _key, value, _writer in _select_values(members):
         if isinstance(value, Iterator) and not isinstance(value, io.IOBase):
             return f"the iterator {path}"
+        if isinstance(value, np.memmap) and value.flags.writeable:
+            return f"the mapped file {path}"
         if id(value) not in own and not isinstance(value, nn.Parameter) and _count_bytes(value) > _MOST_BYTES:
             return f"{path}, an array of more than {format_size(_MOST_BYTES)}"
+        arrays = [item for item in _list_unvisited_arrays(value) if not isinstance(item, nn.Parameter)]
+        if len(arrays) > _MOST_ARRAYS or sum(map(_count_bytes, arrays)) > _MOST_BYTES:
+            return f"{path}, which holds {len(arrays)} arrays"
     return ""
 
 
 class SavedMembers:
     """The present state of `members`, without the module's parameters and buffers, and other large parameters.
 
-    Of a long container, such as a vocabulary, it has the items, but not what lies within these.
+    Of a long container, such as a vocabulary, it has the items, but looks only into those that are arrays.
     """
 
     def __init__(self, members: Sequence[Member], module: nn.Module) -> None:
         values = [member.value for member in _select_values(members) if type(member.value) not in SCALARS]
+        values += [array for value in values for array in _list_unvisited_arrays(value)]
         weights = [value for value in values if isinstance(value, nn.Parameter) and _count_bytes(value) > _WEIGHT_BYTES]
         self._state = ObjectState(values, [*weights, *named_tensors(module).values()], MOST_ELEMENTS)
         owners = {id(member.owner): member.owner for member in members}.values()
@@ -93,6 +101,14 @@ class SavedMembers:
 
 def _select_values(members: Sequence[Member]) -> list[Member]:
     return [member for member in members if not member.writer and not isinstance(member.value, ModuleType)]
+
+
+def _list_unvisited_arrays(value: Any) -> list[Any]:
+    """Return the writable arrays in a container that is too long for `walk` to enter."""
+    if not isinstance(value, CONTAINERS) or count_items(value) <= MOST_ELEMENTS:
+        return []
+    items = (item for _, item in iterate_items(value)) if isinstance(value, dict) else iterate_items(value)
+    return [item for item in items if type(item) not in SCALARS and _count_bytes(item)]
 
 
 def _count_bytes(value: Any) -> int:

@@ -4,6 +4,7 @@ import copy
 import itertools
 
 import h5py
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -175,6 +176,28 @@ def test_a_masked_mean_keeps_its_warning_with_a_vocabulary(caplog):
     numbers = {f"word {number}": number for number in range(1000)}
     train(step=lambda model, batch: masked(model(batch[0]), batch[1]) * numbers["word 1"])
     assert caplog.text.count(WARNING) == 1
+
+
+@pytest.mark.parametrize(("count", "is_tried"), [(300, True), (5000, False)])
+def test_the_trial_leaves_the_tensors_of_a_long_list_as_they_were(count, is_tried, caplog):
+    def count_calls(**options):
+        store = [torch.zeros(()) for _ in range(count)]
+
+        def step(model, batch):
+            store[7].add_(1)
+            return mse(model(batch[0]), batch[1])
+
+        train(step=step, **options)
+        return store[7].item()
+
+    assert count_calls() == count_calls(gather_loss=False)
+    assert ("step.store, which holds 5000 arrays" in caplog.text) != is_tried
+
+
+def test_a_step_that_can_write_to_a_mapped_file_is_not_tried(tmp_path, caplog):
+    store = np.memmap(tmp_path / "store", mode="w+", shape=1)
+    train(step=lambda model, batch: mse(model(batch[0]), batch[1]) + int(store[0]))
+    assert "the mapped file step.store" in caplog.text
 
 
 def test_a_slice_without_any_counted_label_is_a_sign_of_a_mask(caplog):
