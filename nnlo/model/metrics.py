@@ -33,7 +33,7 @@ from nnlo.model.losses import Loss
 from nnlo.model.scores import scikit_learn
 from nnlo.model.scores.class_scores import F1, Auc, MeanScore, ScoreByLabels
 from nnlo.model.scores.tokens import Aligned, TokenLayout
-from nnlo.model.scores.whole_set import UnpaddedMetric, WholeSetMetric
+from nnlo.model.scores.whole_set import UnpaddedMetric, WholeSetMetric, set_default_padding
 from nnlo.model.user_code import check_name, load_object, user_code
 from nnlo.registry import Registry
 from nnlo.runtime.forks import EndForks
@@ -184,8 +184,8 @@ class ObjectMetric(DatasetMetric):
             for module in accumulator.to(device).modules():
                 if hasattr(module, "distributed_available_fn"):  # torchmetrics would wait for ranks that never compute
                     vars(module)["distributed_available_fn"] = lambda: False
-        if isinstance(accumulator, WholeSetMetric) and accumulator.ignore_label is None:
-            accumulator.ignore_label = getattr(loss.function, "ignore_index", loss.step.ignored_label)
+        if isinstance(accumulator, WholeSetMetric):
+            set_default_padding(accumulator, getattr(loss.function, "ignore_index", loss.step.ignored_label))
         accumulator.reset()
         return accumulator
 

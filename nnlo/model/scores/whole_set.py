@@ -31,7 +31,7 @@ class WholeSetMetric:
     """
 
     #: Set here too, since a subclass may not call `__init__`.
-    ignore_label: int | None = None
+    _padding_label: int | None = None
 
     def __init__(
         self,
@@ -43,8 +43,7 @@ class WholeSetMetric:
         if higher_is_better is None:
             higher_is_better = getattr(function, "higher_is_better", None)
         self.higher_is_better = higher_is_better
-        if ignore_label is not None:
-            self.ignore_label = ignore_label
+        self._padding_label = ignore_label
         self.reset()
 
     def reset(self) -> None:
@@ -60,8 +59,14 @@ class WholeSetMetric:
 
     def compute(self) -> Any:
         """The function's value for all batches since `reset`."""
-        padding = IGNORED_LABEL if self.ignore_label is None else self.ignore_label
+        padding = IGNORED_LABEL if self._padding_label is None else self._padding_label
         return with_output_first(self.function)(_join(self._outputs, 0), _join(self._labels, padding))
+
+
+def set_default_padding(metric: WholeSetMetric, label: int) -> None:
+    """Let the metric pad its labels with `label`, unless it was given an `ignore_label`."""
+    if metric._padding_label is None:
+        metric._padding_label = label
 
 
 class UnpaddedMetric(WholeSetMetric):
