@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.model.step import GradientStep, training_mode
+from nnlo.model.step import GradientStep, eval_mode, training_mode
 from nnlo.registry import Registry
 from nnlo.tensors.ops import flag_finite
 
@@ -81,9 +81,7 @@ def check_amp(step: GradientStep, x: Any, y: Any) -> None:
     if any(parameter.dtype != torch.float32 for parameter in step.module.parameters()):
         raise OptionsError("--amp needs a model of float32: drop --amp, or build the model in torch.float32")
     try:
-        # BatchNorm raises ValueError for a single sample, which says nothing about the precision.
-        with suppress(ValueError), training_mode(step.module):
-            step.backward(x, y)
+        _try_backward(step, x, y)
     except RuntimeError as error:
         reason = str(error).partition("\n")[0]
         raise OptionsError(
@@ -91,3 +89,15 @@ def check_amp(step: GradientStep, x: Any, y: Any) -> None:
         ) from error
     finally:
         step.module.zero_grad(set_to_none=True)
+
+
+def _try_backward(step: GradientStep, x: Any, y: Any) -> None:
+    try:
+        # BatchNorm raises ValueError for a single sample, which says nothing about the precision.
+        with suppress(ValueError), training_mode(step.module):
+            step.backward(x, y)
+    except RuntimeError:
+        if step.loss.step.training:
+            raise
+        with eval_mode(step.module):  # in training mode, the model may need more samples
+            step.backward(x, y)

@@ -156,6 +156,17 @@ def test_a_model_that_cannot_use_amp_is_refused_before_training() -> None:
         check_amp(GradientStep(NoHalf(), CE, amp=torch.float16), *batch())
 
 
+def test_check_amp_accepts_a_model_whose_training_needs_more_samples() -> None:
+    class InGroups(nn.Sequential):
+        def forward(self, x):
+            calls.append(self.training)
+            return super().forward(x.view(4, -1, x.shape[1]).flatten(0, 1) if self.training else x)
+
+    calls = []
+    check_amp(GradientStep(InGroups(perceptron()), CE, amp=torch.bfloat16), *batch(2))
+    assert calls == [True, False]
+
+
 def test_check_amp_has_no_side_effects() -> None:
     module, (x, y) = perceptron(), batch(1)  # in training BatchNorm would refuse a single sample
     before = {name: value.clone() for name, value in module.state_dict().items()}
