@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.util import find_spec
-from itertools import chain
+from itertools import chain, pairwise
 from pathlib import Path
 
 from nnlo.runtime.launcher import is_size_unknown, launched_size
@@ -59,8 +60,9 @@ def _list_imported_packages() -> Iterator[str]:
 
 def _read_sources() -> Iterator[str | bytes]:
     """The code of `python -c`, of the main module, and of each Python file on the command line."""
-    if "-c" in sys.orig_argv[:-1]:
-        yield sys.orig_argv[sys.orig_argv.index("-c") + 1]
+    for flags, code in pairwise(sys.orig_argv):
+        if re.fullmatch(r"-[A-Za-z]*c", flags):
+            yield code
     main_file = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     for file in {main_file, *sys.orig_argv}:
         if file.endswith(".py"):

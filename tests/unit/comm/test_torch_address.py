@@ -16,7 +16,7 @@ OPEN_MPI = {"OMPI_COMM_WORLD_SIZE": "3", "OMPI_COMM_WORLD_LOCAL_SIZE": "3"}
 def offer(monkeypatch, variables, launcher=77, accelerate="installed", script="import transformers"):
     """The variables that are added to these."""
     monkeypatch.setattr(os, "environ", dict(variables))
-    command = ["python", str(script)] if isinstance(script, Path) else ["python", "-c", script]
+    command = ["python", str(script)] if isinstance(script, Path) else ["python", "-uc", script]
     monkeypatch.setattr(torch_address, "sys", SimpleNamespace(modules={}, orig_argv=command))
     monkeypatch.setattr(torch_address, "find_spec", lambda _: accelerate)
     monkeypatch.setattr(mpi_library, "find_launcher_processes", lambda: {launcher: Path("mpirun")} if launcher else {})
