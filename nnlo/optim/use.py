@@ -6,7 +6,7 @@ script has loaded a file of its own, the optimizer has a decayed rate, which is 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from numbers import Real
 from typing import Any, NamedTuple
@@ -36,6 +36,10 @@ class OptimizerUse(NamedTuple):
     has_default_rates: bool = True
     has_new_rates: bool = False
 
+    def read_first(self, saved: Mapping[str, Any] | None) -> OptimizerUse:
+        """The optimizer when the saved run began. If the checkpoint does not say, the script's rates count."""
+        return self if saved is None else OptimizerUse(**saved)
+
     def with_scheduler(self, position: int | None) -> OptimizerUse:
         """Add the position of one of its schedulers; None for a scheduler that does not count its steps."""
         return self._replace(position=max(self.position, position or 0))
@@ -55,9 +59,9 @@ class OptimizerUse(NamedTuple):
         """
         if self.has_new_rates or (self.has_default_rates and first.has_default_rates):
             return True
-        # A training that has come exactly as far as the checkpoint has left the checkpoint's rates.
-        is_at_checkpoint = first.steps is not None and self.steps == first.steps + steps
-        return is_at_checkpoint and not (have_rates_moved or self.trainings or self.position)
+        # Only a training that has come further than the checkpoint can have left other rates than the saved run's.
+        is_ahead = first.steps is not None and self.steps is not None and self.steps > first.steps + steps
+        return not is_ahead and not (have_rates_moved or self.trainings or self.position)
 
 
 @dataclass

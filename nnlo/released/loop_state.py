@@ -13,7 +13,6 @@ from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.objects import LoopObjects
 from nnlo.loop.state import LoopState
 from nnlo.manager.data_setup import DATASET_ORDER
-from nnlo.optim.use import OptimizerUse
 from nnlo.released.compiled_names import rename_modules
 from nnlo.released.passes import upgrade_pool
 from nnlo.released.schedules import infer_start, name_start
@@ -108,7 +107,7 @@ def _upgrade_objects(saved: Tree, objects: LoopObjects) -> None:
     old = saved["objects"]
     optimizers = old["optimizers"]
     defaults: Tree = {"initial_settings": {}, "meters": [], "late": {}, "attached": {}, "trainable": []}
-    defaults |= {"groups": [[] for _ in optimizers], "optimizer_uses": [OptimizerUse()._asdict() for _ in optimizers]}
+    defaults |= {"groups": [[] for _ in optimizers], "optimizer_uses": [None for _ in optimizers]}
     new = saved["objects"] = defaults | old
     if "schedulers" in old:
         return

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from nnlo.optim.use import OptimizerUse
 from nnlo.storage.checkpoint.serialize import Tree
 
 
@@ -13,4 +12,4 @@ def upgrade_master(master: Tree, history: Tree) -> None:
         master["rate"] = next((entry.get("lr") for entry in [*groups, *history["epochs"][-1:]]), None)
     if "control" in master:
         defaults: Tree = {"further_schedulers": [], "schedulers_waited": [], "attributes": {}}
-        master["control"] = {**defaults, "optimizer_use": OptimizerUse()._asdict(), **master["control"]}
+        master["control"] = {**defaults, "optimizer_use": None, **master["control"]}

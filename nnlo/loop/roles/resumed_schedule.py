@@ -67,7 +67,7 @@ class _Schedule:
         self._old_rates = objects.read_initial_rates(saved["objects"]["initial_settings"], number)
         self._new_rates = objects.read_initial_rates(objects.initial_settings, number)
         self._needs_replay = False
-        first_use = OptimizerUse(**saved["objects"]["optimizer_uses"][number])
+        first_use = objects.uses[self.optimizer].read_first(saved["objects"]["optimizer_uses"][number])
         is_used = objects.uses[self.optimizer].is_since(first_use)
         if self._has_trained_rates(first_use, is_used):
             self._new_rates = self._old_rates

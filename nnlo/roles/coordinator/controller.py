@@ -18,7 +18,6 @@ from nnlo.logs import LOG
 from nnlo.model.inspect.fingerprint import ModelFingerprint
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
-from nnlo.optim.use import OptimizerUse
 from nnlo.released.schedules import upgrade_fit_schedule
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
@@ -377,7 +376,7 @@ class TrainingController:
         resumed_schedule.check_scaled_rate(restored, self._schedule)
         is_used = self._job.instances is not None and resumed_schedule.has_used_scheduler(state, self._schedule)
         changes = self._find_changes(restored, is_used)
-        first_use = OptimizerUse(**state["optimizer_use"])
+        first_use = self._use.read_first(state["optimizer_use"])
         if self._use.is_since(first_use) and (self._saved_start or not changes):
             self._first_use = first_use  # for later checkpoints, with which the script may have new objects again
             if not changes:

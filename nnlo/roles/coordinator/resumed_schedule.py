@@ -75,7 +75,7 @@ def has_trained_rates(job: Job, restored: RestoredCheckpoint, use: OptimizerUse,
         may_change_rates: Whether the job has a scheduler, or a callback that may change the training.
     """
     control = restored.master["control"]
-    first = OptimizerUse(**control["optimizer_use"])
+    first = use.read_first(control["optimizer_use"])
     if not use.is_since(first) or (job.torch_optimizer and "lr" in job.torch_optimizer.settings):
         return False
     if job.instances and all("initial_lr" in group for group in job.instances.list_groups()):

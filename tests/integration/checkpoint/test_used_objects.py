@@ -8,6 +8,7 @@ from torch.optim import SGD, Adagrad, Adam, lr_scheduler
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.loop.objects import LoopObjects
 from nnlo.torch_compat import has_loaded_groups
 from tests.support import loops
 from tests.support.loops import Alone, assert_close, running, take_step
@@ -131,6 +132,11 @@ def test_used_objects_resume_as_new_ones_do(train, schedule, kind, origin, saved
         train(notebook, used)
     else:
         notebook.load(Notebook(kind, schedule).train_plainly(used))
+    if (origin, schedule, saved) == ("file", BY_HAND, 1) and kind not in ("adam", "adagrad"):
+        # SGD counts no steps, so its first decay after the checkpoint looks like a rate that the script has lowered.
+        train(notebook, 6, **resuming)
+        assert "the saved run had" in caplog.text
+        return
     assert_same_model(train(notebook, 6, **resuming), Notebook(kind, schedule).train_plainly(6))
     # The checkpoints of that run still have the start of the first one.
     resumed = train(Notebook(kind, schedule), EPOCHS, **resuming)
@@ -191,6 +197,27 @@ def test_a_rate_that_the_script_has_changed_holds(train, kind, origin, resuming)
     expected = Notebook(kind, None).train_plainly(2)
     expected.optimizer.param_groups[0]["lr"] = 0.03
     assert_same_model(train(notebook, 4, **resuming), expected.train_plainly(4, first=2))
+
+
+@pytest.mark.parametrize("epochs", [1, 2])
+@pytest.mark.parametrize("kind", ["momentum", "adam"])
+def test_a_rate_that_is_lowered_after_loading_a_file_holds(kind, epochs, resuming):
+    Notebook(kind, None).loop(2, **resuming)
+    notebook = Notebook(kind, None).load(Notebook(kind, None).train_plainly(epochs))
+    notebook.optimizer.param_groups[0]["lr"] = 0.03
+    assert notebook.loop(4, **resuming).optimizer.param_groups[0]["lr"] == 0.03
+
+
+def test_a_fine_tuning_follows_its_script_if_the_checkpoint_does_not_say_how_it_began(resuming, monkeypatch):
+    def state_dict(self, original=LoopObjects.state_dict):
+        return {name: value for name, value in original(self).items() if name != "optimizer_uses"}
+
+    monkeypatch.setattr(LoopObjects, "state_dict", state_dict)
+    for epochs, rate in ((4, 0.04), (5, 0.02)):
+        notebook = Notebook("adam", BY_HAND).train_plainly(1)
+        notebook.optimizer.param_groups[0]["lr"] = rate
+        notebook.loop(epochs, **resuming)
+    assert notebook.optimizer.param_groups[0]["lr"] == pytest.approx(0.02 / 8)
 
 
 @pytest.mark.parametrize("kind", ["momentum", "adam"])
