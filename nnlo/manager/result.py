@@ -51,7 +51,7 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout)
     adapter_of(module).enforce_constraints()
     local_state = watch_all_tensors(module, layout, watches=False)
     if number := next(filter(restored.has_worker, range(1, restored.history["ranks"])), None):
-        local_state.restore(restored.read_worker(number).get("computing", {}).get("local", {}))
+        local_state.restore(restored.read_worker(number).get("computing", {}).get("local", {}), trains_on=False)
         local_state.check_removed()
     path = restored.checkpoint.folder / RESULT_FILE
     if not is_file(path):

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
@@ -20,6 +22,7 @@ from nnlo.torch_compat import non_persistent_buffers
 
 #: The key of the added and the removed parameters in a checkpoint.
 PARAMETERS_KEY = "nnlo.parameters"
+_OTHER_PARAMETERS = "the checkpoint's model has other parameters than this one, since its run had"
 _CURE = (
     "give the model its final parameters before the training, as by prune.identity(layer, 'weight') for later "
     "pruning, and train anew"
@@ -58,6 +61,7 @@ class LocalState:
         self._trained = {saved_name(slot.name) for slot in layout.parameters}
         self._layers = {saved_name(name) for name, _ in module.named_modules(remove_duplicate=False)}
         self._to_remove: list[str] = []  # by a resumed script, as the saved run had
+        self._unused: dict[str, RemovableHandle] = {}  # those of them that have had no gradient yet
         self._warns_of_checkpoints = warns
         self._reported: set[str] = set()
         self._extra = {name: describe_entry(value) for name, value in read_extra(module).items()} if watches else None
@@ -146,25 +150,50 @@ class LocalState:
             return {"removed": removed, "added": added or in_new_layers, "resized": resized}
         return {}
 
-    def restore(self, state: Mapping[str, Any]) -> None:
-        """Load a result of `save`. Raises OptionsError if only the script could give the model such parameters."""
+    def restore(self, state: Mapping[str, Any], trains_on: bool = True) -> None:
+        """Load a result of `save`. Raises OptionsError if only the script could give the model such parameters.
+
+        Unless the run `trains_on`, parameters that have given way to others get only a warning.
+        """
         tensors = dict(state)
         trainable, removed = tensors.pop(PARAMETERS_KEY, ({}, []))
         known = name_parameters(self._module)
         added = [name for name in trainable if name not in known]
         self._to_remove = [name for name in removed if name in known]
         if changes := self._find_lost_changes(tensors, added, self._to_remove):
-            refuse_parameters(_CURE, **changes)
+            if trains_on or self._find_lost_changes(tensors, [], []):
+                refuse_parameters(_CURE, **changes)
+            warn_of_parameters(**changes)
+            self._to_remove = []
         for name in added:
             owner, leaf = find_owner(self._module, name)
             empty = next(iter(known.values())).new_empty(0, dtype=getattr(torch, tensors[name][0]))
             setattr(owner, leaf, nn.Parameter(empty, trainable[name]))
         self.load_state_dict(tensors)
 
+    def watch_removed(self) -> None:
+        """Let `check_removed` refuse only the parameters that get a gradient from now on."""
+        parameters = name_parameters(self._module)
+        for name in self._trained.intersection(self._to_remove):
+            self._unused[name] = parameters[name].register_hook(partial(self._note_gradient, name))  # type: ignore[no-untyped-call]
+
+    def _note_gradient(self, name: str, gradient: Tensor) -> None:
+        self._unused.pop(name).remove()
+
     def check_removed(self) -> None:
-        """Raise OptionsError for parameters that the saved run had removed, once the script could have done so too."""
-        if left := [name for name in self._to_remove if name in name_parameters(self._module)]:
+        """Look for parameters that the saved run had removed, once the script could have done so too.
+
+        Raises:
+            OptionsError: If one of them is trained. The others may be unused, and so get only a warning.
+        """
+        left = [name for name in self._to_remove if name in name_parameters(self._module)]
+        if self._trained.intersection(left) - self._unused.keys():
             refuse_parameters("remove them in a resumed run too, before its first step", removed=left)
+        if left:
+            warn_of_parameters(removed=left)
+        for hook in self._unused.values():
+            hook.remove()
+        self._unused = {}
         self._to_remove = []
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -188,8 +217,13 @@ class LocalState:
 
 def refuse_parameters(cure: str = _CURE, **changes: Collection[str]) -> NoReturn:
     """Raise OptionsError for the names of tensors that the saved run had changed, by what it had done to them."""
-    problem = f"the checkpoint's model has other parameters than this one, since its run had {_describe(changes)}"
-    raise OptionsError(f"restore: {problem}: {cure}")
+    raise OptionsError(f"restore: {_OTHER_PARAMETERS} {_describe(changes)}: {cure}")
+
+
+def warn_of_parameters(**changes: Collection[str]) -> None:
+    """Warn of what `refuse_parameters` would refuse."""
+    cure = "make that change again if the outputs depend on it"
+    LOG.warning("restore: %s %s: %s", _OTHER_PARAMETERS, _describe(changes), cure)
 
 
 def _describe(changes: Mapping[str, Collection[str]]) -> str:

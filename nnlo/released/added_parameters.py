@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from torch import nn
 
-from nnlo.model.local_state import refuse_parameters
+from nnlo.model.local_state import refuse_parameters, warn_of_parameters
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.named import name_parameters, saved_name
 
 
-def check_optimized_names(module: nn.Module, objects: Tree) -> None:
-    """Raise OptionsError if the saved optimizers had a parameter that the restored `module` does not have."""
+def check_optimized_names(module: nn.Module, objects: Tree, trains_on: bool) -> None:
+    """Refuse saved optimizers with a parameter that the restored `module` lacks; only warn unless it `trains_on`."""
     saved = {saved_name(name) for groups in objects["groups"] for names in groups for name in names if name}
     if unknown := saved - name_parameters(module).keys():
-        refuse_parameters(added=unknown)
+        report = refuse_parameters if trains_on else warn_of_parameters
+        report(added=unknown)

@@ -160,12 +160,12 @@ def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> No
     for slot in layout.parameters:
         as_real(find_parameter(module, slot.name).data).copy_(slot.view(weights["vector"]))
     ValidationModel(module, replace(layout, parameters=())).load_state_dict(weights | {"vector": weights["vector"][:0]})
-    context.local_state.restore(saved.pop("local"))
+    context.local_state.restore(saved.pop("local"), trains_on=not saved["is_finished"])
     state.objects.restored_checks.callback(context.local_state.check_removed)
     if shards := saved.pop("shards"):
         load_shards(shards, state.objects, saved)
     upgrade_script_state(saved, state)
-    check_optimized_names(module, saved["objects"])
+    check_optimized_names(module, saved["objects"], trains_on=not saved["is_finished"])
     state.values.load_state_dict(saved)  # already here, since the function of a LambdaLR may read `run.state`
     saved["saved_rates"] = [_read_saved_rate(optimizer) for _, optimizer in saved["objects"]["optimizers"]]
     if not saved["is_finished"]:

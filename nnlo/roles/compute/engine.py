@@ -154,7 +154,8 @@ class GradientEngine:
         self._warns_of_weightless = job.loss.has_weightless_terms
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
-        if not job.loop:
+        self._is_loop = bool(job.loop)
+        if not self._is_loop:
             self.flat.allow_resizing_in_passes()
         self._lists = ListMemory(has_lists_of_fields(job.data))
         self._accumulation = None if job.loop else _plan_accumulation(job, context, self._lists)
@@ -446,6 +447,8 @@ class GradientEngine:
         RngState.from_state_dict(state["random"]).restore()
         self._step.load_state_dict(state["step"])
         self._local_state.restore(state.get("local", {}))
+        if not self._is_loop:  # which is checked before its first gradient
+            self._local_state.watch_removed()
         generator = device_generator(self._device)
         if generator and state.get("device") is not None and state["device"].shape == generator.get_state().shape:
             generator.set_state(state["device"])  # else it is from another kind of device

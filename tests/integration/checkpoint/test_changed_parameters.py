@@ -116,8 +116,39 @@ def test_what_only_the_script_can_build_is_named_when_it_is_saved_and_refused(wa
         train(way, change, 3, **saved)
 
 
-@pytest.mark.parametrize("way", ["loop", "fit"])
+def drop_spare(model):
+    model.spare = None
+
+
 @pytest.mark.parametrize("epochs", [2, 3])
+@pytest.mark.parametrize(("way", "is_trainable"), [("loop", False), ("fit", False), ("fit", True)])
+def test_a_removed_layer_that_is_unused_may_stay_with_a_warning(way, is_trainable, epochs, saved, caplog):
+    def add_spare(model):
+        model.spare = nn.Linear(3, 3).requires_grad_(is_trainable)
+
+    train(way, drop_spare, 2, add_spare, **saved)
+    assert torch.equal(train(way, drop_spare, epochs, add_spare, **saved), train(way, drop_spare, epochs, add_spare))
+    assert caplog.text.count("its run had removed 'spare.bias', 'spare.weight': make that change again") == 1
+
+
+@pytest.mark.parametrize("way", ["loop", "fit"])
+@pytest.mark.parametrize("lists_changes", [True, False])
+def test_a_finished_run_that_has_pruned_opens_with_a_warning(way, lists_changes, saved, caplog, monkeypatch):
+    with monkeypatch.context() as as_released:
+        if not lists_changes:
+            as_released.setattr(LocalState, "save", LocalState.state_dict)
+        train(way, prune_half, 2, **saved)
+    train(way, prune_half, 2, **saved)
+    assert ("added 'body.0.weight_orig': make that change again" in caplog.text) == (lists_changes or way == "loop")
+
+
+def test_a_finished_fit_names_a_removed_layer_that_the_script_keeps(saved, caplog):
+    train("fit", remove_layer, 2, **saved)
+    train("fit", remove_layer, 2, **saved)
+    assert "its run had removed 'body.2.bias', 'body.2.weight': make that change again" in caplog.text
+
+
+@pytest.mark.parametrize(("way", "epochs"), [("loop", 2), ("loop", 3), ("fit", 3)])
 def test_a_removed_layer_that_the_script_keeps_is_refused(way, epochs, saved):
     train(way, remove_layer, 2, **saved)
     with pytest.raises(OptionsError, match=r"removed 'body\.2\.bias', 'body\.2\.weight': remove them in a resumed"):
