@@ -12,6 +12,8 @@ from nnlo.tensors.named import name_parameters, saved_name
 def check_optimized_names(module: nn.Module, objects: Tree, trains_on: bool) -> None:
     """Refuse saved optimizers with a parameter that the restored `module` lacks; only warn unless it `trains_on`."""
     saved = {saved_name(name) for groups in objects["groups"] for names in groups for name in names if name}
-    if unknown := saved - name_parameters(module).keys():
-        report = refuse_parameters if trains_on else warn_of_parameters
-        report(added=unknown)
+    unknown = saved - name_parameters(module).keys()
+    if unknown and trains_on:
+        refuse_parameters(added=unknown)
+    if unknown:
+        warn_of_parameters(added=unknown)
