@@ -15,23 +15,29 @@ from torch import Generator, Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from nnlo.model.inspect.object_state import ObjectState
-from nnlo.model.inspect.settings import assign_setting, list_settings
-from nnlo.model.inspect.walker import CONTAINERS, MOST_ELEMENTS, SCALARS, Member, count_items, iterate_items, walk
+from nnlo.model.inspect.settings import assign_setting, is_plain, list_settings
+from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, count_items, iterate_items, list_members, walk
 from nnlo.tensors.named import named_tensors
 from nnlo.text.formatting import format_size
 from nnlo.training.job import Job
 
-#: A larger array is not copied, and so rules out a trial.
+#: Arrays of more than this in all are not copied, and so rule out a trial.
 _MOST_BYTES = 256 << 20
-#: So do more arrays in one container, since each is compared after every pass.
-_MOST_ARRAYS = 4096
+#: The items of a longer container are not looked into, since each would be compared after every pass.
+_MOST_ITEMS = 4096
 #: Larger parameters of other models, such as a teacher, are not copied: a forward pass only reads them.
 _WEIGHT_BYTES = 4 << 20
 
 
 def list_reachable(job: Job, module: nn.Module) -> list[Member]:
     """Return the attributes of the model, the steps and the loss, and the variables that their code reads."""
-    return list(walk(_list_roots(job, module), _list_constants))
+    return list(walk(_list_roots(job, module), _list_parts))
+
+
+def _list_parts(path: str, value: Any) -> dict[Any, Any]:
+    if isinstance(value, (list, tuple, dict)) and count_items(value) > MOST_ELEMENTS:
+        return {key: item for key, item in list_members(value, _MOST_ITEMS).items() if not is_plain(item)}
+    return _list_constants(path, value)
 
 
 def _list_roots(job: Job, module: nn.Module) -> dict[str, Any]:
@@ -60,29 +66,31 @@ def has_generator(members: Sequence[Member]) -> bool:
 
 def find_irreversible(members: Sequence[Member], module: nn.Module) -> str:
     """Describe the first of `members` whose changes by a trial step could not be undone; "" if there is none."""
-    own = set(map(id, named_tensors(module).values()))
+    counted = set(map(id, named_tensors(module).values()))
+    total = 0
     for path, _owner, _key, value, _writer in _select_values(members):
         if isinstance(value, Iterator) and not isinstance(value, io.IOBase):
             return f"the iterator {path}"
         if isinstance(value, np.memmap) and value.flags.writeable:
             return f"the mapped file {path}"
-        if id(value) not in own and not isinstance(value, nn.Parameter) and _count_bytes(value) > _MOST_BYTES:
-            return f"{path}, an array of more than {format_size(_MOST_BYTES)}"
-        arrays = [item for item in _list_unvisited_arrays(value) if not isinstance(item, nn.Parameter)]
-        if len(arrays) > _MOST_ARRAYS or sum(map(_count_bytes, arrays)) > _MOST_BYTES:
-            return f"{path}, which holds {len(arrays)} arrays"
+        if _has_too_many_arrays(value):
+            return f"the arrays among the {count_items(value)} items of {path}"
+        if id(value) not in counted and not isinstance(value, nn.Parameter):
+            counted.add(id(value))
+            total += _count_bytes(value)
+        if total > _MOST_BYTES:
+            return f"{path}, with which its arrays exceed {format_size(_MOST_BYTES)}"
     return ""
 
 
 class SavedMembers:
     """The present state of `members`, without the module's parameters and buffers, and other large parameters.
 
-    Of a long container, such as a vocabulary, it has the items, but looks only into those that are arrays.
+    Of a long container, such as a vocabulary, it has the items, but not what lies within these.
     """
 
     def __init__(self, members: Sequence[Member], module: nn.Module) -> None:
         values = [member.value for member in _select_values(members) if type(member.value) not in SCALARS]
-        values += [array for value in values for array in _list_unvisited_arrays(value)]
         weights = [value for value in values if isinstance(value, nn.Parameter) and _count_bytes(value) > _WEIGHT_BYTES]
         self._state = ObjectState(values, [*weights, *named_tensors(module).values()], MOST_ELEMENTS)
         owners = {id(member.owner): member.owner for member in members}.values()
@@ -103,12 +111,12 @@ def _select_values(members: Sequence[Member]) -> list[Member]:
     return [member for member in members if not member.writer and not isinstance(member.value, ModuleType)]
 
 
-def _list_unvisited_arrays(value: Any) -> list[Any]:
-    """Return the writable arrays in a container that is too long for `walk` to enter."""
-    if not isinstance(value, CONTAINERS) or count_items(value) <= MOST_ELEMENTS:
-        return []
+def _has_too_many_arrays(value: Any) -> bool:
+    """Return whether `value` is a container that is too long to be looked into, and holds a writable array."""
+    if not isinstance(value, (list, tuple, dict)) or count_items(value) <= _MOST_ITEMS:
+        return False
     items = (item for _, item in iterate_items(value)) if isinstance(value, dict) else iterate_items(value)
-    return [item for item in items if type(item) not in SCALARS and _count_bytes(item)]
+    return any(type(item) not in SCALARS and _count_bytes(item) for item in items)
 
 
 def _count_bytes(value: Any) -> int:

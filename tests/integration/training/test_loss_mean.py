@@ -178,20 +178,20 @@ def test_a_masked_mean_keeps_its_warning_with_a_vocabulary(caplog):
     assert caplog.text.count(WARNING) == 1
 
 
-@pytest.mark.parametrize(("count", "is_tried"), [(300, True), (5000, False)])
-def test_the_trial_leaves_the_tensors_of_a_long_list_as_they_were(count, is_tried, caplog):
+@pytest.mark.parametrize(("count", "is_nested"), [(300, False), (300, True), (5000, False)])
+def test_the_trial_leaves_the_tensors_of_a_long_list_as_they_were(count, is_nested, caplog):
     def count_calls(**options):
-        store = [torch.zeros(()) for _ in range(count)]
+        store = [[torch.zeros(())] if is_nested else torch.zeros(1) for _ in range(count)]
 
         def step(model, batch):
-            store[7].add_(1)
+            store[7][0].add_(1)
             return mse(model(batch[0]), batch[1])
 
         train(step=step, **options)
-        return store[7].item()
+        return store[7][0].item()
 
     assert count_calls() == count_calls(gather_loss=False)
-    assert ("step.store, which holds 5000 arrays" in caplog.text) != is_tried
+    assert ("the arrays among the 5000 items of step.store" in caplog.text) == (count == 5000)
 
 
 def test_a_step_that_can_write_to_a_mapped_file_is_not_tried(tmp_path, caplog):
