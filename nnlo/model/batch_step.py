@@ -191,13 +191,18 @@ class BatchStep:
         parts = self.micro_batching.cut(x, y, samples)
         if len(parts) == 1:
             return self(module, *parts[0][:2], validates)
-        step = partial(self, module, validates=validates)
         try:
-            return self.micro_batching.run_merged(step, module, parts)
+            return self.micro_batching.run_merged(partial(self, module, validates=validates), module, parts)
         except Exception:
-            if not (fallback := self.micro_batching.cut_fallback(x, samples)):
+            if (result := self.run_apart(module, x, validates, samples)) is None:
                 raise
-            return self.micro_batching.run_merged(step, module, fallback)
+            return result
+
+    def run_apart(self, module: nn.Module, x: Any, validates: bool, samples: int | None) -> StepResult | None:
+        """As `run_in_micro_batches`, on micro-batches that were collated apart; None unless `x` has them too."""
+        if not (self.micro_batching and (fallback := self.micro_batching.cut_fallback(x, samples))):
+            return None
+        return self.micro_batching.run_merged(partial(self, module, validates=validates), module, fallback)
 
     def _run(self, module: nn.Module, x: Any, y: Any, validates: bool) -> StepResult:
         if self.input_names:

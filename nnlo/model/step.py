@@ -210,7 +210,13 @@ class Evaluation:
         if result.loss is None and isinstance(loss, WeightedLoss):
             _, sums = loss.measure_result(result, self._metrics)
             return BatchScore(result, weight, sums, 1 if isinstance(result.output, Tensor) else len(result.output))
-        value = loss.of(result)
+        try:
+            value = loss.of(result)
+        except Exception:  # the model may go by indices that collate_fn has numbered through the whole batch
+            if (apart := loss.step.run_apart(module, x, True, samples)) is None:
+                raise
+            result = apart
+            value = loss.of(result)
         sums = torch.zeros(1 + len(self._metrics), dtype=sum_dtype(device), device=device)
         _add_sums(sums, value, result, self._metrics, (), weight)
         return BatchScore(result, weight, sums)

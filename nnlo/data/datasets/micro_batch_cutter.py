@@ -11,7 +11,7 @@ from nnlo.data.datasets.layout import BatchLayout, describe_batch, fits
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches, take_micro_batches
 from nnlo.data.datasets.wrappers import has_lists_of_fields
 from nnlo.data.loader import adopt_batch, join_sides
-from nnlo.tensors.structure import count_samples
+from nnlo.tensors.structure import count_samples, is_array
 
 _WAY = "let nnlo collate each micro-batch, which takes single samples by their indices, and no --collate-whole"
 
@@ -53,6 +53,8 @@ class MicroBatchCutter:
         batch = join_sides(x, y)
         layout = self._layouts.setdefault(describe_batch(batch), BatchLayout(_WAY, self.stacks))
         if samples is None:  # the set-up's sample, which is short already if it cannot be cut
+            if is_array(y) and y.ndim and count_samples(batch) <= self.most:  # so few rows may not show the layout
+                return [(x, y, count_samples(batch))]
             samples = layout.count(batch, count_samples(batch))
             if not fits(batch, samples):
                 return [(x, y, samples)]

@@ -76,6 +76,31 @@ def test_a_validation_may_count_on_its_longest_sample():
     assert history["validations"][-1]["val_loss"] == pytest.approx(expected, rel=1e-6)
 
 
+@pytest.mark.parametrize("options", [{}, {"micro_batch": 4}, {"micro_batch": 1, "gather_loss": False}], ids=str)
+def test_a_model_may_pool_by_indices_that_are_numbered_within_the_batch(options):
+    class Pooling(nn.Embedding):
+        def forward(self, tokens, owners):
+            sums = torch.zeros(int(owners.max()) + 1, 3, dtype=torch.float64)
+            return sums.index_add(0, owners.flatten(), super().forward(tokens).flatten(0, 1))
+
+    def collate(samples):
+        tokens = torch.stack(samples)
+        return (tokens, torch.arange(len(samples))[:, None].expand_as(tokens).clone()), tokens[:, 0] % 3
+
+    def loss(output, labels):
+        return F.cross_entropy(output, labels)
+
+    torch.manual_seed(0)
+    loader = DataLoader(list(torch.randint(9, (12, 5))), 12, collate_fn=collate)
+    model = Pooling(9, 3, dtype=torch.float64)
+    x, y = next(iter(loader))
+    expected = model.weight - 0.1 * torch.autograd.grad(loss(model(*x), y), model.weight)[0]
+    options = {"micro_batch": 2, "split_batches": True, "comm": VirtualWorld(3), "verbose": False} | options
+    history = nnlo.fit(model, loader, loader, loss=loss, optimizer="sgd", lr=0.1, epochs=1, **options)
+    assert_same_weights(model.weight.detach(), expected.detach())
+    assert history["validations"][-1]["val_loss"] == pytest.approx(loss(model(*x), y).item())
+
+
 @pytest.mark.parametrize(("workers", "micro_batch"), [(3, 2), (3, 4), (5, 2)])
 @pytest.mark.parametrize("case", FAILING_LATE)
 def test_all_workers_begin_again_if_a_step_fails_after_a_gather(case, workers, micro_batch):
