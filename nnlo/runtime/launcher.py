@@ -66,7 +66,7 @@ def detect_launcher() -> Launcher | None:
     current = _innermost_launcher()
     if current is None or _is_in_srun_shell():
         return None
-    # To start a single process, a rank removes the variables of PMI, and may leave the launcher's others.
+    # A rank that starts a single process removes the variables of PMI, but may leave others, such as Flux's size.
     size_variable = "PMI_SIZE" if current is FLUX else current.size_variable
     if size_variable in os.environ:
         return current

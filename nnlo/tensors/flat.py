@@ -360,7 +360,7 @@ class FlatModel:
         self._integer_buffers = [(*find_owner(module, slot.name), slot, shape) for slot, shape in counters]
         self._resizable: list[tuple[nn.Module, str, Tensor, Tensor]] = []  # own memory, and the part of `buffers`
         self._are_lent = False
-        self._spares: list[tuple[nn.Module, str, Tensor, Tensor]] = []  # the same, for one pass at a time
+        self._spares: list[tuple[nn.Module, str, Tensor, Tensor]] = []  # as `_resizable`, used only in passes
         self._mutated = [(tensors[slot.name], slot.view(vector)) for slot in layout.mutated]
         self._mutations = [slot.view(buffers) for slot in layout.mutations]
         self._cast: dict[Tensor, Tensor] = {}

@@ -447,7 +447,7 @@ class GradientEngine:
         RngState.from_state_dict(state["random"]).restore()
         self._step.load_state_dict(state["step"])
         self._local_state.restore(state.get("local", {}))
-        if not self._is_loop:  # which is checked before its first gradient
+        if not self._is_loop:  # a loop looks for removed parameters before it has a gradient
             self._local_state.watch_removed()
         generator = device_generator(self._device)
         if generator and state.get("device") is not None and state["device"].shape == generator.get_state().shape:
