@@ -63,6 +63,8 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
             "output, labels = nnlo.gather((output, labels))",
             split,
         )
+    if transport.rank == 0 and training:
+        _warn_of_unseen_pairing(job, [*training, *validation])
     if transport.rank == 0 and validation:
         for name in validation[0].batch_dependent:
             LOG.warning(
@@ -88,7 +90,7 @@ def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[
         fits = all(step.fits_default_metrics for step in (*training, *validation))
         shown = max((*training, *validation), key=_rate_token_facts)
         facts = replace(facts, class_axis=shown.class_axis, unscored_label=shown.unscored_label)
-        job = adapt_job(job, replace(facts, fits_default_metrics=fits, predicts_next=shown.predicts_next))
+        job = adapt_job(job, replace(facts, fits_default_metrics=fits, pairing=shown.pairing))
     if validation:
         job = replace(job, loss=job.loss.with_step(replace(job.loss.step, validation_names=tuple(validation[0].names))))
         metrics = (replace(metric, validation_threshold=validation[0].threshold) for metric in job.metrics)
@@ -96,9 +98,21 @@ def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[
     return job
 
 
-def _rate_token_facts(step: StepFacts) -> tuple[bool, bool]:
+def _rate_token_facts(step: StepFacts) -> tuple[bool, bool, bool]:
     """How much a trial has shown of how to read the labels: a step may return none, and shapes may be ambiguous."""
-    return step.class_axis is not None, step.unscored_label != IGNORED_LABEL
+    return step.class_axis is not None, step.unscored_label != IGNORED_LABEL, step.is_pairing_seen
+
+
+def _warn_of_unseen_pairing(job: Job, steps: Sequence[StepFacts]) -> None:
+    names = [metric.name for metric in job.metrics if metric.tokens]
+    shown = max(steps, key=_rate_token_facts)
+    if names and not shown.is_pairing_seen:
+        LOG.warning(
+            "nnlo cannot see how the loss pairs outputs and labels, and for %s it compares each output with %s: if the "
+            "loss pairs them otherwise, pass the metric as a function of (output, labels)",
+            " and ".join(names),
+            shown.pairing,
+        )
 
 
 async def _agree_on_layout(

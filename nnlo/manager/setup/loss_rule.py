@@ -42,6 +42,7 @@ from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.inspect.walker import Member
 from nnlo.model.manual.trial import TrialStep
+from nnlo.model.scores.pairing import Pairing
 from nnlo.model.sync_norm import list_norms
 from nnlo.observer import Observer
 from nnlo.roles.compute.loss_joiner import FOR_MEAN
@@ -185,10 +186,12 @@ def _can_repeat(module: nn.Module, members: Sequence[Member], sample: ProbeBatch
 def _add_padding(rule: LossRule, facts: StepFacts, findings: Sequence[LossFindings]) -> LossRule:
     """Return `rule` with the padding for parts of unequal length, unless that would change the loss."""
     side = next((found.padded_side for found in findings if found.padded_side), "")
-    reads_padded_output = side == "start" and facts.predicts_next  # which is compared with a sample's first label
+    # The output before a sample's first token is compared with its first label.
+    reads_padded_output = side == "start" and facts.pairing == Pairing.NEXT
     if not side or reads_padded_output:
         return rule
-    return replace(rule, ignored_label=facts.ignored_label, pads_at_start=side == "start")
+    compared = tuple((output, labels) for output, labels in facts.compared_inputs)
+    return replace(rule, ignored_label=facts.ignored_label, compared_inputs=compared, pads_at_start=side == "start")
 
 
 def _decide(

@@ -30,7 +30,7 @@ from nnlo.model.global_batch.divisors import list_divisors
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
-from nnlo.model.global_batch.token_padding import find_ignored_label
+from nnlo.model.global_batch.token_padding import find_ignored_label, list_compared_inputs
 from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.inspect.state import SavedState, find_state_changes
@@ -39,8 +39,9 @@ from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import CustomMetric, batch_metrics, make_lenient, read_as_tokens
 from nnlo.model.own_loss import find_label_name, find_loss_weight, may_give_loss
 from nnlo.model.replica import batch_on_device, try_on_device
+from nnlo.model.scores.pairing import Pairing, read_label_use
 from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold, refuse_unused_kind
-from nnlo.model.scores.tokens import TokenLayout, find_class_axis, read_label_use
+from nnlo.model.scores.tokens import TokenLayout, find_class_axis
 from nnlo.model.scores.whole_set import depends_on_batches
 from nnlo.model.step import eval_mode, in_mode
 from nnlo.runtime.rng import isolated_rng
@@ -52,6 +53,7 @@ from nnlo.training.job import Job
 from nnlo.training.recorder import NON_METRIC_KEYS
 
 T = TypeVar("T")
+_TOKEN_WEIGHTS = (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS)
 
 
 @dataclass(frozen=True)
@@ -67,7 +69,8 @@ class StepFacts:
         threshold: In that case, the observed `Metric.threshold`.
         class_axis: The axis of the classes, if the metrics have to read the output as one for tokens.
         unscored_label: The label that metrics leave out then, since the loss does.
-        predicts_next: Whether the loss compares each output with the next label.
+        pairing: Which output the loss compares with which label.
+        is_pairing_seen: False if the batch has not shown that.
         batch_dependent: The names of metric functions that turned out not to be means over samples in validation.
         gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
         output_bytes: The size of a sample's output; None unless the rows of output and labels are the samples.
@@ -76,6 +79,7 @@ class StepFacts:
         failure_on_part: The error on one worker's part of a batch, if the step works only on a whole batch.
         has_several_means: Whether the step's own loss is of the kind `LossReduction.SEVERAL_MEANS`.
         ignored_label: What gathered parts may be padded with, as in `LossRule`; None if that could change the loss.
+        compared_inputs: As in `LossRule`.
     """
 
     input_names: Collection[str] = ()
@@ -90,7 +94,8 @@ class StepFacts:
     threshold: float | None = None
     class_axis: int | None = None
     unscored_label: int = IGNORED_LABEL
-    predicts_next: bool = False
+    pairing: Pairing = Pairing.SAME
+    is_pairing_seen: bool = False
     batch_dependent: Collection[str] = ()
     gives_loss: bool = False
     output_bytes: float | None = None
@@ -99,6 +104,7 @@ class StepFacts:
     failure_on_part: str = ""
     has_several_means: bool = False
     ignored_label: int | None = None
+    compared_inputs: Collection[tuple[int, int]] = ()
 
 
 @dataclass(frozen=True)
@@ -211,9 +217,13 @@ def _try_training(
     with in_loss if may_pad else nullcontext():
         value = require_gradient(result, loss) if needs_gradient else loss.of(result)
     if in_loss.calls:
-        ignored_label = find_ignored_label(value, list_loss_rows(result), in_loss.calls)
-        _, predicts_next = read_label_use(in_loss.calls, result.labels)
-        facts = replace(facts, ignored_label=ignored_label, predicts_next=predicts_next or facts.predicts_next)
+        inputs = list_loss_rows(result)
+        facts = replace(
+            facts,
+            ignored_label=find_ignored_label(value, inputs, in_loss.calls),
+            compared_inputs=list_compared_inputs(inputs, in_loss.calls),
+            pairing=read_label_use(in_loss.calls, result.output, result.labels).pairing,
+        )
     return replace(facts, unused=_list_unused(module, value)) if finds_unused else facts
 
 
@@ -230,9 +240,18 @@ def _check_loss_for_tokens(
         return facts
     with recorder:
         check_loss_inputs(result, loss)
-    ignored, predicts_next = read_label_use(recorder.calls, result.labels)
-    class_axis = loss.step.class_axis or find_class_axis(result.output, result.labels, ignored)
-    return replace(facts, class_axis=class_axis, unscored_label=ignored, predicts_next=predicts_next)
+    use = read_label_use(recorder.calls, result.output, result.labels)
+    if facts.weight is BatchWeight.NEXT_TOKENS and not use.is_seen:
+        use = use._replace(pairing=Pairing.NEXT)
+    # Without a recorded call, such a weight is known only if the cross entropy of that pairing equals the model's loss.
+    is_recomputed = not recorder.calls and facts.is_weight_known and facts.weight in _TOKEN_WEIGHTS
+    return replace(
+        facts,
+        class_axis=loss.step.class_axis or find_class_axis(result.output, result.labels, use),
+        unscored_label=use.ignored_label,
+        pairing=use.pairing,
+        is_pairing_seen=use.is_seen or is_recomputed,
+    )
 
 
 def _list_unused(module: nn.Module, loss: Tensor) -> list[str]:
@@ -307,11 +326,8 @@ def adapt_job(job: Job, facts: StepFacts) -> Job:
     if facts.threshold is not None:
         job = replace(job, metrics=tuple(replace(metric, threshold=facts.threshold) for metric in job.metrics))
     if facts.class_axis:
-        predicts_next = facts.predicts_next or step.weight is BatchWeight.NEXT_TOKENS
-        is_weighed = (
-            step.weight in (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS) and step.ignored_label == IGNORED_LABEL
-        )
-        tokens = TokenLayout(facts.class_axis, step.ignored_label, predicts_next, is_weighed)
+        is_weighed = step.weight in _TOKEN_WEIGHTS and step.ignored_label == IGNORED_LABEL
+        tokens = TokenLayout(facts.class_axis, step.ignored_label, Pairing(facts.pairing), is_weighed)
         job = replace(job, metrics=read_as_tokens(job.metrics, tokens))
     return replace(job, loss=job.loss.with_step(step))
 

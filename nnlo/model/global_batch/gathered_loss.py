@@ -37,6 +37,7 @@ class LossRule:
         divisor_warning: The warning of that check.
         ignored_label: What the labels of parts of unequal length are padded with; None if the loss allows no padding.
         pads_at_start: Whether that padding goes before the labels, as that of `collate_fn` does.
+        compared_inputs: Pairs of positions in `list_loss_rows`: an output, and labels that it is compared with.
         has_sample_sizes: Whether the job has that option, which rules out `collate_whole` as a cure.
     """
 
@@ -49,6 +50,7 @@ class LossRule:
     divisor_warning: str = ""
     ignored_label: int | None = None
     pads_at_start: bool = False
+    compared_inputs: tuple[tuple[int, int], ...] = ()
     has_sample_sizes: bool = False
 
     @property

@@ -2,11 +2,13 @@
 
 The labels get the value that the loss ignores, and the outputs get zeros. That is exact if the loss reads the outputs
 only through torch's cross entropy with these labels, which leaves out whatever stands at an ignored place.
+An output must not grow on an axis that its labels lack: in a head over positions, the zeros would be further classes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import product
 
 import torch
 import torch.nn.functional as F
@@ -15,6 +17,9 @@ from torch import Tensor
 from nnlo.model.global_batch.backflow import walk_graph
 from nnlo.model.inspect.cross_entropies import CrossEntropyCall
 from nnlo.tensors.gather.rows import Parts
+
+#: For each short tensor of a part, by its position: how much it lacks on those axes on which it is short.
+_Gaps = dict[int, tuple[int, ...]]
 
 
 def find_ignored_label(loss: Tensor, inputs: Sequence[Tensor], calls: Sequence[CrossEntropyCall]) -> int | None:
@@ -32,6 +37,19 @@ def find_ignored_label(loss: Tensor, inputs: Sequence[Tensor], calls: Sequence[C
         return None
     ignored = {_find_ignore_index(calls, tensor) for tensor in labels if tensor.dim() > 1}
     return ignored.pop() if len(ignored) == 1 else None
+
+
+def list_compared_inputs(inputs: Sequence[Tensor], calls: Sequence[CrossEntropyCall]) -> list[tuple[int, int]]:
+    """Return the positions in `inputs` of each pair of an output and labels that meet in one of the `calls`."""
+    output_nodes = {tensor.grad_fn for tensor in inputs} - {None}
+    pairs: set[tuple[int, int]] = set()
+    for call in calls:
+        in_loss = walk_graph([call.result.grad_fn], output_nodes.__contains__)
+        read = output_nodes.intersection(earlier for node in in_loss for earlier, _ in node.next_functions)
+        outputs = [position for position, tensor in enumerate(inputs) if tensor.grad_fn in read]
+        labels = [position for position, tensor in enumerate(inputs) if _takes(call, tensor)]
+        pairs.update(product(outputs, labels))
+    return sorted(pairs)
 
 
 def _find_ignore_index(calls: Sequence[CrossEntropyCall], labels: Tensor) -> int | None:
@@ -82,24 +100,35 @@ def _pad(tensor: Tensor, gaps: Sequence[int], value: int, at_start: bool) -> Ten
     return F.pad(tensor, sides, value=value)
 
 
-def pad_parts(parts: Parts, ignored_label: int, at_start: bool = False) -> Parts:
-    """Return the parts with one shape of rows for each tensor; unchanged unless labels and outputs are short alike."""
+def pad_parts(parts: Parts, ignored_label: int, compared: Sequence[tuple[int, int]], at_start: bool = False) -> Parts:
+    """Return the parts with one shape of rows for each tensor; unchanged unless labels and outputs are short alike.
+
+    `compared` is the result of `list_compared_inputs`.
+    """
     if len({tuple(map(Tensor.dim, tensors)) for tensors in parts.tensors}) > 1:
         return parts
     widest = [torch.tensor([row.shape for row in one.rows], device="cpu").amax(0).tolist() for one in parts.by_tensor()]
     padded = []
     for tensors in parts.tensors:
-        output_gaps: set[tuple[int, ...]] = set()
-        label_gaps: set[tuple[int, ...]] = set()
+        output_gaps: _Gaps = {}
+        label_gaps: _Gaps = {}
         own = []
-        for tensor, shape in zip(tensors, widest, strict=True):
+        for position, (tensor, shape) in enumerate(zip(tensors, widest, strict=True)):
             gaps = [wide - size for wide, size in zip(shape[1:], tensor.shape[1:], strict=True)]
             is_output = tensor.is_floating_point()
             if any(gaps):
-                (output_gaps if is_output else label_gaps).add(tuple(filter(None, gaps)))
+                (output_gaps if is_output else label_gaps)[position] = tuple(filter(None, gaps))
                 tensor = _pad(tensor, gaps, 0 if is_output else ignored_label, at_start)
             own.append(tensor)
-        if not label_gaps <= output_gaps or (output_gaps and not label_gaps):
+        if not _are_short_alike(output_gaps, label_gaps, compared):
             return parts
         padded.append(own)
     return parts._replace(tensors=padded)
+
+
+def _are_short_alike(output_gaps: _Gaps, label_gaps: _Gaps, compared: Sequence[tuple[int, int]]) -> bool:
+    if output_gaps and not label_gaps:
+        return False
+    if not set(label_gaps.values()) <= set(output_gaps.values()):
+        return False
+    return all(output_gaps[output] == label_gaps.get(labels) for output, labels in compared if output in output_gaps)

@@ -14,11 +14,19 @@ from nnlo.torch_compat import is_in_func_transform
 
 
 class CrossEntropyCall(NamedTuple):
-    """A call of torch's cross entropy with class numbers. `target` is a flat copy of them."""
+    """A call of torch's cross entropy with class numbers.
+
+    Attributes:
+        target: A flat copy of the class numbers.
+        top_scores: For each of them, the highest of the scores that it was compared with.
+        top_classes: The class of that score.
+    """
 
     target: Tensor
     ignore_index: int
     result: Tensor
+    top_scores: Tensor
+    top_classes: Tensor
 
 
 class TargetRecorder(TorchFunctionMode):
@@ -36,7 +44,7 @@ class TargetRecorder(TorchFunctionMode):
     @property
     def targets(self) -> list[Tensor]:
         """The class numbers of each call, with `IGNORED_LABEL` for those that it ignores."""
-        return [target.masked_fill(target == ignored, IGNORED_LABEL) for target, ignored, _ in self.calls]
+        return [call.target.masked_fill(call.target == call.ignore_index, IGNORED_LABEL) for call in self.calls]
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -45,6 +53,11 @@ class TargetRecorder(TorchFunctionMode):
         result = func(*args, **kwargs)
         has_class_numbers = func in (F.cross_entropy, F.nll_loss) and not args[1].is_floating_point()
         if has_class_numbers and not is_in_func_transform(result):  # tensors cannot be read outside their vmap
-            self.calls.append(CrossEntropyCall(args[1].flatten().long().clone(), kwargs["ignore_index"], result))
+            self._record(args[0], args[1], kwargs["ignore_index"], result)
         self.has_ctc_mean |= func is F.ctc_loss and kwargs["reduction"] == "mean"
         return result
+
+    def _record(self, scores: Tensor, target: Tensor, ignore_index: int, result: Tensor) -> None:
+        top = scores.detach().max(1 if scores.dim() > 1 else 0)
+        target = target.flatten().long().clone()
+        self.calls.append(CrossEntropyCall(target, ignore_index, result, top.values.flatten(), top.indices.flatten()))

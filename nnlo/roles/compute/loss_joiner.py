@@ -53,22 +53,23 @@ class LossJoiner:
         Raises:
             TrainingError: If the user has asked for a gathered loss, and the parts cannot be joined.
         """
-        if self.parts and not self.parts.can_join and self._rule.ignored_label is not None:
-            self.parts = pad_parts(self.parts, self._rule.ignored_label, self._rule.pads_at_start)
+        rule = self._rule
+        if self.parts and not self.parts.can_join and rule.ignored_label is not None:
+            self.parts = pad_parts(self.parts, rule.ignored_label, rule.compared_inputs, rule.pads_at_start)
         if self.parts is None:
             self._fall_back(
                 f"the tensors of the global batch are too large, here {describe_shapes(list_loss_rows(result))}: give "
                 "--gather-loss (gather_loss=True) to join them all the same"
             )
         elif not self.parts.can_join:
-            self._fall_back(describe_unequal_parts(list_loss_rows(result), self._rule))
+            self._fall_back(describe_unequal_parts(list_loss_rows(result), rule))
         else:
             for doubt in self.parts.joining.doubts:
                 self._warn(doubt)
             try:
-                result = join_result(self._loss, result, self.samples, self.parts, self._rule.pads_at_start)
+                result = join_result(self._loss, result, self.samples, self.parts, rule.pads_at_start)
             except Exception as error:
-                if self._rule.is_required:
+                if rule.is_required:
                     raise
                 self._fall_back(f"it fails on the joined rows ({describe_error(error)})")
         if result.loss is None and result.criterion:

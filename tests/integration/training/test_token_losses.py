@@ -1,5 +1,7 @@
 """A loss over tokens gets the global batch also if each worker has padded its part to another length."""
 
+import copy
+
 import pytest
 import torch
 import torch.nn.functional as F
@@ -151,7 +153,7 @@ def test_each_cure_is_exact(cure):
 def test_parts_are_padded_only_if_outputs_and_labels_lack_the_same_tokens(output, labels, can_join):
     wide = [torch.ones(1, 5, 4), torch.ones(1, 5, dtype=torch.int64)]
     narrow = [torch.ones(2, *output), torch.ones(2, *labels, dtype=torch.int64)]
-    assert pad_parts(Parts([wide, narrow], 0, [1, 2], Joining(), [True, True]), -100).can_join == can_join
+    assert pad_parts(Parts([wide, narrow], 0, [1, 2], Joining(), [True, True]), -100, [(0, 1)]).can_join == can_join
 
 
 def test_a_loss_may_compute_its_cross_entropies_within_vmap():
@@ -161,3 +163,44 @@ def test_a_loss_may_compute_its_cross_entropies_within_vmap():
     task = Tagging()
     weights, _ = task.fit(VirtualWorld(3), loss=loss, sample_sizes=None, collate_whole=True)
     assert_same_weights(weights, task.train_plainly(loss)[0])
+
+
+class Heads(torch.nn.Embedding):
+    """Scores tags, each word's head among the words of its sentence, and the sentence's root among them."""
+
+    def forward(self, words):
+        hidden = super().forward(words)
+        arcs = (hidden @ hidden.mT).masked_fill((words == 0)[:, None], -1e9)
+        roots = hidden.sum(2).masked_fill(words == 0, -1e9)
+        return {"tags": hidden, "early tags": hidden.tanh(), "arcs": arcs, "roots": roots}
+
+
+@pytest.mark.parametrize(
+    ("head", "label_name", "is_padded"),
+    [("arcs", "arcs", False), ("roots", "roots", False), ("early tags", "tags", True)],
+)
+def test_padding_adds_no_classes_to_a_head_over_positions(head, label_name, is_padded):
+    def collate(texts):
+        labels = {
+            "tags": pad_sequence([text % 4 for text in texts], True, -100),
+            "arcs": pad_sequence([text % len(text) for text in texts], True, -100),
+            "roots": torch.stack([text.argmax() for text in texts]),
+        }
+        return pad_sequence(texts, True), (labels["tags"], labels[label_name])
+
+    def loss(outputs, labels):
+        pairs = zip((outputs["tags"], outputs[head]), labels, strict=True)
+        return sum(F.cross_entropy(scores.flatten(0, -2), y.flatten(), reduction="sum") / len(y) for scores, y in pairs)
+
+    loader = torch.utils.data.DataLoader([text for text, _ in Tagging().samples], 5, collate_fn=collate)
+    model = Heads(20, 4).double()
+    plain = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(plain.parameters(), 0.02)
+    for words, labels in loader:
+        optimizer.zero_grad()
+        loss(plain(words), labels).backward()
+        optimizer.step()
+    options = {"optimizer": "sgd", "lr": 0.02, "epochs": 1, "split_batches": True, "verbose": False}
+    history = nnlo.fit(model, loader, loss=loss, comm=VirtualWorld(3), **options)
+    assert_same_weights(model.weight.detach(), plain.weight.detach())
+    assert bool(history.get("warnings")) != is_padded

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 import nnlo
 from nnlo.errors import OptionsError
 from nnlo.model import WholeSetMetric
+from tests.support.loops import warnings_of_nnlo
 
 TAGS = 7
 GENERATOR = torch.Generator().manual_seed(0)
@@ -129,11 +130,71 @@ def test_metrics_leave_out_the_label_that_the_cross_entropy_ignores(options):
         assert entry["val_acc"] == pytest.approx(sk.accuracy_score(*pair))
 
 
-def test_a_loss_function_that_shifts_the_labels_is_followed():
+def score_after_first(positions):
+    """The accuracy of the outputs at these positions for all labels but the first."""
     truth = torch.cat([text[1:] % TAGS for text in TEXTS])
-    predicted = TABLE[torch.cat([text[:-1] for text in TEXTS])].argmax(1)
-    entry = measure(Tagger(), loss=lambda logits, labels: token_loss(logits[:, :-1], labels[:, 1:]), metrics=["acc"])
-    assert entry["val_acc"] == pytest.approx(sk.accuracy_score(truth, predicted))
+    return sk.accuracy_score(truth, TABLE[torch.cat([text[positions] for text in TEXTS])].argmax(1))
+
+
+POSITIONS = pytest.mark.parametrize("positions", [slice(1, None), slice(-1)], ids=["same", "next"])
+CROSS_ENTROPIES = {
+    "plain": token_loss,
+    "temperature": lambda logits, labels: token_loss(logits / 3, labels),
+    "log-probabilities": lambda logits, labels: F.nll_loss(logits.log_softmax(2).mT, labels),
+    "time first": lambda logits, labels: token_loss(logits.transpose(0, 1), labels.t()),
+    "selected": lambda logits, labels: token_loss(logits[labels >= 0], labels[labels >= 0]),
+    "padded again": lambda logits, labels: token_loss(F.pad(logits, (0, 0, 0, 1)), F.pad(labels, (0, 1), value=-100)),
+}
+
+
+@POSITIONS
+@pytest.mark.parametrize("name", CROSS_ENTROPIES)
+def test_a_metric_pairs_outputs_and_labels_as_the_loss_function_does(name, positions):
+    def loss(logits, labels):
+        return CROSS_ENTROPIES[name](logits[:, positions], labels[:, 1:])
+
+    with warnings_of_nnlo() as warnings:
+        entry = measure(Tagger(), loss=loss, metrics=["acc"])
+    assert entry["val_acc"] == pytest.approx(score_after_first(positions))
+    assert not any("pairs outputs" in text for text in warnings)
+
+
+@POSITIONS
+@pytest.mark.parametrize("micro_batch", [None, 1])
+def test_a_metric_pairs_outputs_and_labels_as_the_models_own_loss_does(positions, micro_batch):
+    class Model(Tagger):
+        def forward(self, input_ids, labels):
+            logits = super().forward(input_ids)
+            return {"loss": token_loss(logits[:, positions], labels[:, 1:]), "logits": logits}
+
+    entry = measure(Model(), pad_to_dict, metrics=["acc"], micro_batch=micro_batch)
+    assert [entry["acc"], entry["val_acc"]] == pytest.approx([score_after_first(positions)] * 2)
+
+
+def test_a_shift_is_followed_with_the_classes_first_and_no_padding():
+    def loss(logits, labels):
+        return F.cross_entropy(logits[..., :-1], labels[:, 1:])
+
+    texts = TOKENS[:80].view(8, 10)
+    entry = measure(ClassesFirst(), texts=list(texts), loss=loss, metrics=["acc"])
+    is_right = TABLE[texts[:, :-1]].argmax(2) == texts[:, 1:] % TAGS
+    assert entry["val_acc"] == pytest.approx(is_right.double().mean().item())
+
+
+@pytest.mark.parametrize(
+    ("loss", "assumed"),
+    [
+        (lambda logits, labels: token_loss(-logits[:, 1:], labels[:, 1:]), "the next label"),
+        (lambda logits, labels: token_loss(logits[:, :-2], labels[:, 2:]), "its own position"),
+        (lambda logits, labels: logits[:, :-1].gather(2, labels[:, 1:, None].relu()).mean(), "its own position"),
+    ],
+    ids=["other scores", "two ahead", "no cross entropy"],
+)
+def test_a_pairing_that_does_not_show_gets_a_warning(loss, assumed):
+    with warnings_of_nnlo() as warnings:
+        measure(Tagger(), loss=loss, metrics=["acc"])
+    [warning] = [text for text in warnings if "pairs outputs" in text]
+    assert assumed in warning
 
 
 def test_a_causal_language_model_is_scored_on_the_next_token():
