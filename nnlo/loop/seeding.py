@@ -2,47 +2,36 @@
 
 from __future__ import annotations
 
-from itertools import count
-
 import torch
 
 from nnlo.comm.base import Transport
-from nnlo.logs import LOG
 from nnlo.loop.state import LoopState
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.runtime.accelerator import device_generator
-from nnlo.runtime.rng import RngState
+from nnlo.runtime.rng import RngState, read_numpy_seed
 from nnlo.training import seeds
 from nnlo.training.seeds import EARLIER_FITS, JobSeeds, SeedPurpose
-
-#: Numbers the runs of this process. Before a later one, seeds may differ because the script has set them in the last.
-_RUNS = count()
 
 
 async def share_random_states(workers: Transport, device: torch.device, splits_batches: bool) -> None:
     """With split batches, give all workers the first one's global generators, so that their scripts draw alike.
 
-    All workers call this in any case, so that those with other options than the first do not wait for ever.
+    Workers that the script has seeded differently keep their states. All workers call this in any case, so that those
+    with other options than the first do not wait for ever.
     """
-    is_first_run = next(_RUNS) == 0
     generator = device_generator(device)
     own = None
     if splits_batches and workers.rank == 0:
         own = (RngState().state_dict(), generator.get_state() if generator else None)
-    offers = await all_gather_tensors(workers, (seeds.read_script_seed(), own))
-    first = offers[0][1]
-    if first is None:
+    offers = await all_gather_tensors(workers, (seeds.read_script_seed(), read_numpy_seed(), own))
+    torch_seeds, numpy_seeds, states = zip(*offers, strict=True)
+    is_seeded_by_rank = any(len(set(found) - {None}) > 1 for found in (torch_seeds, numpy_seeds))
+    if states[0] is None or workers.rank == 0 or is_seeded_by_rank:
         return
-    if workers.rank > 0:
-        on_host, on_device = first
-        RngState.from_state_dict(on_host).restore()
-        if generator and on_device is not None:
-            generator.set_state(on_device)
-    elif is_first_run and len({seed for seed, _ in offers} - {None}) > 1:
-        LOG.warning(
-            "the ranks were seeded differently, and with split_batches=True they all go on with the random states of "
-            "rank 0 (dropout still differs between them): to keep a seed for each rank, set it after nnlo.init()"
-        )
+    on_host, on_device = states[0]
+    RngState.from_state_dict(on_host).restore()
+    if generator and on_device is not None:
+        generator.set_state(on_device)
 
 
 class Seeding:

@@ -111,6 +111,16 @@ def derive_numpy_seed(seed: int) -> int:
     return ((seed + 1) * _GOLDEN_RATIO >> 32) % 2**32
 
 
+def read_numpy_seed() -> int | None:
+    """The number given to `np.random.seed`; None without one, or after a draw, which erases it from the state."""
+    state: Any = np.random.get_state(legacy=False)
+    if state["bit_generator"] != "MT19937":
+        return None
+    key = state["state"]["key"]
+    seeded: Any = np.random.RandomState(key[0]).get_state(legacy=False)
+    return int(key[0]) if np.array_equal(key, seeded["state"]["key"]) else None
+
+
 def _encode_numpy_state(state: dict[str, Any]) -> Any:
     if state["bit_generator"] != "MT19937":  # after `np.random.set_bit_generator`
         return json.dumps(state, default=np.ndarray.tolist)

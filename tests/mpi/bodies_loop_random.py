@@ -3,7 +3,6 @@
 import itertools
 import random
 import signal
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -237,7 +236,8 @@ def body_without_split_batches_the_context_does_nothing(comm):
 
 def leave_unseeded(comm):
     """As in new processes, but repeatable: torch starts with a seed of 64 bits."""
-    seed(comm.rank)
+    random.seed(comm.rank)
+    np.random.set_state(np.random.MT19937(comm.rank).state)
     torch.manual_seed(2**60 + comm.rank)
 
 
@@ -262,17 +262,23 @@ def body_unseeded_ranks_split_and_validate_alike(comm):
     assert not texts
 
 
-@pytest.mark.parametrize("earlier_runs", [0, 1])
-def body_seeds_by_rank_count_only_after_init(comm, earlier_runs):
-    seed(comm.rank)
-    runs = patch("nnlo.loop.seeding._RUNS", itertools.count(earlier_runs))
-    with runs, warnings_of_nnlo() as texts, running(comm, split_batches=True):
-        assert len(set(comm.allgather(draw()))) == 1
-        seed(comm.rank)
-        with RngState():
-            expected = draw()
+@pytest.mark.parametrize("library", ["torch", "numpy"])
+def body_ranks_with_seeds_of_their_own_keep_their_states(comm, library):
+    leave_unseeded(comm)
+    set_seed = torch.manual_seed if library == "torch" else np.random.seed
+    set_seed(42 + comm.rank)
+    with RngState():
+        expected = draw()
+    with warnings_of_nnlo() as texts, running(comm, split_batches=True):
         assert draw() == expected
-    assert ["set it after nnlo.init()" in text for text in texts] == [True] * (comm.rank == earlier_runs == 0)
+    assert not texts
+
+
+def body_a_common_seed_of_torch_leaves_the_other_generators_to_be_shared(comm):
+    leave_unseeded(comm)
+    torch.manual_seed(42)
+    with running(comm, split_batches=True):
+        assert len(set(comm.allgather(draw()))) == 1
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
