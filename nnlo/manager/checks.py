@@ -107,11 +107,12 @@ def choose_world(comm: Any, wait: str, transport: str, master_trains: bool = Fal
         raise OptionsError(f"comm must be a communicator, such as MPI.COMM_WORLD, not {comm!r}")
     from nnlo.comm.mpi.block.communicator import BlockComm
     from nnlo.comm.mpi.block.world import BlockWorld, HostingBlockWorld
-    from nnlo.comm.mpi.lifecycle import check_world_size
+    from nnlo.comm.mpi.lifecycle import MPI, check_world_size
     from nnlo.comm.mpi.world import HostingWorld, MpiWorld
 
     if comm.size == 1:
-        check_world_size()
+        if comm != MPI.COMM_SELF:  # any other may have a single rank only because MPI has not joined the ranks
+            check_world_size()
         return LocalWorld(2)
     world_class: type[MpiWorld] = HostingWorld if master_trains else MpiWorld
     if isinstance(comm, BlockComm):

@@ -110,10 +110,12 @@ def check_launched_alone(library: MpiLibrary) -> None:
         program = ["python", sys.argv[0]] if sys.argv[0].endswith(".py") else [Path(sys.argv[0]).name]
         line = f"mpirun -np {starter.size + 1} {shlex.join([*program, *sys.argv[1:]])}"
         raise MpiFault(
-            f"torchrun gives its processes no MPI world: for a master and {starter.size} workers, run {line}"
+            "torchrun gives its processes no MPI world, so they can only train alone, with comm=MPI.COMM_SELF: "
+            f"for a master and {starter.size} workers, run {line}"
         )
     if starter and starter.size > 1:
-        raise MpiFault(_describe_mismatch(starter, library, "MPI sees one"))
+        mismatch = _describe_mismatch(starter, library, "MPI sees one")
+        raise MpiFault(f"{mismatch}; if each process of a script is to train alone, pass comm=MPI.COMM_SELF")
 
 
 def _describe_mismatch(starter: Launcher, library: MpiLibrary, symptom: str) -> str:

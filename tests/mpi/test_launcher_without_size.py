@@ -41,3 +41,39 @@ def test_the_ranks_share_a_batch_and_their_children_are_no_ranks(tmp_path: Path,
     result = launch(ranks, command, flags=["-pmi-port"], cwd=tmp_path, forks=False)
     assert result.code == 0, result
     assert result.stdout.count(f"{16 // ranks} samples") == ranks, result
+
+
+ALONE = """
+import nnlo, pytest, torch
+from mpi4py import MPI
+from nnlo.errors import MpiFault
+
+x, y = torch.randn(16, 4), torch.randint(2, (16,))
+model = torch.nn.Linear(4, 2)
+alone = {"comm": MPI.COMM_SELF, "verbose": False}
+assert nnlo.fit(model, (x, y), epochs=1, **alone)["train_samples"] == 16
+assert len(nnlo.predict(model, x, comm=MPI.COMM_SELF)) == 16
+assert len(nnlo.search(lambda trial: trial.params["a"], {"a": (0.0, 1.0)}, trials=2, **alone).trials) == 2
+assert len(nnlo.search(lambda: model, {"lr": [0.1, 0.2]}, (x, y), (x, y), trials=2, epochs=1, **alone).trials) == 2
+run = nnlo.init(**alone)
+assert run.is_main
+run.finish()
+for comm in (None, MPI.COMM_WORLD):
+    with pytest.raises(MpiFault, match="comm=MPI.COMM_SELF"):
+        nnlo.fit(model, (x, y), epochs=1, comm=comm)
+"""
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"PALS_RANKID": "1", "PALS_LOCAL_SIZE": "2"},
+        {"FLUX_TASK_RANK": "0", "FLUX_JOB_SIZE": "2"},
+        {"SLURM_PROCID": "1", "SLURM_STEP_NUM_TASKS": "2"},
+    ],
+    ids=["PALS", "Flux", "srun"],
+)
+def test_a_task_that_mpi_has_not_joined_trains_alone_with_comm_self(tmp_path: Path, variables: dict) -> None:
+    (tmp_path / "alone.py").write_text(ALONE)
+    result = launch(None, "alone.py", env=variables, cwd=tmp_path)
+    assert result.code == 0, result
