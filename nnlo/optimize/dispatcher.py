@@ -95,9 +95,11 @@ class TrialDispatcher:
     async def _assign_trials(self) -> bool:
         """Assign trials to idle blocks. Returns whether any block received one."""
         any_assigned = False
+        # A single block waits for the searcher, which then knows all results, as it does in one process.
+        asks_ahead = self.search.searcher.asks_ahead and len(self._channels) > 1
         while self._idle_blocks and self.halt_decision is None:
             assignment = self.search.next_work(self._idle_blocks[0])
-            if assignment is None or self.search.searcher.asks_ahead:
+            if assignment is None or asks_ahead:
                 self._request_proposal()
             if assignment is None:
                 break

@@ -66,7 +66,7 @@ class Searcher(ABC):
 
     Attributes:
         settings: For each of the searcher's own options, the keyword of the constructor that takes it.
-        asks_ahead: Whether the next point is chosen while all blocks still train, so that none waits for it.
+        asks_ahead: Whether, with several blocks, the next point is chosen while all train, so that none waits for it.
         first_points: The points of the first trials, as `try_first` has set them.
         modes: "min" or "max" for each objective; the search sets it before it calls `choose` or `journal`. Costs are
             to be minimised in either mode.

@@ -124,6 +124,13 @@ def test_the_same_seed_makes_the_same_trials() -> None:
     assert points(1) == points(1) != points(2)
 
 
+@pytest.mark.parametrize("searcher", ["bayesian", "genetic"])
+def test_a_single_block_gets_points_that_follow_from_all_earlier_results(searcher: str) -> None:
+    trials = search_here(1, 4, Curves(epochs=1), searcher=searcher).trials
+    assert len(trials) >= 4
+    assert [trial.after for trial in trials.values()] == list(trials)
+
+
 def test_trials_fail_alone() -> None:
     search = search_here(4, 40, Curves(lambda assignment: assignment.number % 3 == 0))
     failed = [trial.number for trial in search.trials.values() if trial.status is Status.FAILED]
