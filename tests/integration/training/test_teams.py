@@ -6,7 +6,8 @@ Features are small integers and weights multiples of a power of two; parts of a 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,6 @@ from nnlo.algos import MODES
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError
-from nnlo.runtime.rng import RngState
 from tests.support.dyadic import LR, integers, linear
 from tests.support.jobs import Batch, Batches, Built, Rows, Run, cut, labelled, same_bits, train_here
 
@@ -237,13 +237,20 @@ def test_the_timeline_and_the_history_show_all_ranks(tmp_path: Path) -> None:
 
 
 def test_only_dropout_differs_between_the_ranks_of_a_team() -> None:
-    def draws(seed: int, choices: int) -> Sequence[Any]:
-        RngState.seed(choices)
-        RngState.seed_torch(seed)
-        return np.random.rand(), torch.rand(()).item()
+    draws = []
 
-    (first, mask), (second, other) = draws(1, 7), draws(2, 7)
-    assert first == second and mask != other
+    def draw(*_: object) -> None:
+        draws.append((np.random.rand(), torch.rand(()).item()))
+
+    def make() -> nn.Module:
+        model = linear()
+        model.register_forward_hook(draw)
+        return model
+
+    trained(2, Batches(cut(*integers(8), [4, 4])), workers=2, make=make, mode="allreduce", epochs=1)
+    by_numpy, by_torch = zip(*draws[-4:], strict=True)  # of the only step, on two teams of two ranks
+    assert sorted(Counter(by_numpy).values()) == [2, 2]
+    assert len(set(by_torch)) == 4
 
 
 @pytest.mark.parametrize("amp", ["bf16", "fp16"])
