@@ -3,6 +3,7 @@
 # make test-slow    installs all extras and runs the other tests, or the selection in ARGS
 # make test-standin runs the tests of devices on a stand-in; test-slow ends with these
 # make test-oldest  runs the quick tests with the lowest versions that pyproject.toml allows, in .venv-oldest
+# make test-newest  runs the quick tests with the highest versions that pyproject.toml allows, in .venv-newest
 # make test-gpu     runs the tests of devices on a real one; DEVICE=xpu selects another type than cuda
 #                   DEVICE=standin runs every row of the conformance table on the stand-in, which takes an hour
 # make lint         runs ruff and mypy, the latter also on the calls of fit, init, predict and search in the manual
@@ -18,6 +19,7 @@
 VENV := .venv
 BIN := $(VENV)/bin
 OLDEST := .venv-oldest
+NEWEST := .venv-newest
 WHEELS ?= /opt/wheels
 METADATA := pyproject.toml setup.py constraints.txt nnlo/tensors/fused.c
 # What is never imported need not be compiled, and most of it never is; what is, is compiled once, before ranks need it.
@@ -50,11 +52,12 @@ GOAL := $(firstword $(MAKECMDGOALS) demo)
 ifdef COST.$(GOAL)
 $(info make $(GOAL) takes about $(COST.$(GOAL)) in $(VENV), or 4 GB more with torch's CUDA build, which pip takes by \
 default. To use a torch that you have: make $(GOAL) TORCH_FROM=/path/to/python)
-else ifeq ($(GOAL),test-oldest)
-$(info make test-oldest takes about as long as make test after its installation, and 5.6 GB in $(OLDEST), with torch's CUDA build.)
+else ifneq ($(filter $(GOAL),test-oldest test-newest),)
+$(info make $(GOAL) takes about as long as make test after its installation, and 6 GB in $(GOAL:test-%=.venv-%), with \
+torch's CUDA build.)
 endif
 
-.PHONY: demo test test-slow test-standin test-oldest test-gpu check lint docs options
+.PHONY: demo test test-slow test-standin test-oldest test-newest test-gpu check lint docs options
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
 
@@ -72,8 +75,8 @@ test-slow: $(VENV)/.test $(VENV)/.openmpi
 test-standin: $(VENV)/.test
 	@$(PYTEST) $(ON_STANDIN)
 
-test-oldest: $(OLDEST)/.quick
-	@PATH="$(CURDIR)/$(OLDEST)/bin:$$PATH" $(KEEP) python -m pytest $(or $(ARGS),--tier quick $(PARALLEL))
+test-oldest test-newest: test-%: .venv-%/.quick
+	@PATH="$(CURDIR)/$(<D)/bin:$$PATH" $(KEEP) python -m pytest $(or $(ARGS),--tier quick $(PARALLEL))
 
 test-gpu: $(VENV)/.test
 	@$(PYTEST) --device $(DEVICE) $(ON_DEVICE) $(ARGS)
@@ -93,7 +96,7 @@ options: $(VENV)/.dev
 	@$(RUN) python -m nnlo.cli.manual docs/reference/options.md docs/reference/combinations.md
 	@$(RUN) python -m nnlo.cli.signatures
 
-$(VENV)/.python $(OLDEST)/.python:
+$(VENV)/.python $(OLDEST)/.python $(NEWEST)/.python:
 	@for python in $(TORCH_FROM) $(PYTHON) python3 python3.14 python3.13 python3.12 python3.11; do \
 	    "$$python" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || continue; \
 	    echo "Making $(@D) with $$("$$python" --version)"; \
@@ -118,7 +121,7 @@ $(addprefix $(VENV)/.,demo quick test dev docs): $(VENV)/.python $(if $(TORCH_FR
 	@touch $@ $(INCLUDED)
 
 $(VENV)/.demo: EXTRAS := mpi,plot
-$(VENV)/.quick $(OLDEST)/.quick: EXTRAS := mpi,plot,pytest
+$(VENV)/.quick $(OLDEST)/.quick $(NEWEST)/.quick: EXTRAS := mpi,plot,pytest
 $(VENV)/.quick: INCLUDED := $(VENV)/.demo
 $(VENV)/.test: EXTRAS := mpi,plot,fetch,tensorboard,mlflow,wandb,hdf5plugin,monitor,optuna,export,torchmetrics,keras,test
 $(VENV)/.dev: EXTRAS := dev
@@ -133,6 +136,13 @@ $(OLDEST)/.quick: $(OLDEST)/.python $(METADATA)
 	@$(LOWEST) --upgrade --editable '.[$(EXTRAS)]'
 	@PATH="$(CURDIR)/$(OLDEST)/bin:$$PATH" CFLAGS=-O0 $(LOWEST) --upgrade-package mpi4py --requirement pyproject.toml
 	@touch $@
+
+# Each run looks for new releases.
+.PHONY: $(NEWEST)/.quick
+$(NEWEST)/.quick: $(NEWEST)/.python
+	@echo "Installing the highest versions for nnlo[$(EXTRAS)] into $(NEWEST)"
+	@$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt uv
+	@$(NEWEST)/bin/uv pip install --quiet --system-certs --python $(NEWEST) --upgrade --editable '.[$(EXTRAS)]'
 
 # Open MPI stands apart, in a prefix of its own: two MPIs in one environment take each other's mpirun.
 $(VENV)/.openmpi: $(VENV)/.python constraints.txt

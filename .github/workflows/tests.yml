@@ -37,6 +37,21 @@ jobs:
           python-version: "3.11"
       - run: make ${{ matrix.target }}
 
+  # Not for pull requests, which a new release of a dependency should not hold up.
+  newest:
+    name: make test-newest
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make test-newest
+
   slow:
     name: make test-slow (${{ matrix.part }})
     runs-on: ubuntu-24.04

@@ -21,6 +21,7 @@ from typing import Any, Protocol
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.torch_version import TorchVersion
 
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, Waitable
@@ -194,6 +195,8 @@ def open_store(is_local: bool) -> Any:
     """A store on a free port, where the ranks of a group meet; other hosts reach it unless the group `is_local`."""
     listener = socket.create_server((LOOPBACK if is_local else "", 0))  # by itself, torch listens on all interfaces
     port = listener.getsockname()[1]
+    # The default server takes no socket in torch 2.6, and torch 2.16 deprecates the choice of the other one.
+    server: dict[str, Any] = {"use_libuv": False} if TorchVersion(torch.__version__) < "2.13" else {}
     return dist.TCPStore(  # type: ignore[attr-defined]
         LOOPBACK,
         port,
@@ -201,7 +204,7 @@ def open_store(is_local: bool) -> Any:
         timeout=RENDEZVOUS_TIMEOUT,
         wait_for_workers=False,
         master_listen_fd=listener.detach(),
-        use_libuv=False,  # in torch 2.6, that server takes no socket
+        **server,
     )
 
 

@@ -98,7 +98,7 @@ class OptimizerLink:
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        self.first = optimizers[0] if optimizers else torch.optim.SGD([torch.zeros(1, device="cpu")], lr=math.nan)
+        self.first = optimizers[0] if optimizers else _build_dummy()
         self.stand_in = LoopOptimizer(optimizers or [self.first])
         self.settings = GroupSettings(self.first)
         self.initial_rate = float(self.first.param_groups[0].get("initial_lr") or read_rate(self.first))
@@ -116,6 +116,13 @@ class OptimizerLink:
     def last_rate(self) -> float:
         """The learning rate of the first optimizer's last step."""
         return math.nan if self._last_rate is None else float(self._last_rate)
+
+
+def _build_dummy() -> Optimizer:
+    optimizer = torch.optim.SGD([torch.zeros(1, device="cpu")])
+    optimizer.defaults["lr"] = math.nan  # which the constructor rejects
+    optimizer.param_groups[0]["lr"] = math.nan
+    return optimizer
 
 
 def read_rate(optimizer: Optimizer) -> float:

@@ -9,6 +9,7 @@ import nnlo
 from nnlo.data.datasets import generators
 from tests.support import loops, pinn
 from tests.support.device_jobs import launch_on_devices
+from tests.support.torchscript import EXPORT_ENDING, EXPORT_FORMAT, load_exported
 
 
 @pytest.fixture(autouse=True)
@@ -76,10 +77,10 @@ def test_a_search():
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.load` is deprecated")
 def test_the_exported_model_is_for_the_cpu(tmp_path):
-    model = fit(pinn.grid(), output=tmp_path, export="torchscript")
+    model = fit(pinn.grid(), output=tmp_path, export=EXPORT_FORMAT)
     x, _ = pinn.grid()
-    (path,) = tmp_path.glob("*torchscript*")
-    torch.testing.assert_close(torch.jit.load(path)(x.cpu()), model(x).cpu())
+    (path,) = tmp_path.glob(f"*{EXPORT_ENDING}")
+    torch.testing.assert_close(load_exported(path)(x.cpu()), model(x).cpu())
 
 
 def test_the_default_follows_a_fit_to_another_device(device):

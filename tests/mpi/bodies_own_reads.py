@@ -17,6 +17,7 @@ import nnlo
 from nnlo.logs import LOG
 from tests.mpi.bodies import bodies_test
 from tests.support.rank_files import shared_folder
+from tests.support.torchscript import EXPORT_FORMAT
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -110,7 +111,7 @@ def body_all_workers_read_equally_often(comm: MPI.Intracomm, case) -> None:
     }[case]
     model = nn.LazyLinear(3, dtype=torch.float64)
     with shared_folder(comm) as folder:
-        options |= {"output": folder, "class_weights": "balanced", "export": "torchscript"}
+        options |= {"output": folder, "class_weights": "balanced", "export": EXPORT_FORMAT}
         fit(comm, model, DataLoader(dataset, BATCH), **options)
     reads = comm.allgather(dataset.reads)
     assert len(set(reads[case == "with a server" :])) == 1, reads

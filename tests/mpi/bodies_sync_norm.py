@@ -15,6 +15,7 @@ from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.loops import Alone, running, train, warnings_of_nnlo
 from tests.support.norms import assert_exact, assert_plain, batches, network, penalize_gradient
+from tests.support.torchscript import HAS_TORCHSCRIPT
 
 test = bodies_test(ranks=(3,), seconds=120, others=())
 
@@ -91,10 +92,12 @@ def body_copies_of_a_prepared_model_are_plain(comm):
             assert_exact(twin(x), expected)
         assert_exact(copy.deepcopy(run.prepare(network("parametrized")))(x), network("parametrized")(x))
         model = run.prepare(network())
-        with pytest.raises(OptionsError, match="deepcopy"):
-            torch.jit.script(model)
-        scripted = torch.jit.script(copy.deepcopy(model))
-        for exported in (scripted, torch.jit.trace(model, x), torch.export.export(model, (x,)).module()):
+        exports = [torch.export.export(model, (x,)).module()]
+        if HAS_TORCHSCRIPT:
+            with pytest.raises(OptionsError, match="deepcopy"):
+                torch.jit.script(model)
+            exports += [torch.jit.script(copy.deepcopy(model)), torch.jit.trace(model, x)]
+        for exported in exports:
             assert_exact(exported(x), network()(x))
 
 

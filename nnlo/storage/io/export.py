@@ -89,6 +89,8 @@ def resolve_export_formats(names: str | Sequence[str]) -> tuple[str, ...]:
         packages = FORMATS[name].packages
         if not all(importlib.util.find_spec(package) for package in packages):
             raise OptionsError(f"--export {name} needs {' and '.join(packages)}: pip install {' '.join(packages)}")
+    if "torchscript" in canonical_names and not hasattr(torch.jit, "trace"):
+        raise OptionsError(f"--export torchscript: torch {torch.__version__} has no TorchScript: use torch-export")
     return canonical_names
 
 

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import nnlo
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
+from tests.support.torchscript import needs_torchscript
 
 X = torch.randn(12, 3, generator=torch.Generator().manual_seed(0))
 DATA = TensorDataset(X, X[:, :2].sin())
@@ -142,12 +143,13 @@ def test_what_would_have_no_effect_is_refused(entries, options, said):
         fit(configure, **options)
 
 
+@needs_torchscript
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 @pytest.mark.parametrize("optimizer", [lambda model: torch.optim.NAdam(model.parameters()), "nadam"])
 @pytest.mark.parametrize(
     "convert",
     [
-        torch.jit.script,
+        lambda model: torch.jit.script(model),
         lambda model: torch.jit.trace(model, X),
         lambda model: torch.jit.load(io.BytesIO(torch.jit.script(model).save_to_buffer())),
         lambda model: nn.Sequential(torch.jit.script(model)),

@@ -21,6 +21,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.model.weight_files import load_weights
 from tests.support.data_forms import CONTAINERS, FORMS, make_data
+from tests.support.torchscript import HAS_TORCHSCRIPT
 
 TRAIN_SAMPLES = 20
 VAL_SAMPLES = 13  # which leaves a last batch of one
@@ -39,7 +40,7 @@ class OneInput(nn.Module):
 
 
 class Scripted(OneInput):
-    """Is trained as TorchScript."""
+    """Is trained as TorchScript, where torch has that."""
 
 
 class Keywords(OneInput):
@@ -139,7 +140,7 @@ class Job:
     def make_model(self):
         torch.manual_seed(self.seed)
         model = self.kind({"classes": 3, "binary": 1, "values": 2}[self.task.labels], self.task.activation())
-        return torch.jit.script(model) if self.kind is Scripted else model
+        return torch.jit.script(model) if self.kind is Scripted and HAS_TORCHSCRIPT else model
 
     def make_samples(self, count):
         rng = np.random.default_rng([self.seed, count])

@@ -22,6 +22,7 @@ from nnlo.runtime.launcher import RANK_VARIABLES
 from tests.support.driver_inputs import DATA, MLP
 from tests.support.driving import write_h5
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
+from tests.support.torchscript import EXPORT_ENDING, EXPORT_FORMAT, load_exported
 
 torch.set_num_threads(1)
 
@@ -209,9 +210,9 @@ def accuracy_on_digits(data: H5Data) -> float:
 
 
 def test_the_exported_model_is_among_the_files(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    code, out, _ = left(capsys, *DATA, "--epochs", "1", "--trial-name", "t", "--export", "torchscript")
-    assert code == 0 and "  mlp_t_model.torchscript.pt\n" in out
-    assert torch.jit.load("mlp_t_model.torchscript.pt")(torch.from_numpy(X)).shape == (60, 4)
+    code, out, _ = left(capsys, *DATA, "--epochs", "1", "--trial-name", "t", "--export", EXPORT_FORMAT)
+    assert code == 0 and f"  mlp_t_{EXPORT_ENDING}\n" in out
+    assert load_exported(f"mlp_t_{EXPORT_ENDING}")(torch.from_numpy(X)).shape == (60, 4)
 
 
 @pytest.mark.parametrize(

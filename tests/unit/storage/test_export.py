@@ -21,6 +21,7 @@ from nnlo.storage.io.export import FORMATS, ModelExporter, resolve_export_format
 from nnlo.tensors.flat import FlatModel, Layout
 from tests.support.disks import small_files
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
+from tests.support.torchscript import EXPORT_ENDING, EXPORT_FORMAT, load_exported, needs_torchscript
 
 torch.set_num_threads(1)
 
@@ -53,7 +54,7 @@ RUNS: dict[str, Callable[[Path, list[Tensor]], Tensor]] = {
 }
 
 
-@pytest.fixture(params=sorted(RUNS))
+@pytest.fixture(params=["onnx", "torch-export", pytest.param("torchscript", marks=needs_torchscript)])
 def name(request: pytest.FixtureRequest) -> str:
     for package in FORMATS[request.param].packages:
         pytest.importorskip(package, reason=f"{package} is not installed")
@@ -102,7 +103,7 @@ def test_what_is_loaded_computes_the_same_for_any_number_of_samples(name: str, t
 
 
 def test_a_trial_leaves_nothing(tmp_path: Path) -> None:
-    exports("torchscript", tmp_path, *batch(2)).check(Normed())
+    exports(EXPORT_FORMAT, tmp_path, *batch(2)).check(Normed())
     assert os.listdir(tmp_path) == []
 
 
@@ -145,19 +146,19 @@ def manager(folder: Path | None, comm: Any = None, **options: Any) -> MPIManager
 @pytest.mark.slow
 def test_a_training_leaves_the_model_that_it_trained(data: Data, ranks: int, tmp_path: Path) -> None:
     world = VirtualWorld(ranks) if ranks > 1 else None
-    made = manager(tmp_path, world, data=data, export=["torchscript"])
+    made = manager(tmp_path, world, data=data, export=[EXPORT_FORMAT])
     assert made.train() is not None
-    loaded = torch.jit.load(tmp_path / "Built_t_model.torchscript.pt")
+    loaded = load_exported(tmp_path / f"Built_t_{EXPORT_ENDING}")
     x = torch.from_numpy(X)
     assert made.model is not None and torch.equal(loaded(x), made.model(x))
-    assert tmp_path / "Built_t_model.torchscript.pt" in made.files.paths
+    assert tmp_path / f"Built_t_{EXPORT_ENDING}" in made.files.paths
 
 
 @pytest.mark.slow
 def test_exporting_does_not_change_the_training(tmp_path: Path) -> None:
     make = lambda: nn.Sequential(nn.Dropout(0.5), nn.Linear(8, 4))  # noqa: E731
     states = []
-    for folder, formats in (("a", []), ("b", ["torchscript", "torch-export"])):
+    for folder, formats in (("a", []), ("b", [EXPORT_FORMAT, "torch-export"])):
         made = manager(tmp_path / folder, VirtualWorld(2), make=make, export=formats)
         made.train()
         states.append(made.model.state_dict())
@@ -190,13 +191,20 @@ def test_unknown_formats_list_the_known() -> None:
         manager(Path("."), export=["pickle"]).close()
 
 
+def test_without_torchscript_the_other_format_of_torch_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(torch.jit, "trace", raising=False)
+    with pytest.raises(OptionsError, match=r"--export torchscript: torch \S+ has no TorchScript: use torch-export"):
+        resolve_export_formats("torchscript")
+
+
+@needs_torchscript
 def test_formats_count_once() -> None:
     assert resolve_export_formats(["torchscript", "torch-export", "torchscript"]) == ("torchscript", "torch-export")
 
 
 def test_without_a_folder_there_is_nowhere_to_export_to() -> None:
     with pytest.raises(OptionsError, match=r"--export needs a folder.*--output"):
-        manager(None, export=["torchscript"]).close()
+        manager(None, export=[EXPORT_FORMAT]).close()
 
 
 def test_without_its_packages_onnx_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -228,7 +236,7 @@ def test_a_full_disk_is_one_line_and_keeps_the_old_file(broken: str, tmp_path: P
 
 
 def test_a_format_that_cannot_be_written_costs_no_other(broken: str, tmp_path: Path) -> None:
-    paths = {broken: tmp_path / "a", "torchscript": tmp_path / "b"}
+    paths = {broken: tmp_path / "a", EXPORT_FORMAT: tmp_path / "b"}
     with pytest.raises(DataError, match=r"^\S+/a: cannot write"):
         ModelExporter(paths, batch(2)).write(Normed())
     assert os.listdir(tmp_path) == ["b"]
