@@ -58,6 +58,7 @@ nav:
       - From Hugging Face's Trainer: reference/trainer.md
       - Write a model file: howto/model.md
       - Read data from files: howto/data.md
+      - Other layouts of HDF5 files: howto/layouts.md
       - Subclass ModelBuilder and Data: howto/subclass.md
       - Losses and metrics: howto/losses.md
       - Callbacks: howto/callbacks.md

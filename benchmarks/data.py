@@ -8,8 +8,8 @@ memory, so the lists name each file four times; "gzip, kept" is a short list. Th
 training from memory whose workers decompress as many samples as they train on, with h5py alone. Finally, this trains
 for one epoch on lists that name the same files 1, 10 and 50 times.
 
-The long lists are read in stretches from all over the list, aligned to the chunks. `--reading` trains nothing: it
-compares the CPU time of an epoch's batches in that order with that in blocks of consecutive samples.
+`--reading` counts instead what one epoch with split batches reads, with its set-up (`file_reads.py`): for images,
+volumes, jets and a table, in each way of storing them with h5py's automatic chunks, and for a `load_data`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Any
 
 import h5py
 import numpy as np
-import torch
+from file_reads import count_on_ranks, print_reads
 from launch import PYTHON, ranks_of
 from quick import parse_with_quick
 from throughput import DOWNPOUR, SCRIPTS, training
@@ -31,12 +31,6 @@ from turns import SPEED, Command, Speeds, compared
 from workloads import BATCH, FILES, RATE, WORKLOADS
 
 import nnlo
-from nnlo.data.index import SampleIndex
-from nnlo.data.lists import read_list
-from nnlo.data.loader import IndexedLoader
-from nnlo.data.shuffle import StratifiedShuffle, WindowShuffle
-from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
-from nnlo.training.job import BUFFER_BYTES
 
 MNIST, WORKERS = WORKLOADS["mnist"], 2
 CHUNK = (64, *MNIST.shape)
@@ -140,53 +134,30 @@ def longer_lists(listed: Path, repeats: tuple[int, ...]) -> dict[str, dict[str, 
     return found
 
 
-def reading_costs(listed: Path, epochs: int = 3) -> dict[str, float]:
-    """CPU microseconds per sample to read and assemble the batches of an epoch, by order; the least of `epochs`."""
-    data = nnlo.H5Data(BATCH)
-    files = read_list(listed, "LIST")
-    index = SampleIndex.of(files, [data.count_file(file) for file in files])
-    buffer = BUFFER_BYTES // sum(np.asarray(array).nbytes for array in index.read(data, 0, 1)) // BATCH * BATCH
-    consecutive = WindowShuffle(index.samples, BATCH, buffer, seed=0)
-    edges = stretch_edges(index, {file: data.chunk_rows(file) for file in files}, consecutive, MIXING_LEVELS[0])
-    orders = {"consecutive": consecutive, "stratified": StratifiedShuffle(edges, BATCH, buffer, seed=0, redraws=True)}
-    feeds = {name: IndexedLoader(data, index, order, torch.float32) for name, order in orders.items()}
-    costs: dict[str, list[float]] = {name: [] for name in feeds}
-    for epoch in range(epochs):
-        for name, feed in feeds.items():
-            began = time.process_time()
-            count = sum(batch.samples for batch in feed.iter_batches(epoch))
-            costs[name].append((time.process_time() - began) / count * 1e6)
-    data.close_files()
-    return {name: min(values) for name, values in costs.items()}
-
-
-def print_reading_costs(lists: dict[str, Path]) -> None:
-    """Print a table of the `reading_costs` of each layout."""
-    torch.set_num_threads(1)
-    print("| CPU us per sample | consecutive | stratified |\n| --- | --- | --- |")
-    for layout, listed in lists.items():
-        costs = reading_costs(write_repeated_list(listed, TOO_MANY))
-        print(f"| {layout} | {costs['consecutive']:.2f} | {costs['stratified']:.2f} |", flush=True)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seconds", type=float, default=1.0, help="that each contender computes in a round")
     parser.add_argument("--out", type=Path, help="JSON file for all results")
-    parser.add_argument("--reading", action="store_true", help="only measure the CPU time of reading, by order")
+    parser.add_argument("--reading", action="store_true", help="only count the reads and opens of an epoch")
+    parser.add_argument("--megabytes", type=int, default=320, help="of the data for --reading")
+    parser.add_argument("--ranks", type=int, default=8, help="that --reading compares with one")
+    parser.add_argument("--only", default="", help="for --reading, a part of the names of its rows, such as gzip")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
-    arguments = parse_with_quick(parser, rounds=1, seconds=0.2)
+    arguments = parse_with_quick(parser, rounds=1, seconds=0.2, megabytes=4, ranks=2)
+    if arguments.rank and arguments.reading:
+        count_on_ranks(Path(arguments.rank))
+        return
     if arguments.rank:
         rank(arguments.rank)
+        return
+    if arguments.reading:
+        print_reads(__file__, arguments.megabytes, arguments.ranks, arguments.only)
         return
     with tempfile.TemporaryDirectory() as folder:
         count = BATCH if arguments.quick else MNIST.samples // FILES
         layouts = ("contiguous", "gzip") if arguments.quick else LAYOUTS
         lists = {layout: write(Path(folder), layout, count) for layout in layouts}
-        if arguments.reading:
-            print_reading_costs(lists)
-            return
         limits = [name for layout, name in LIMITS.items() if layout in lists]
         speeds = compared(commands(lists), [MEMORY, *limits], arguments.rounds, arguments.seconds)
         print(f"\n{table(speeds)}\n")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import chain, islice, starmap
 from numbers import Number
@@ -112,6 +112,8 @@ class Data:
     preloading = 0
     #: What the files of the list have in common; set on a job's copy of this object once they have been inspected.
     schema: Schema | None = None
+    #: Is given each file that `inspect_file` loads, and its labels.
+    label_observer: Callable[[str, Arrays], None] | None = None
 
     def __init__(self, batch_size: BatchSize, cache: str | Path | None = None, copy_command: str | None = None) -> None:
         self.is_full_batch = batch_size == "all"
@@ -224,6 +226,8 @@ class Data:
     def inspect_file(self, file: str) -> tuple[int, str]:
         """The number of samples in one file, and the form of one sample, which should be the same in all files."""
         x, y = self._load(file)
+        if self.label_observer:
+            self.label_observer(file, y)
         return count_rows(y), describe_form([*as_list(x), *as_list(y)])
 
     def chunk_rows(self, file: str) -> int:

@@ -26,10 +26,14 @@ from nnlo.io_errors import raise_if_io_error
 
 Tensors: TypeAlias = "Tensor | list[Tensor]"
 
-#: Windows that one loader keeps in memory, in addition to those that are read ahead.
+#: Windows that one loader keeps in memory for each stream that it reads, in addition to those that are read ahead.
 KEPT_WINDOWS = 2
 #: If all windows together take at most this many bytes, all of them are kept, so that each is read only once.
 KEPT_BYTES = 256 << 20
+#: By default, the kept windows of a loader take at most this many bytes, unless a file that is loaded whole is larger.
+MOST_BYTES = 1 << 30
+#: The bytes that the cached orders of windows take for each sample in memory.
+_ORDER_BYTES = 16
 #: Samples that cannot be read are found to within this fraction of a file's samples in a window.
 _SKIP_RESOLUTION = 256
 
@@ -102,11 +106,21 @@ class ShuffleBuffer:
         self._dtype = dtype
         self._rows_per_read = rows_per_read or order.buffer
         self._cache: OrderedDict[int, PendingWindow] = OrderedDict()
-        self._capacity = (KEPT_WINDOWS + data.preloading) * order.streams
+        self._streams = 1
+        self._capacity = KEPT_WINDOWS + data.preloading
         executor = ThreadPoolExecutor(1, "preloading") if data.preloading else None
         self.submit = executor.submit if executor else _run_now
         self._expected: list[int] = []
         self._reordered = (identity_order(0), identity_order(0))  # the last order that was changed, and what it became
+
+    def reserve_streams(self, streams: int) -> None:
+        """Make room to read so many streams side by side."""
+        self._streams = max(self._streams, streams)
+        self.reserve_windows((KEPT_WINDOWS + self._data.preloading) * streams)
+
+    def reserve_windows(self, count: int) -> None:
+        """Make room for so many windows at the same time."""
+        self._capacity = max(self._capacity, count)
 
     def __getitem__(self, window: int) -> tuple[Tensors, Tensors]:
         """(x, y) of a window, in the order of the file list; rows beyond the end of the last window are undefined."""
@@ -160,7 +174,7 @@ class ShuffleBuffer:
         last = next(reversed(self._cache), None)
         in_use = {last, *keep}
         ahead = (window for window in upcoming if window not in in_use)
-        self._expected = list(islice(ahead, self._data.preloading * self._order.streams))
+        self._expected = list(islice(ahead, self._data.preloading * self._streams))
         for window in self._expected:
             if window not in self._cache:
                 self.start_reading(window, {*in_use, *self._expected})
@@ -231,13 +245,18 @@ class ShuffleBuffer:
         for arrays, target in zip(samples, memory.part(offset, end), strict=True):
             copy_rows(file, arrays, target)
         if can_keep_all(memory.nbytes * self._order.num_windows):
-            self._capacity = max(self._capacity, self._order.num_windows)
+            self.reserve_windows(self._order.num_windows)
         return memory
 
 
 def can_keep_all(nbytes: int) -> bool:
     """Whether data of this size stay in memory once they have been read."""
     return nbytes <= KEPT_BYTES
+
+
+def count_most_samples(sample_bytes: int) -> int:
+    """The size of the largest shuffle buffer whose kept windows stay within `MOST_BYTES`."""
+    return max(1, MOST_BYTES // (KEPT_WINDOWS * (sample_bytes + _ORDER_BYTES)))
 
 
 def _count_samples(spans: Sequence[Span]) -> int:

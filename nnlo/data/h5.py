@@ -32,9 +32,10 @@ from nnlo.data.base import (
     make_empty_labels,
     slice_rows,
 )
-from nnlo.data.hdf5.arrays import read_arrays
+from nnlo.data.hdf5.arrays import StoredArray, read_arrays
 from nnlo.data.hdf5.files import IDLE_READERS, OpenFileRegistry, describe_error
-from nnlo.data.hdf5.missing import MissingDatasetError
+from nnlo.data.hdf5.limits import are_caches_too_large, can_open_another, count_cache_bytes
+from nnlo.data.hdf5.missing import OTHER_LAYOUTS, MissingDatasetError
 from nnlo.data.hdf5.selection import (
     FEATURES_FLAG,
     LABELS_FLAG,
@@ -53,8 +54,6 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import retry_io
 from nnlo.options import split_words
 
-#: The most files kept open at a time.
-OPEN_FILES = 4
 #: The samples of each file that a function of the user's is tried on, to learn the form of its result.
 _PROBE_ROWS = 2
 SAMPLE_AXES = ("first", "last")
@@ -141,6 +140,7 @@ class H5Data(Data):
         self._renamed: dict[str, str] = {}  # the validation set's names, by those of the training set
         self._handles: OrderedDict[str, h5py.File] = OrderedDict()
         self._selections: dict[str, list[ArraySelection]] = {}
+        self._cache_bytes: dict[str, int] = {}  # of the selections, from the oldest on
         self._shared = OpenFileRegistry()
         self._pid = os.getpid()
 
@@ -259,9 +259,18 @@ class H5Data(Data):
     def chunk_rows(self, file: str) -> int:
         """The rows of a chunk of the dataset with the largest samples; 1 if that dataset has no chunks."""
         with self._use_file(file) as handle:
-            arrays = [array for selection in self._select(file, handle) for array in selection.arrays]
-            largest = max(arrays, key=lambda array: math.prod(array.dataset.shape) * array.dataset.dtype.itemsize)
-            return largest.chunk_rows
+            return self._find_largest(file, handle).chunk_rows
+
+    @_retried
+    def suggest_chunks(self, file: str, most_rows: int) -> str:
+        """The dataset with the largest samples and a good shape for its chunks, in words."""
+        with self._use_file(file) as handle:
+            largest = self._find_largest(file, handle)
+            return f"'{largest.dataset.name.lstrip('/')}' with chunks={largest.suggest_chunks(most_rows)}"
+
+    def _find_largest(self, file: str, handle: h5py.File) -> StoredArray:
+        arrays = [array for selection in self._select(file, handle) for array in selection.arrays]
+        return max(arrays, key=lambda array: math.prod(array.dataset.shape) * array.dataset.dtype.itemsize)
 
     @_retried
     def read_sizes(self, file: str, name: str) -> Arrays:
@@ -344,17 +353,22 @@ class H5Data(Data):
             fix = f"their {other_axis} axes agree, so try --sample-axis {other_axis}"
         else:
             fix = f"name others ({', '.join(selection.spec.name_flag for selection in selections)})"
+            fix += f"; for ragged events or a file for each sample, {OTHER_LAYOUTS}"
         what = "features, labels and weights" if self._weights else "features and labels"
         shapes = ", ".join(selection.describe_shapes() for selection in selections)
         raise DataError(f"{file}: {what} have different lengths: {shapes}: {fix}")
 
     def _select(self, file: str, handle: h5py.File) -> list[ArraySelection]:
-        """Features, and any labels and weights; kept open with their file, so that HDF5 keeps decompressed chunks."""
+        """Features, and any labels and weights; kept open for a while, so that HDF5 keeps decompressed chunks."""
         if file not in self._selections:
             specs = [self._features, self._labels, *self._weights]
             if not (self.needs_labels or self._weights) and self._labels.is_default and self.labels_name not in handle:
                 specs = [self._features]
             self._selections[file] = select_arrays(file, handle, specs, self.sample_axis == "last", self.ignore_label)
+            datasets = [array.dataset for selection in self._selections[file] for array in selection.arrays]
+            self._cache_bytes[file] = count_cache_bytes(handle, datasets)
+            while are_caches_too_large(self._cache_bytes.values()):
+                self._close_datasets(next(iter(self._cache_bytes)))
         return self._selections[file]
 
     @contextmanager
@@ -376,12 +390,13 @@ class H5Data(Data):
         if self._pid != os.getpid():
             self._handles = OrderedDict()
             self._selections = {}
+            self._cache_bytes = {}
             self._shared = OpenFileRegistry()
             self._pid = os.getpid()
         if file in self._handles and not self._handles[file]:  # closed by `close_files`
             self._close(file)
         if file not in self._handles:
-            while len(self._handles) >= OPEN_FILES:
+            if not can_open_another(len(self._handles)):
                 self._close(next(iter(self._handles)))
             self._handles[file] = self._shared.open(file)
         self._handles.move_to_end(file)
@@ -394,8 +409,12 @@ class H5Data(Data):
                 self._close(file)
 
     def _close(self, file: str) -> None:
-        self._selections.pop(file, None)
+        self._close_datasets(file)
         self._handles.pop(file).close()
+
+    def _close_datasets(self, file: str) -> None:
+        self._selections.pop(file, None)
+        self._cache_bytes.pop(file, None)
 
     def close_files(self) -> None:
         self._shared.close()
@@ -409,4 +428,5 @@ class H5Data(Data):
         clone.__dict__.update(self.__dict__)
         clone._handles = OrderedDict()
         clone._selections = {}
+        clone._cache_bytes = {}
         return clone

@@ -20,10 +20,10 @@ class SpanTable:
     """Converts between the rows of a file and positions in the concatenation of some of its spans.
 
     Args:
-        spans: At least one span, in ascending order.
+        spans: At least one span. `positions_of` needs them in ascending order.
     """
 
-    def __init__(self, spans: Sequence[Span]) -> None:
+    def __init__(self, spans: Sequence[Span] | NDArray[np.int64]) -> None:
         self.starts, self.stops = np.array(spans, np.int64).T
         self._ends = np.cumsum(self.stops - self.starts)
 

@@ -169,7 +169,9 @@ class IndexedLoader(BatchLoader):
         """Where the windows have this worker's rows of a batch, and the first of these rows."""
         if self.cut is None or self.cut.sizes is None:
             rows = self._own_rows(epoch, k, self.batch_size(k))
+            self._buffer.reserve_streams(self._order.count_streams(rows))
             return self._order.batch_pieces(epoch, k, rows), rows.start
+        self._buffer.reserve_streams(self._order.streams)
         keys = self.list_keys(epoch, k)
         rows = self._own_rows(epoch, k, len(keys), keys)
         return pick_rows(self._order.batch_pieces(epoch, k), self.cut.sizes.argsort(keys)[rows]), rows.start
@@ -196,6 +198,7 @@ class IndexedLoader(BatchLoader):
         self._buffer.submit = submit
         pieces, first_row = self._locate(epoch, k)
         windows = [piece.window for piece in pieces]
+        self._buffer.reserve_windows(len(set(windows)))
         keep = {*windows, *chain.from_iterable(self._pending_windows.values())}
         reads = [self._buffer.start_reading(window, keep) for window in windows]
         if None in reads:

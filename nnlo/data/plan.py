@@ -12,6 +12,7 @@ import torch
 from nnlo.data.base import Array, Data, as_list, count_rows, describe_form
 from nnlo.data.cut import BatchCut
 from nnlo.data.index import SampleIndex
+from nnlo.data.label_sample import LabelSample
 from nnlo.data.loader import Batch, BatchLoader, as_batch, cast_numpy_floats
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.data.schema import Schema
@@ -82,6 +83,7 @@ class FileSource:
         buffer: The size of the shuffle buffer, in samples.
         capacity: That size before it is rounded to whole batches.
         largest_part: The most samples in the index of any rank.
+        labels: Some labels of each file, if the files are loaded whole.
     """
 
     data: Data
@@ -91,6 +93,7 @@ class FileSource:
     buffer: int
     capacity: int
     largest_part: int
+    labels: LabelSample | None = None
 
 
 @dataclass(frozen=True)
@@ -118,6 +121,8 @@ class TrainingDataPlan:
         is_replicated: Whether every worker makes all batches whole, and so must get the same ones as the others.
         digest_order: Given an epoch that this worker has finished, returns a number that must be equal on all
             workers, or None if there is no such number.
+        window_batches: The batches in a window, if the order has chosen larger ones than `batches_per_assignment`.
+        reading: What a dry run says of how often the files are read; empty without files.
         rewind: Gives the generators that the data hold their states from before the set-up has read any batch.
     """
 
@@ -140,6 +145,8 @@ class TrainingDataPlan:
     size_gain: str = field(default="", kw_only=True)
     is_replicated: bool = field(default=False, kw_only=True)
     digest_order: Callable[[int], int | None] = field(default=lambda epoch: None, kw_only=True)
+    window_batches: int = field(default=0, kw_only=True)
+    reading: str = field(default="", kw_only=True)
     rewind: Callable[[], None] | None = field(default=None, kw_only=True)
 
     @property

@@ -26,12 +26,25 @@ from nnlo.data.scheduler import BatchSpan, even_share, interleave_shares
 
 #: Multiples of this number, modulo 1, are spread evenly however few of them are taken.
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
+#: Up to this many workers can split a batch without reading one another's samples.
+MOST_STREAMS = 16
 
 
 def count_training_batches(samples: int, batch: int) -> int:
     """The number of batches in an epoch of training: a single sample that is left over makes none of its own."""
     full, rest = divmod(samples, batch)
     return full + (rest > 1 or samples == 1 < batch)
+
+
+@lru_cache(maxsize=16)
+def divide_streams(batch: int, streams: int) -> list[slice]:
+    """The rows of a full batch that each stream fills; not to be changed."""
+    return divide_rows(batch, [1] * min(batch, streams), least=1)
+
+
+def order_strata(count: int) -> NDArray[np.int64]:
+    """The numbers below `count`, in an order in which any consecutive ones are spread evenly."""
+    return np.argsort(np.argsort(np.arange(count) * _GOLDEN_RATIO % 1))
 
 
 @dataclass(frozen=True)
@@ -95,6 +108,13 @@ class SampleOrder(ABC):
     def shortest_window(self) -> int:
         """The number of samples in the shortest window."""
         return self.samples % self.buffer or self.buffer
+
+    def count_streams(self, rows: slice) -> int:
+        """The number of streams that fill these rows of a batch."""
+        if self.streams == 1:
+            return 1
+        low, high, _ = rows.indices(self.batch)
+        return sum(stream.start < high and low < stream.stop for stream in divide_streams(self.batch, self.streams))
 
     def bounds(self, window: int) -> tuple[int, int]:
         """The positions [start, stop) of a window's samples among those of all windows."""
@@ -252,7 +272,7 @@ class StratifiedShuffle(WindowShuffle):
         self.redraws = redraws
         strata = -(-(len(edges) - 1) // self.num_windows)
         self._edges = np.pad(edges, (0, strata * self.num_windows + 1 - len(edges)), mode="edge")
-        self._strata = np.argsort(np.argsort(np.arange(strata) * _GOLDEN_RATIO % 1))
+        self._strata = order_strata(strata)
         self._table = lru_cache(maxsize=2)(self._rotate_strata)
         self._full_windows = max(0, self.num_windows - 2)
         rest = self.samples - self._full_windows * buffer
@@ -304,12 +324,12 @@ class StreamedShuffle(StratifiedShuffle):
     another size takes the end of the order.
     """
 
-    streams = 16
+    streams = MOST_STREAMS
 
     def __init__(self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool) -> None:
         super().__init__(edges, batch, buffer, seed, redraws)
         self._full_batches = self.batches - (self.samples % batch > 0)
-        self._stream_rows = divide_rows(batch, [1] * min(batch, self.streams), least=1)
+        self._stream_rows = divide_streams(batch, self.streams)
 
     def _positions(self, k: int) -> list[Span]:
         if k >= self._full_batches:

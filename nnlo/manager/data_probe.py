@@ -27,7 +27,7 @@ from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.reading import Collations, PartKeys, Reading, has_getitems
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
-from nnlo.data.hdf5.missing import MissingDatasetError, common_missing_error
+from nnlo.data.hdf5.missing import OTHER_LAYOUTS, SCATTERED_SAMPLES, MissingDatasetError, common_missing_error
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, adopt_batch, join_sides, take_samples
 from nnlo.data.plan import ProbeBatch
@@ -38,6 +38,7 @@ from nnlo.logs import LOG
 from nnlo.manager.setup.file_consistency import check_same_files
 from nnlo.model import user_code
 from nnlo.tensors.structure import Inputs
+from nnlo.text.formatting import pluralize
 from nnlo.training.job import Job
 
 T = TypeVar("T")
@@ -107,8 +108,8 @@ async def count_files(
     summaries = await inspect_files(transport, data, files, flag)
     if files and (wrong := common_missing_error(files, [summary.absent for summary in summaries], flag)):
         await raise_on_all(transport, wrong)
-    if faults := [summary.fault for summary in summaries if summary.fault]:
-        await raise_on_all(transport, DataError(f"{_join_first(faults)}: correct the list ({flag}) or the files"))
+    if any(summary.fault for summary in summaries):
+        await raise_on_all(transport, DataError(_describe_faults(summaries, flag)))
     unwritten = {
         file: summary.layout.unwritten
         for file, summary in zip(files, summaries, strict=True)
@@ -181,6 +182,17 @@ def _inspect(data: Data, file: str) -> FileSummary:
 
 def _summarize_missing(error: MissingDatasetError) -> FileSummary:
     return FileSummary(fault=str(error), absent=(error.what, error.there, error.flag))
+
+
+def _describe_faults(summaries: Sequence[FileSummary], flag: str) -> str:
+    """The faults of the first bad files; of only one if the whole list has a layout that needs a reader of its own."""
+    faults = [summary.fault for summary in summaries if summary.fault]
+    if len(faults) > len(summaries) / 2 and all(fault.endswith(OTHER_LAYOUTS) for fault in faults):
+        return f"{faults[0]} ({len(faults)} of {pluralize(len(summaries), 'file')} in {flag})"
+    kinds = {summary.absent[0]: summary.fault for summary in reversed(summaries) if summary.absent}
+    if kinds and all(summary.absent or summary.layout.missing_labels for summary in summaries):
+        return f"{_join_first(sorted(kinds.values()))}: no file of {flag} has all datasets; {SCATTERED_SAMPLES}"
+    return f"{_join_first(faults)}: correct the list ({flag}) or the files"
 
 
 def _join_first(texts: Sequence[str]) -> str:
@@ -356,7 +368,8 @@ def add_data_hint(schema: Schema | None) -> Iterator[None]:
     except OptionsError as error:
         if schema and schema.layout.missing_labels:
             missing = MissingDatasetError(schema.file, *schema.layout.missing_labels)
-            raise DataError(f"{error}; the batch is the features alone, since {missing}") from error
+            cause = f"the batch is the features alone, since {missing}"
+            raise DataError(f"{error}; {cause}; {SCATTERED_SAMPLES}") from error
         if schema is None or not schema.layout.hint:
             raise
         raise OptionsError(f"{error}; in {schema.file}, {schema.layout.hint}") from error

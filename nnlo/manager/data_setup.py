@@ -14,6 +14,7 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
+from nnlo.data.buffer import count_most_samples
 from nnlo.data.cut import BatchCut, warn_of_uneven_parts
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch, make_evaluation_order
@@ -21,6 +22,7 @@ from nnlo.data.datasets.reading import Reading
 from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
+from nnlo.data.label_sample import LabelSample
 from nnlo.data.loader import IndexedLoader, RowsLoader, mix_seed
 from nnlo.data.partition import DataSplit, SampleSubset, restrict_split, select_classes
 from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan, ValidationDataPlan
@@ -39,6 +41,7 @@ from nnlo.manager.data_probe import (
     read_on_all,
     require_pairs_for_teams,
 )
+from nnlo.manager.setup.file_samples import read_first_unit, share_first_rows, share_labels
 from nnlo.manager.setup.generator_setup import plan_generator, plan_generator_validation
 from nnlo.model import user_code
 from nnlo.runtime.rng import has_random_draws
@@ -265,13 +268,16 @@ def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) ->
 
 
 async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
+    counted = LabelSample(len(job.train_files), is_classification(job))
+    data.label_observer = counted.add
     index, held_out = await index_training_data(transport, job, data)
-    sample = await run_on_all(
-        transport, lambda: read_first_rows(data, require_samples(index, data.num_workers, "--train-data"))
-    )
+    data.label_observer = None
+    await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
+    labels = await share_labels(transport, counted, index) if data.whole_files else None
+    sample = await share_first_rows(transport, data, index)
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     if held_out and transport.rank == 0 and is_classification(job) and has_simple_labels(sample.y):
-        _warn_of_uneven_split(job, data, index, held_out)
+        _warn_of_uneven_split(job, data, labels, index, held_out)
     capacity = job.config.data.shuffle_buffer or _buffer_capacity(data, index, sample)
     buffer = job.config.data.shuffle_buffer or _round_to_batches(capacity, data.batch_size)
     node = job.topology.nodes[transport.rank]
@@ -285,9 +291,8 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     pools = tuple(count_training_batches(part.samples, data.batch_size) for part in parts or [index])
     make_loader = partial(IndexedLoader, data, own_index, shuffle)
     ahead = data.preloading * grain
-    source = FileSource(
-        data, own_index, shuffle, sample, buffer, capacity, max(part.samples for part in parts or [index])
-    )
+    largest_part = max(part.samples for part in parts or [index])
+    source = FileSource(data, own_index, shuffle, sample, buffer, capacity, largest_part, labels)
     locator = _make_locator(job, data, pools)
     return TrainingDataPlan(
         index.samples,
@@ -310,12 +315,15 @@ def is_classification(job: Job) -> bool:
     return job.loss.classifies or any("acc" in metric.name for metric in job.metrics)
 
 
-def _warn_of_uneven_split(job: Job, data: Data, *parts: SampleIndex) -> None:
+def _warn_of_uneven_split(job: Job, data: Data, counted: LabelSample | None, *parts: SampleIndex) -> None:
     """Warn if the parts of a split have other classes, as in a sorted file with more classes than held-out runs."""
     if len(parts[0].files) > _SPLIT_FILES:
         return
     labels = []
     for part in parts:
+        if counted and (values := counted.select(part, [(0, part.samples)])).size:
+            labels.append(np.random.default_rng(0).permutation(values)[:_SPLIT_SAMPLES])
+            continue
         count = min(part.samples, _SPLIT_SAMPLES)
         spans = [(number * part.samples // count, number * part.samples // count + 1) for number in range(count)]
         try:
@@ -389,6 +397,11 @@ def _buffer_capacity(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:
     if data.whole_files:
         return max(fitting, index.max_file_samples)
     return fitting
+
+
+def count_least_window(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:
+    """The smallest window for reading files in order without decoding a chunk many times, as far as memory allows."""
+    return min(read_first_unit(data, index), count_most_samples(sample.bytes_per_sample))
 
 
 def require_samples(index: SampleIndex, workers: int, flag: str) -> SampleIndex:
@@ -498,8 +511,9 @@ async def _plan_validation_files(
         index = await run_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
     sample = await run_on_all(transport, partial(_read_validation_sample, data, index))
     batch = max(data.batch_size, min(_VALIDATION_SAMPLES, _VALIDATION_BYTES // max(1, sample.bytes_per_sample)))
-    capacity = _buffer_capacity(data, index, sample)
-    piece_capacity = capacity if data.whole_files else _PIECE_BYTES // max(1, sample.bytes_per_sample)
+    least = await run_on_all(transport, partial(count_least_window, data, index, sample))
+    capacity = max(least, _buffer_capacity(data, index, sample))
+    piece_capacity = capacity if data.whole_files else max(least, _PIECE_BYTES // max(1, sample.bytes_per_sample))
     order = SequentialOrder.of(index.samples, batch, capacity)
     make_piece_loader = partial(IndexedLoader, data, index, SequentialOrder.of(index.samples, batch, piece_capacity))
     make_loader = partial(IndexedLoader, data, index, order)

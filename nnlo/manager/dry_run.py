@@ -74,6 +74,7 @@ def format_report(
     lines = [
         *_rank_lines(job, history, rank_in_job),
         *_data_lines(job, history, result.epoch_batches),
+        *([("reading", result.reading)] if result.reading else []),
         *_micro_batch_lines(result.job),
         ("protocol", str(result.plan)),
         *([("scale", str(Scale(**history["scale"])))] if "scale" in history else []),

@@ -125,7 +125,7 @@ class MPIManager:
         export: Other formats to write the model in: "onnx", "torchscript" or "torch-export".
         val_data: The validation data, in the same forms as `data`; None if `data` reads the files of `val_list`.
         shuffle: False to train on arrays, datasets, files and the batches of a `PyDataset` in their order.
-        shuffle_buffer: The number of samples that are shuffled together; None for all up to 256 MiB, else 32 MiB.
+        shuffle_buffer: The number of samples shuffled together; None for all up to 256 MiB, else 32 to 512 MiB.
         train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
             on; a `nnlo.data.fold.Fold` is the fold to validate on.
         data_split: How training samples are assigned to workers: "even", "shared", "label" or "dirichlet:alpha=0.5".

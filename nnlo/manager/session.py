@@ -76,6 +76,7 @@ class TrainingResult:
         epoch_batches: The batches of an epoch: one number for all workers, or one for each.
         layout: What the messages carried.
         job: The job as the set-up has adapted it.
+        reading: How often an epoch reads the files, in words.
     """
 
     history: History
@@ -83,6 +84,7 @@ class TrainingResult:
     epoch_batches: Sequence[int]
     layout: Layout
     job: Job
+    reading: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -214,7 +216,8 @@ class Session:
                 context.message_order.close()
                 CallbackList(self.reporting.callbacks).close()
             await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
-            return TrainingResult(history, context.plan, context.train_data.epoch_batches, context.layout, job)
+            data = context.train_data
+            return TrainingResult(history, context.plan, data.epoch_batches, context.layout, job, data.reading)
 
     async def add_late_warnings(self, transport: Transport, result: TrainingResult | None) -> None:
         """Add the warnings of all ranks since `train` has returned `result` to its history and files."""

@@ -29,7 +29,9 @@ def test_the_order_outlasts_a_second_resume():
     unpack("fits", "chunks", "stored", v0_8_0.FOLDER)
     with pytest.raises(Preempted):
         v0_8_0.fit("chunks", v0_8_0.MID_FIT + v0_8_0.SAMPLES)
-    assert_close(v0_8_0.fit("chunks")["weights"], read_expected("fits", "chunks")["weights"])
+    result = v0_8_0.fit("chunks")
+    result["restored_at"].pop()
+    assert_close(result, read_expected("fits", "chunks"))
 
 
 @pytest.mark.parametrize("name", v0_8_0.RECORDS)

@@ -21,6 +21,9 @@ from nnlo.data.hdf5.virtual import VirtualDataset
 CACHED_CHUNK = 1 << 20
 #: The most bytes of a table that are in memory while columns are picked from it, unless a chunk is larger.
 TABLE_BYTES = 8 << 20
+#: The most bytes that are read in one piece to pick several spans from chunks that lie side by side.
+_MOST_AT_ONCE = 512 << 20
+_SUGGESTED_CHUNK = 256 << 10
 
 
 @dataclass(frozen=True)
@@ -60,10 +63,23 @@ class StoredArray:
 
     @cached_property
     def rows_at_once(self) -> int:
-        """The rows of a chunk, if each read decompresses it anew since it is too large for HDF5 to keep; else 1."""
-        if not self.dataset.chunks or not list_filters(self.dataset):
+        """The rows of a chunk, if each read of some of them decodes more than HDF5 keeps for the next one; else 1."""
+        if not self.dataset.chunks:
             return 1
-        return self.chunk_rows if math.prod(self.dataset.chunks) * self.dataset.dtype.itemsize > CACHED_CHUNK else 1
+        if math.prod(self.dataset.chunks) * self.dataset.dtype.itemsize > CACHED_CHUNK:
+            return self.chunk_rows if list_filters(self.dataset) else 1  # else HDF5 reads just the selection
+        return self.chunk_rows if CACHED_CHUNK < self.chunk_rows * self.row_bytes <= _MOST_AT_ONCE else 1
+
+    @property
+    def row_bytes(self) -> int:
+        """The bytes that the dataset has for each sample."""
+        return int(self.dataset.size * self.dataset.dtype.itemsize // max(1, self.shape[0]))
+
+    def suggest_chunks(self, most_rows: int) -> tuple[int, ...]:
+        """A shape for chunks of a few whole samples."""
+        shape = list(self.dataset.shape)
+        shape[self.axis] = max(1, min(most_rows, self.shape[0], _SUGGESTED_CHUNK // max(1, self.row_bytes)))
+        return tuple(shape)
 
     def find_value_type(self) -> np.dtype[Any]:
         """The type of the unpacked values. Integers that may be missing are read to see whether any is."""
@@ -85,7 +101,6 @@ class StoredArray:
             and target.flags.c_contiguous
             and target.shape == (sum(stop - start for start, stop in spans), *self.shape[1:])
             and all(stop <= self.shape[0] for _, stop in spans)
-            and (self.rows_at_once == 1 or len(_group_by_chunk(spans, self.rows_at_once)) == len(spans))
         )
 
     def fill(self, spans: Sequence[Span], target: Array) -> None:
@@ -93,22 +108,35 @@ class StoredArray:
         file_space = self.dataset.id.get_space()
         memory_type = h5py.h5t.py_create(target.dtype)
         corner = (0,) * (len(self.shape) - 1)
+
+        def read(start: int, part: Array) -> None:
+            if part.size:
+                file_space.select_hyperslab((start, *corner), part.shape)
+                self.dataset.id.read(h5py.h5s.create_simple(part.shape), file_space, part, memory_type)
+
         offset = 0
         with guard_shared_buffer(self.dataset):
-            for start, stop in spans:
-                part = target[offset : offset + stop - start]
-                if part.size:
-                    file_space.select_hyperslab((start, *corner), part.shape)
-                    self.dataset.id.read(h5py.h5s.create_simple(part.shape), file_space, part, memory_type)
-                offset += stop - start
+            for group in _group_by_chunk(spans, self.rows_at_once):
+                begin = group[0][0]
+                part = target[offset : offset + sum(stop - start for start, stop in group)]
+                if len(part) == group[-1][1] - begin:
+                    read(begin, part)
+                else:
+                    slab = np.empty((group[-1][1] - begin, *target.shape[1:]), target.dtype)
+                    read(begin, slab)
+                    np.concatenate([slab[start - begin : stop - begin] for start, stop in group], out=part)
+                offset += len(part)
 
     def _split(self, spans: Sequence[Span]) -> Iterator[Span]:
         """The spans, cut at boundaries of chunks into pieces of about TABLE_BYTES."""
-        row_bytes = self.dataset.size * self.dataset.dtype.itemsize // max(1, self.shape[0])
-        step = max(1, TABLE_BYTES // max(1, row_bytes * self.chunk_rows)) * self.chunk_rows
-        for start, stop in spans:
-            cuts = range((start // step + 1) * step, stop, step)
-            yield from zip((start, *cuts), (*cuts, stop), strict=True)
+        return _cut_spans(spans, max(1, TABLE_BYTES // max(1, self.row_bytes * self.chunk_rows)) * self.chunk_rows)
+
+
+def _cut_spans(spans: Sequence[Span], step: int) -> Iterator[Span]:
+    """The spans, cut at the multiples of `step`."""
+    for start, stop in spans:
+        cuts = range((start // step + 1) * step, stop, step)
+        yield from zip((start, *cuts), (*cuts, stop), strict=True)
 
 
 def read_arrays(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[Array]:
@@ -181,6 +209,8 @@ def _axis_order(dataset: h5py.Dataset, axis: int) -> list[int]:
 
 def _group_by_chunk(spans: Sequence[Span], rows: int) -> list[list[Span]]:
     """The spans, with those together that follow one another in the same chunk of `rows` rows."""
+    if rows > 1 and len(spans) > 1:  # so that no group, with its gaps, is larger than a chunk
+        spans = list(_cut_spans(spans, rows))
     groups: list[list[Span]] = []
     for span in spans:
         last = groups[-1][-1][1] if groups else 0

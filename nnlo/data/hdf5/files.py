@@ -6,7 +6,7 @@ import importlib
 import math
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any, NamedTuple, Protocol
@@ -331,5 +331,10 @@ def describe_names(handle: h5py.File) -> str:
     stores = tuple(f"{name}/" for name in names if name.count("/") == 0 and "pandas_type" in handle[name].attrs)
     names = [name for name in {*names, *handle} if not name.startswith(stores)]  # `visit` leaves out links
     names = [name for name in names if HIDDEN_PREFIX not in name and not _is_only_dimension(handle, name)]
+    return join_names(sorted(names)) or "none"
+
+
+def join_names(names: Sequence[str], separator: str = ", ") -> str:
+    """The first `LISTED_NAMES` names, and the number of the others."""
     more = f" and {len(names) - LISTED_NAMES} more" if len(names) > LISTED_NAMES else ""
-    return (", ".join(sorted(names)[:LISTED_NAMES]) or "none") + more
+    return separator.join(names[:LISTED_NAMES]) + more

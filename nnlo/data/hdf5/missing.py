@@ -6,6 +6,12 @@ from collections.abc import Sequence
 
 from nnlo.errors import DataError
 
+_RECIPES = "the manual's 'Other layouts of HDF5 files'"
+#: The way to read files whose samples are not the rows of their datasets.
+OTHER_LAYOUTS = f"write a Dataset or a load_data(), as in {_RECIPES}"
+#: The layouts in which a dataset is missing although its name is right.
+SCATTERED_SAMPLES = f"for a group for each sample, or labels in a second file, see {_RECIPES}"
+
 
 class MissingDatasetError(DataError):
     """A file lacks the dataset `name`, or that column of `table`.
@@ -45,4 +51,5 @@ def common_missing_error(files: Sequence[str], absent: Sequence[Sequence[str]], 
         more = f" and {rest} more {noun}"
         are_alike = len({other for _, other, _ in absent}) == 1
         subject = "they have" if are_alike else "the first has"
-    return DataError(f"no {name} in {files[0]}{more}: {subject} {contents}: correct {name_flag}, or the list ({flag})")
+    fix = f"correct {name_flag}, or the list ({flag}); {SCATTERED_SAMPLES}"
+    return DataError(f"no {name} in {files[0]}{more}: {subject} {contents}: {fix}")

@@ -25,10 +25,11 @@ from nnlo.data.hdf5.files import (
     describe_names,
     find_member,
     find_sources,
+    join_names,
     list_names,
     open_member,
 )
-from nnlo.data.hdf5.missing import MissingDatasetError
+from nnlo.data.hdf5.missing import OTHER_LAYOUTS, MissingDatasetError
 from nnlo.data.hdf5.netcdf import read_packing, read_text
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, open_table
 from nnlo.data.hdf5.unwritten import describe_unwritten
@@ -166,7 +167,8 @@ class ArraySelection:
         shapes = [str(array.shape if array.key is not None else array.dataset.shape) for array in self.arrays]
         if not names:
             return f"'{self.spec.name}' has shape {shapes[0]}"
-        return f"'{self.spec.name}' has {' and '.join(map(' '.join, zip(names, shapes, strict=True)))}"
+        texts = [f"{name} {shape}" for name, shape in zip(names, shapes, strict=True)]
+        return f"'{self.spec.name}' has {join_names(texts, ' and ')}"
 
 
 def select_arrays(
@@ -344,10 +346,11 @@ class _ArrayFinder:
         members = tuple(sorted(list_names(node))) if isinstance(node, h5py.Group) else ()
         datasets = [open_member(self.file, node, name) for name in members] or [node]
         if any(not isinstance(dataset, h5py.Dataset) or not dataset.shape for dataset in datasets):
-            contents = f": it holds {', '.join(members)}" if members else ""
+            contents = f": it holds {join_names(members)}" if members else ""
             raise DataError(
                 f"{self.file}: '{spec.name}' is not a dataset of samples, nor a group of such datasets{contents}: "
                 f"name another ({spec.name_flag}){f', or pick columns ({_COLUMNS_FLAGS[spec.flag]})' * bool(members)}"
+                f"; for a file or a group for each sample, {OTHER_LAYOUTS}"
             )
         return ArraySelection(spec, [StoredArray.of(dataset, self.samples_last) for dataset in datasets], members)
 
@@ -357,6 +360,8 @@ class _ArrayFinder:
         if array.dtype.names and not spec.columns:
             raise self._table_error(spec, f"{spec.name}/{member}" if member else spec.name)
         what = f"'{member}' in '{spec.name}'" if member else f"'{spec.name}'"
+        if isinstance(h5py.check_vlen_dtype(array.dtype), np.dtype):
+            raise DataError(f"{self.file}: {what} has rows of different lengths: for ragged events, {OTHER_LAYOUTS}")
         raise DataError(
             f"{self.file}: {what} does not hold numbers: name another "
             f"({_COLUMNS_FLAGS[spec.flag] if member else spec.name_flag}), or convert it with a function in the model "

@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
-import hashlib
 from dataclasses import replace
 from functools import partial
 
-import numpy as np
 import torch
 
-from nnlo.comm.agreement import run_and_broadcast, run_and_gather
+from nnlo.comm.agreement import run_and_broadcast, run_and_gather, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
-from nnlo.data.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_label_groups
+from nnlo.data.balance import HARMFUL_SKEW
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.plan import FileSource, TrainingDataPlan
-from nnlo.data.shuffle import FileOrder, StratifiedShuffle, StreamedShuffle, WindowShuffle
-from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
-from nnlo.errors import DataError
-from nnlo.io_errors import raise_if_io_error
+from nnlo.data.shuffle import FileOrder, WindowShuffle
 from nnlo.logs import LOG
-from nnlo.manager.data_setup import DATASET_ORDER, is_classification
+from nnlo.manager.data_setup import DATASET_ORDER, count_least_window, is_classification
+from nnlo.manager.setup.label_probe import probe_skew
+from nnlo.manager.setup.order_choices import OrderChoice, OrderChoices
+from nnlo.manager.setup.read_factor import describe_large_units, describe_reading, estimate_reads
 from nnlo.roles.context import RankContext
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run
 
-#: To judge the mixing, the labels of enough shuffle buffers are read to reach both of these numbers.
-_PROBED_BUFFERS = 8
-_PROBED_SAMPLES = 1024
 #: The name of the order of data that are shuffled as a whole.
 _WHOLE = "whole"
 
@@ -49,7 +44,8 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
         stored = await run_and_broadcast(transport, partial(_stored_order, job, context))
     if source is not None and job.config.keeps_order:
         stride = context.train_data.locator.stride
-        make_loader = partial(_make_ordered_loader, source, stride=stride)
+        window = await _count_rows_in_order(transport, source, source.order.buffer)
+        make_loader = partial(_make_ordered_loader, source, window, stride=stride)
         plan = replace(context.train_data, make_loader=make_loader, order=f"{DATASET_ORDER}{stride}")
         context = replace(context, train_data=plan)
     if source is None or job.config.keeps_order:
@@ -58,14 +54,14 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
         if source.largest_part > source.buffer and await _measure_skew(transport, job, context, None) > HARMFUL_SKEW:
             _warn(transport, job, "this run goes on in the order it began in: train anew to have the samples mixed")
         return context
-    plan = await _mix(transport, job, context, source)
+    plan = await _mix(transport, job, context, source, stored[0] if stored else None)
     if stored and stored != [plan.order] and context.restored and len(plan.epoch_batches) == 1:
-        LOG.warning("--restore: the training files have other chunks or labels: samples of this epoch may count twice")
+        LOG.warning("--restore: the training files have other chunks: samples of this epoch may count twice")
     return replace(context, train_data=plan)
 
 
-def _make_ordered_loader(source: FileSource, dtype: torch.dtype, stride: int) -> IndexedLoader:
-    order = FileOrder(source.index.samples, source.data.batch_size, source.order.buffer, stride)
+def _make_ordered_loader(source: FileSource, window: int, dtype: torch.dtype, stride: int) -> IndexedLoader:
+    order = FileOrder(source.index.samples, source.data.batch_size, window, stride)
     return IndexedLoader(source.data, source.index, order, dtype)
 
 
@@ -86,48 +82,67 @@ def _stored_order(job: Job, context: RankContext) -> list[str | None]:
     return []
 
 
-async def _mix(transport: Transport, job: Job, context: RankContext, source: FileSource) -> TrainingDataPlan:
-    """Return the data plan that shuffles all samples at once if memory and options allow, else buffer by buffer."""
-    plan = context.train_data
+async def _mix(
+    transport: Transport, job: Job, context: RankContext, source: FileSource, stored: str | None
+) -> TrainingDataPlan:
+    """Return the data plan that shuffles all samples at once if memory and options allow, else buffer by buffer.
+
+    `stored` names the order of the run that is resumed or replayed.
+    """
+    plan = replace(context.train_data, reading="each worker reads its files once, and keeps the samples in memory")
     if source.largest_part <= source.buffer:
         return replace(plan, order=_WHOLE)
     batch = source.data.batch_size
-    nbytes = source.largest_part * _stored_bytes(source, context.layout.input_dtype)
+    sample_bytes = _stored_bytes(source, context.layout.input_dtype)
+    nbytes = source.largest_part * sample_bytes
     stays_in_memory = can_keep_all(nbytes) or source.largest_part <= KEPT_WINDOWS * source.capacity
     if stays_in_memory and job.config.data.shuffle_buffer is None:
         whole = WindowShuffle(source.index.samples, batch, source.index.samples, source.order.seed)
-        make_loader = partial(IndexedLoader, source.data, source.index, whole, rows_per_read=source.capacity)
+        rows = await _count_rows_in_order(transport, source, source.capacity)
+        make_loader = partial(IndexedLoader, source.data, source.index, whole, rows_per_read=rows)
         return replace(plan, make_loader=make_loader, order=_WHOLE)
 
+    assert plan.index is not None
     chunk_rows = await _share_chunk_rows(transport, source)
-    # A file that can only be loaded whole would be loaded for each stream.
-    has_streams = job.splits_batches and not (stays_in_memory or source.data.whole_files)
-    shuffle = StreamedShuffle if has_streams else StratifiedShuffle
-    window = -(-source.order.buffer // shuffle.streams)
-    windows = WindowShuffle(source.order.samples, batch, window, source.order.seed)
-    # A batch joins the windows of all streams, but the statistics of BatchNorm may come from a single window.
-    joined = 1 if context.layout.buffers else shuffle.streams
-    candidates = []
-    for level in MIXING_LEVELS:
-        edges = stretch_edges(source.index, chunk_rows, windows, level)
-        redraws = not stays_in_memory
-        order = shuffle(edges, batch, window, source.order.seed, redraws)
-        skew = await _measure_skew(transport, job, context, order) / joined
-        candidates.append((skew, level, order))
-        if skew <= level.tolerance:
-            break
-    skew, level, order = min(candidates, key=lambda candidate: candidate[0])
-    fix = "store the samples in smaller files" if source.data.whole_files else "store the samples in smaller chunks"
-    cuts_chunks = level.reads > 1 and any(
-        not 0 < rows * level.stretches <= order.buffer for rows in chunk_rows.values()
+    choices = OrderChoices(job, source, plan.index, chunk_rows, sample_bytes, stays_in_memory)
+    choice = choices.find(stored) if stored else None
+    choice = choice or await _choose_by_labels(transport, job, context, choices)
+    return replace(
+        plan,
+        make_loader=partial(IndexedLoader, source.data, source.index, choices.build(choice)),
+        order=choices.name(choice),
+        window_batches=choice.window // batch if choice.is_aligned else 0,
+        reading=plan.reading if stays_in_memory else describe_reading(choices, choice),
     )
-    if skew > HARMFUL_SKEW:
+
+
+async def _choose_by_labels(transport: Transport, job: Job, context: RankContext, choices: OrderChoices) -> OrderChoice:
+    """Return the cheapest order that mixes the labels well, or else the one that mixes them best."""
+    candidates = choices.list_for_new_run()
+    warning = await run_on_rank_zero(transport, partial(describe_large_units, choices, candidates[0]))
+    if warning:
+        LOG.warning("--train-data: %s", warning)
+    skews = {}
+    for choice in candidates:
+        skews[choice] = await _measure_skew(transport, job, context, choices.build(choice))
+        if skews[choice] <= choice.level.tolerance:
+            break
+    choice = min(skews, key=skews.__getitem__)
+    fix = f"store the samples in smaller {'files' if choices.source.data.whole_files else 'chunks'}"
+    cuts_units = choice.level.reads > 1 and choices.unit > max(1, choice.window // choice.level.stretches)
+    if skews[choice] > HARMFUL_SKEW:
         _warn(transport, job, f"raise --shuffle-buffer, {fix}, or shuffle them once beforehand")
-    elif cuts_chunks and transport.rank == 0:
-        LOG.info("--train-data: sorted samples are read several times to mix them; to read faster, %s", fix)
-    description = repr((level.stretches, level.reads, order.redraws, list(chunk_rows.values())))
-    name = f"stratified ({hashlib.sha256(description.encode()).hexdigest()[:12]})"
-    return replace(plan, make_loader=partial(IndexedLoader, source.data, source.index, order), order=name)
+    elif cuts_units and transport.rank == 0:
+        reads = estimate_reads(choices, choice)
+        LOG.info("--train-data: sorted samples are read about %.1f times to mix them; to read faster, %s", reads, fix)
+    return choice
+
+
+async def _count_rows_in_order(transport: Transport, source: FileSource, usual: int) -> int:
+    """Return how many consecutive samples to read at once: the `usual` number, or more for large chunks."""
+    return max(
+        usual, await run_on_all(transport, partial(count_least_window, source.data, source.index, source.sample))
+    )
 
 
 def _stored_bytes(source: FileSource, dtype: torch.dtype) -> int:
@@ -155,21 +170,11 @@ async def _measure_skew(transport: Transport, job: Job, context: RankContext, or
     probes = transport.rank == 0
     if len(context.train_data.epoch_batches) > 1:
         probes = transport.rank in job.topology.leads
-    probe = partial(_probe, source, order or source.order, is_classification(job))
+    # A batch joins the windows of all streams, but the statistics of BatchNorm may come from a single window.
+    joins_streams = not context.layout.buffers
+    probe = partial(probe_skew, source, order or source.order, is_classification(job), joins_streams)
     skews: list[float] = await run_and_gather(transport, probe if probes else lambda: 0.0)
     return max(skews)
-
-
-def _probe(source: FileSource, order: WindowShuffle, classifies: bool) -> float:
-    if order.num_windows == 1 or not has_simple_labels(source.sample.y):
-        return 0.0
-    count = min(order.num_windows, max(_PROBED_BUFFERS, _PROBED_SAMPLES // order.buffer))
-    groups = [order.spans(block) for block in np.linspace(0, order.num_windows - 1, count).astype(int).tolist()]
-    try:
-        return label_skew(read_label_groups(source.data, source.index, groups, classifies), classifies)
-    except (DataError, OSError) as error:
-        raise_if_io_error("--train-data", error)
-        return 0.0  # the worker that reads these samples reports it, as --on-bad-file says
 
 
 def _warn(transport: Transport, job: Job, fix: str) -> None:

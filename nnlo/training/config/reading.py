@@ -61,7 +61,7 @@ class DataLoadingArguments(Options):
     )
     preload_data: int = option(
         0,
-        help="number of shuffle buffers to read ahead on a separate thread; each is about 32 MiB or one file",
+        help="number of shuffle buffers to read ahead on a separate thread; each takes memory of its own",
         metavar="N",
         at_least=0,
     )

@@ -15,7 +15,7 @@ from torch import nn
 
 from nnlo import Algo, MPIManager
 from nnlo.data.base import count_rows
-from nnlo.data.h5 import OPEN_FILES, H5Data
+from nnlo.data.h5 import H5Data
 from nnlo.data.hdf5.files import LISTED_NAMES
 from nnlo.errors import DataError, OptionsError, TrainingError
 from tests.support.jobs import Built
@@ -220,7 +220,15 @@ def open_descriptors(folder):
     return [link for link in links if os.path.exists(link) and os.readlink(link).startswith(str(folder))]
 
 
-def test_few_files_are_open_at_a_time(tmp_path):
+OPEN_FILES = 6
+
+
+@pytest.fixture
+def few_files(monkeypatch):
+    monkeypatch.setattr("nnlo.data.hdf5.limits.OPEN_FILES", OPEN_FILES)
+
+
+def test_few_files_are_open_at_a_time(tmp_path, few_files):
     paths, data = pieces(tmp_path, 3 * OPEN_FILES), H5Data(1)
     for _ in range(2):
         for i, path in enumerate(paths):
@@ -229,7 +237,7 @@ def test_few_files_are_open_at_a_time(tmp_path):
     assert len(open_descriptors(tmp_path)) == OPEN_FILES
 
 
-def test_twins_close_their_own_files_only(tmp_path):
+def test_twins_close_their_own_files_only(tmp_path, few_files):
     paths, data = pieces(tmp_path, OPEN_FILES + 1), H5Data(1)
     twin = copy.copy(data)
     for one in (data, twin):

@@ -264,7 +264,8 @@ def test_a_file_that_breaks_costs_little_more_than_its_samples(tmp_path, large, 
 
 
 def test_one_warning_where_files_cannot_be_mixed(tmp_path, large, monkeypatch, caplog):
-    monkeypatch.setattr("nnlo.manager.setup.sample_order.MIXING_LEVELS", MIXING_LEVELS[:2])
+    monkeypatch.setattr("nnlo.manager.setup.order_choices.MIXING_LEVELS", MIXING_LEVELS[:2])
+    monkeypatch.setattr("nnlo.data.buffer.MOST_BYTES", 0)
     train(WholeFiles(BATCH), write(tmp_path, 8))
     assert caplog.text.count(WARNING) == 1
     assert "--shuffle-buffer" in caplog.text

@@ -13,6 +13,7 @@ from nnlo.comm.costs import Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import base
 from nnlo.data.base import count_rows, slice_rows
+from nnlo.data.hdf5.missing import SCATTERED_SAMPLES
 from nnlo.errors import DataError, OptionsError, TrainingError
 from tests.support.jobs import Built
 
@@ -301,7 +302,8 @@ def test_a_wrong_dataset_name_is_reported_once(tmp_path):
     for path in paths:
         with h5py.File(path, "w") as file:
             file["pictures"], file["cls"] = np.zeros((9, 1)), np.zeros((9, 1))
-    start, end = f"no dataset 'picturs' in {paths[0]}", "correct --features-name, or the list (--train-data)"
+    start = f"no dataset 'picturs' in {paths[0]}"
+    end = f"correct --features-name, or the list (--train-data); {SCATTERED_SAMPLES}"
     assert told(nnlo.H5Data(2, "picturs", "cls"), paths) == f"{start} and 3 more files: they have cls, pictures: {end}"
     assert told(nnlo.H5Data(2, "picturs", "cls"), paths[:1]) == f"{start}: it has cls, pictures: {end}"
     assert "correct --labels-name, or" in told(nnlo.H5Data(2, "pictures", "class"), paths)

@@ -1,0 +1,160 @@
+"""The orders in which files can pass through the shuffle buffer, from the cheapest to the one that mixes best.
+
+A *unit* is what has to be decoded together: the rows of a chunk, or a file that only `load_data` can read. Small units
+go into windows of one size. For larger ones, a window holds at least one unit, and there are as many streams as the
+memory allows. Nothing here depends on the number of ranks.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from nnlo.data.aligned_shuffle import AlignedShuffle
+from nnlo.data.buffer import count_most_samples
+from nnlo.data.index import SampleIndex
+from nnlo.data.plan import FileSource
+from nnlo.data.shuffle import MOST_STREAMS, StratifiedShuffle, StreamedShuffle, WindowShuffle
+from nnlo.data.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
+from nnlo.training.job import Job
+
+#: Windows of one size, each of which cuts a unit, have to hold this many units. They then read up to a quarter more.
+_LEAST_UNITS = 4
+#: A window grows to this many units before units are cut to mix sorted samples.
+_MOST_UNITS = 16
+#: The large windows of streams last for many steps, so their skew has less time to average out.
+_STREAM_TOLERANCE = 0.01
+
+
+@dataclass(frozen=True)
+class OrderChoice:
+    """The settings of an order.
+
+    Attributes:
+        level: How finely the files are cut.
+        window: The most samples in a window.
+        streams: The number of windows that are in use side by side.
+        is_aligned: Whether the order is an `AlignedShuffle`.
+    """
+
+    level: MixingLevel
+    window: int
+    streams: int
+    is_aligned: bool
+
+
+@dataclass(frozen=True)
+class OrderChoices:
+    """The orders for the training files of a job.
+
+    Attributes:
+        job: The job.
+        source: The samples of this rank.
+        index: Those of all ranks.
+        chunk_rows: The rows in a chunk of each file; 0 if it is loaded whole.
+        sample_bytes: The size of a sample in the shuffle buffer.
+        stays_in_memory: Whether all windows are kept once they have been read.
+    """
+
+    job: Job
+    source: FileSource
+    index: SampleIndex
+    chunk_rows: Mapping[str, int]
+    sample_bytes: int
+    stays_in_memory: bool
+
+    @cached_property
+    def units(self) -> dict[str, int]:
+        """The rows in a unit of each file that has samples."""
+        units = {}
+        for file, spans in self.index.by_file(0, self.index.samples):
+            rows = spans[-1][1]
+            units[file] = min(rows, self.chunk_rows[file] or rows)
+        return units
+
+    @cached_property
+    def unit(self) -> int:
+        """The rows in the largest unit."""
+        return max(self.units.values())
+
+    @property
+    def most_samples(self) -> int:
+        """The limit for the windows of all streams together."""
+        default = max(count_most_samples(self.sample_bytes), self.source.capacity)
+        return self.job.config.data.shuffle_buffer or default
+
+    def list_for_new_run(self) -> list[OrderChoice]:
+        """The orders to try in turn, until one mixes the labels well enough."""
+        fixed = self._list_fixed()
+        if self.stays_in_memory or not self._needs_alignment():
+            return fixed
+        aligned = self.list_aligned(self.job.config.data.shuffle_buffer)
+        if aligned[0].streams < fixed[0].streams:  # more streams mix better, at a high price
+            return [*aligned, fixed[-1]]
+        return aligned
+
+    def find(self, name: str) -> OrderChoice | None:
+        """The order that a checkpoint or a record names; None if the files have other chunks now."""
+        choices = [*self._list_fixed(), *self.list_aligned(self.job.config.data.shuffle_buffer)]
+        return next((choice for choice in choices if self.name(choice) == name), None)
+
+    def name(self, choice: OrderChoice) -> str:
+        """Checkpoints and records store this name, so it has to go on standing for the same order."""
+        level = choice.level
+        settings: list[object] = [level.stretches, level.reads, not self.stays_in_memory, [*self.chunk_rows.values()]]
+        if choice.is_aligned:
+            settings += [choice.window, choice.streams]
+        digest = hashlib.sha256(repr(tuple(settings)).encode()).hexdigest()[:12]
+        return f"{'aligned' if choice.is_aligned else 'stratified'} ({digest})"
+
+    def build(self, choice: OrderChoice) -> WindowShuffle:
+        """The order of this rank's samples."""
+        index = self.source.index
+        batch = self.source.data.batch_size
+        seed = self.source.order.seed
+        windows = WindowShuffle(index.samples, batch, choice.window, seed)
+        if choice.is_aligned:
+            rows = self.chunk_rows if self.source.data.whole_files else self.units
+            edges = stretch_edges(index, rows, windows, choice.level)
+            return AlignedShuffle(edges, batch, choice.window, seed, choice.streams)
+        edges = stretch_edges(index, self.chunk_rows, windows, choice.level)
+        shuffle = StreamedShuffle if choice.streams > 1 else StratifiedShuffle
+        return shuffle(edges, batch, choice.window, seed, not self.stays_in_memory)
+
+    def _needs_alignment(self) -> bool:
+        buffer = self.source.buffer
+        if self.job.splits_batches:
+            return self.source.data.whole_files or self.unit > max(1, buffer // (MOST_STREAMS * _LEAST_UNITS))
+        if self.job.algorithm.synchronous:
+            return self.unit > max(1, buffer // _LEAST_UNITS)
+        return self.unit > self.source.capacity  # the spans of asynchronous workers match only windows of one size
+
+    def _list_fixed(self) -> list[OrderChoice]:
+        """The orders with windows of one size, which runs before version 0.9.0 took for all files."""
+        has_streams = self.job.splits_batches and not (self.stays_in_memory or self.source.data.whole_files)
+        streams = MOST_STREAMS if has_streams else 1
+        window = -(-self.source.order.buffer // streams)
+        return [OrderChoice(level, window, streams, is_aligned=False) for level in MIXING_LEVELS]
+
+    def list_aligned(self, shuffle_buffer: int | None) -> list[OrderChoice]:
+        """The aligned orders for a value of that option: with the least memory, with more, and then with cut units."""
+        most_samples = shuffle_buffer or self.most_samples
+        streams = MOST_STREAMS if self.job.splits_batches else 1
+        while streams > 1 and (streams * self.unit > most_samples or streams > self.source.data.batch_size):
+            streams //= 2  # so that the usual numbers of workers share no stream
+        room = most_samples // streams
+        if self.unit > room:
+            pieces = -(-self.unit // room)
+            least = most = -(-self.unit // pieces)
+        elif shuffle_buffer:
+            least = most = room
+        else:
+            least = max(self.unit, self.source.capacity // streams)
+            most = max(least, min(room, _MOST_UNITS * self.unit, -(-self.index.samples // streams)))
+        levels = list(MIXING_LEVELS)
+        if self.job.splits_batches:
+            levels = [replace(level, tolerance=min(level.tolerance, _STREAM_TOLERANCE)) for level in levels]
+        cheapest = OrderChoice(levels[0], least, streams, is_aligned=True)
+        return [cheapest, *(OrderChoice(level, most, streams, is_aligned=True) for level in levels[1:])]

@@ -1,0 +1,98 @@
+"""Estimates from the shapes alone how often all workers together decode the training files in an epoch."""
+
+from __future__ import annotations
+
+import math
+
+from nnlo.data.buffer import KEPT_WINDOWS
+from nnlo.data.cut import divide_rows
+from nnlo.data.h5 import H5Data
+from nnlo.data.shuffle import MOST_STREAMS, divide_streams
+from nnlo.manager.setup.order_choices import OrderChoice, OrderChoices
+from nnlo.text.formatting import format_size
+
+#: The user is warned if the size of the chunks or files multiplies the reading by this factor.
+_WARNED_FACTOR = 2
+
+
+def estimate_reads(choices: OrderChoices, choice: OrderChoice) -> float:
+    """The decoded samples of an epoch over all samples. Asynchronous workers share further windows at its end."""
+    samples = choices.source.largest_part
+    workers = _count_sharing_workers(choices)
+    if choices.job.config.sample_sizes is not None:
+        readers = float(workers)  # any sample of a batch may go to any worker
+    else:
+        # The window at the border between the samples of two workers is read by both.
+        borders = (min(workers, choice.streams) if choices.job.splits_batches else workers) - 1
+        readers = _count_stream_readers(choices, choice.streams) * (1 + borders * choice.window / samples)
+    return min(readers, workers) * _count_unit_windows(choices, choice)
+
+
+def _count_sharing_workers(choices: OrderChoices) -> int:
+    """The number of workers that draw on the same samples."""
+    return choices.job.topology.workers if choices.source.largest_part == choices.index.samples else 1
+
+
+def _count_stream_readers(choices: OrderChoices, streams: int) -> float:
+    """The mean number of workers that take rows of a stream."""
+    if not choices.job.splits_batches:
+        return 1
+    batch = choices.source.data.batch_size
+    parts = divide_rows(batch, [1] * choices.job.topology.workers)
+    rows_read = sum(
+        stream.stop - stream.start
+        for stream in divide_streams(batch, streams)
+        for part in parts
+        if max(stream.start, part.start) < min(stream.stop, part.stop)
+    )
+    return rows_read / batch
+
+
+def _count_unit_windows(choices: OrderChoices, choice: OrderChoice) -> float:
+    """The mean number of windows that have samples of a unit."""
+    unit = choices.unit
+    pieces = float(math.ceil(unit / choice.window))
+    pieces = max(pieces, min(pieces * choice.level.reads, unit * choice.level.stretches / choice.window, unit))
+    if not choice.is_aligned:
+        pieces += (unit - 1) / choice.window
+    return min(pieces, math.ceil(choices.source.largest_part / choice.window))
+
+
+def describe_reading(choices: OrderChoices, choice: OrderChoice) -> str:
+    """The factor and the memory, for the report of a dry run."""
+    is_exact = choices.job.algorithm.synchronous or _count_sharing_workers(choices) == 1
+    factor = f"{'about' if is_exact else 'at least'} {estimate_reads(choices, choice):.1f}"
+    samples = choice.window * choice.streams
+    return f"an epoch reads the files {factor} times, through a shuffle buffer of {samples:,} samples"
+
+
+def describe_large_units(choices: OrderChoices, cheapest: OrderChoice) -> str:
+    """A warning if even the `cheapest` order reads much more than it would with small units; else an empty string."""
+    if not cheapest.is_aligned:
+        return ""
+    factor = estimate_reads(choices, cheapest)
+    unavoidable = _count_stream_readers(choices, MOST_STREAMS)
+    if choices.job.config.sample_sizes is not None:
+        unavoidable = _count_sharing_workers(choices)
+    if factor < _WARNED_FACTOR * unavoidable:
+        return ""
+    fixes = [_suggest_storage(choices)]
+    for doublings in range(MOST_STREAMS.bit_length()):
+        buffer = choices.unit << doublings
+        if estimate_reads(choices, choices.list_aligned(buffer)[0]) < _WARNED_FACTOR * unavoidable:
+            memory = format_size(KEPT_WINDOWS * buffer * choices.sample_bytes)
+            fixes.insert(0, f"give --shuffle-buffer {buffer}, which takes up to {memory}")
+            break
+    what = "a file that is loaded whole" if choices.source.data.whole_files else "a chunk"
+    cause = f"{what} spans {choices.unit:,} samples"
+    return f"an epoch reads the files about {factor:.1f} times, since {cause}: {', or '.join(fixes)}"
+
+
+def _suggest_storage(choices: OrderChoices) -> str:
+    data = choices.source.data
+    parts = max(MOST_STREAMS, _count_sharing_workers(choices))
+    rows = max(1, min(choices.most_samples // MOST_STREAMS, choices.index.samples // (2 * parts)))
+    if isinstance(data, H5Data) and not data.whole_files:
+        file = max(choices.units, key=choices.units.__getitem__)
+        return f"store {data.suggest_chunks(file, rows)}"
+    return f"store at most {rows:,} samples in each {'file' if data.whole_files else 'chunk'}"

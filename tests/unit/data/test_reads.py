@@ -1,0 +1,218 @@
+"""An epoch decodes each chunk, and each file that is loaded whole, about once, and opens each file a few times."""
+
+import re
+import resource
+from collections import Counter
+
+import h5py
+import numpy as np
+import psutil
+import pytest
+from hypothesis import given, seed
+from hypothesis import strategies as st
+from torch import nn
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.data import buffer
+from nnlo.data.aligned_shuffle import AlignedShuffle
+from nnlo.data.hdf5 import files as hdf5_files
+from nnlo.data.loader import IndexedLoader
+from nnlo.data.scheduler import BatchSpan
+from tests.support.jobs import Built
+from tests.support.large_files import CLASSES, WholeFiles, small_limits, write_files
+
+BATCH = 160
+COUNTS = [200, 170, 230, 205] * 4
+CHUNK_ROWS = 100
+
+
+@seed(0)
+@given(
+    lengths=st.lists(st.integers(1, 30), min_size=1, max_size=12),
+    batch=st.integers(1, 20),
+    window=st.integers(1, 70),
+    streams=st.sampled_from([1, 2, 16]),
+    epoch=st.integers(0, 50),
+)
+def test_an_aligned_epoch_has_each_sample_once(lengths, batch, window, streams, epoch):
+    edges = np.cumsum([0, *lengths])
+    order = AlignedShuffle(edges, batch, window, 0, min(streams, batch))
+    taken = []
+    for k in range(order.batches):
+        pieces = order.batch_pieces(epoch, k)
+        assert {piece.window for piece in pieces} == set(order.windows_of(BatchSpan(epoch, k, 1)))
+        for piece in pieces:
+            spans = order.spans(piece.window)
+            samples = np.concatenate([np.arange(*span) for span in spans])
+            assert len(samples) <= window
+            assert max(lengths) > window or np.isin(spans, edges).all()
+            taken.extend(samples[piece.rows])
+        assert len(taken) == order.batch_span(k)[1]
+    assert sorted(taken) == list(range(sum(lengths)))
+
+
+class CountedChunks(nnlo.H5Data):
+    """Counts each chunk that a read touches. Its copies share `decoded`."""
+
+    def __init__(self, **options):
+        super().__init__(BATCH, **options)
+        self.decoded = Counter()
+
+    def count(self, file, spans):
+        self.decoded.update({(file, row // CHUNK_ROWS) for span in spans for row in range(*span)})
+
+    def read_spans(self, file, spans):
+        self.count(file, spans)
+        return super().read_spans(file, spans)
+
+    def fill_spans(self, file, spans, x, y):
+        self.count(file, spans)
+        super().fill_spans(file, spans, x, y)
+
+
+class CountedFiles(WholeFiles):
+    def __init__(self):
+        super().__init__(BATCH)
+        self.decoded = Counter()
+
+    def load_data(self, file):
+        self.decoded[file] += 1
+        return super().load_data(file)
+
+
+def make_manager(data, files, workers, model=lambda: nn.Linear(8, CLASSES), **options):
+    algo = nnlo.Algo("sgd", lr=0.1, mode="allreduce", loss="sparse_categorical_crossentropy")
+    options = {"split_batches": True, "output": None, **options}
+    return nnlo.MPIManager(VirtualWorld(workers + 1), data, algo, Built(model), 1, files, None, **options)
+
+
+def count_reads(data, files, workers, most_samples=4000, **options):
+    """How often an epoch with its set-up decodes a unit, on average."""
+    with small_limits(most_samples):
+        make_manager(data, files, workers, **options).train()
+    return data.decoded.total() / len(data.decoded)
+
+
+@pytest.mark.parametrize(
+    ("workers", "options", "preloading", "most"),
+    [(1, {}, 0, 1.05), (3, {}, 0, 1.3), (8, {}, 0, 1.3), (2, {}, 1, 1.1), (3, {"split_batches": False}, 0, 1.15)],
+)
+def test_a_chunk_is_decoded_about_once(workers, options, preloading, most, tmp_path, caplog):
+    files = write_files(tmp_path, COUNTS, CHUNK_ROWS)
+    assert count_reads(CountedChunks(preloading=preloading), files, workers, **options) <= most
+    assert "reads the files" not in caplog.text
+
+
+@pytest.mark.parametrize("workers", [1, 8])
+def test_a_file_is_loaded_to_count_its_samples_and_about_once_in_an_epoch(workers, tmp_path):
+    data = CountedFiles()
+    count_reads(data, write_files(tmp_path, COUNTS), workers)
+    assert data.decoded.total() <= 2 * len(COUNTS) + 1 + 2 * (workers - 1), "the first rows, and at each border"
+    assert max(data.decoded.values()) <= 4
+
+
+@pytest.mark.parametrize("kind", [CountedChunks, CountedFiles])
+@pytest.mark.parametrize("has_norm", [False, True])
+def test_sorted_files_give_mixed_batches_and_with_batchnorm_mixed_parts(kind, has_norm, tmp_path, monkeypatch):
+    def spy(loader, *arguments):
+        batch = assemble(loader, *arguments)
+        labels.append(batch.y.numpy())
+        return batch
+
+    def model():
+        return nn.Sequential(nn.Linear(8, CLASSES), nn.BatchNorm1d(CLASSES) if has_norm else nn.Identity())
+
+    labels = []
+    assemble = IndexedLoader._assemble
+    monkeypatch.setattr(IndexedLoader, "_assemble", spy)
+    files = write_files(tmp_path, [200] * 16, CHUNK_ROWS, is_sorted=True)
+    reads = count_reads(kind(), files, 2 if has_norm else 1, model=model)
+    shares = np.array([np.bincount(part, minlength=CLASSES) / len(part) for part in labels])
+    assert np.abs(shares - 1 / CLASSES).sum(1).mean() / 2 < 0.1, "0.08 for 80 random samples, 0.75 for one class"
+    assert has_norm or reads < 1.1 + (kind is CountedFiles)
+
+
+@pytest.mark.parametrize(("workers", "most_samples"), [(1, 450), (4, 450), (4, 4000)])
+def test_all_workers_together_hold_no_more_than_the_limit(workers, most_samples, tmp_path, monkeypatch):
+    def spy(template, samples, dtype):
+        sizes.append(samples)
+        return allocate(template, samples, dtype)
+
+    sizes = []
+    allocate = buffer.WindowMemory.allocate
+    monkeypatch.setattr(buffer.WindowMemory, "allocate", spy)
+    count_reads(CountedChunks(), write_files(tmp_path, [1600] * 4, CHUNK_ROWS), workers, most_samples)
+    assert 0 < sum(sizes) <= 2 * min(most_samples, 16 * CHUNK_ROWS)
+
+
+@pytest.mark.parametrize(
+    ("kind", "workers", "options", "storage"),
+    [
+        (CountedChunks, 1, {"shuffle_buffer": 25}, "store 'features' with chunks=(1, 8)"),
+        (CountedChunks, 4, {}, "store 'features' with chunks=(13, 8)"),
+        (CountedFiles, 4, {}, "store at most 13 samples in each file"),
+    ],
+)
+def test_units_that_are_too_large_get_one_warning_whose_buffer_helps(kind, workers, options, storage, tmp_path, caplog):
+    files = write_files(tmp_path, [200] * 16, CHUNK_ROWS)
+    counting = kind is CountedFiles
+    reads = count_reads(kind(), files, workers, most_samples=220, **options) - counting
+    [warning] = [text for text in caplog.messages if "reads the files" in text]
+    assert float(re.search(r"about ([\d.]+) times", warning)[1]) == pytest.approx(reads, abs=0.1)
+    assert warning.endswith(storage)
+    caplog.clear()
+    advised = int(re.search(r"shuffle.buffer.(\d+)", warning)[1])
+    assert count_reads(kind(), files, workers, most_samples=220, shuffle_buffer=advised) - counting < 1.3
+    assert "reads the files" not in caplog.text
+
+
+def test_a_dry_run_prints_the_factor(tmp_path):
+    files = write_files(tmp_path, [200] * 4, CHUNK_ROWS)
+    with small_limits():
+        report = make_manager(CountedChunks(), files, 1, shuffle_buffer=25).rehearse()
+    assert "an epoch reads the files about 4.0 times" in report
+
+
+def test_several_spans_of_a_chunk_are_read_in_one_piece(tmp_path):
+    """As `train_split` leaves them. The chunks that lie side by side are more than HDF5 keeps."""
+    features = np.random.default_rng(0).random((100, 1 << 15), "f4")
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        file.create_dataset("features", data=features, chunks=(100, 256))
+        file["labels"] = np.arange(100)
+    spans = [(start, start + 8) for start in range(0, 100, 10)]
+    x, y = np.empty((80, 1 << 15), "f4"), np.empty(80, "i8")
+    before = psutil.Process().io_counters().read_chars
+    nnlo.H5Data(1).fill_spans(str(tmp_path / "a.h5"), spans, x, y)
+    assert psutil.Process().io_counters().read_chars - before < 1.2 * features.nbytes
+    assert y.tolist() == [row for span in spans for row in range(*span)]
+    assert np.array_equal(x, features[y])
+
+
+def test_files_stay_open(tmp_path, monkeypatch):
+    def spy(file):
+        opens[file] += 1
+        return open_file(file)
+
+    opens = Counter()
+    open_file = hdf5_files.open_file
+    monkeypatch.setattr(hdf5_files, "open_file", spy)
+    count_reads(CountedChunks(), write_files(tmp_path, [30] * 24), workers=1)
+    assert len(opens) == 24
+    assert max(opens.values()) <= 2, "by the worker, and by rank 0"
+
+
+def test_a_long_list_stays_within_the_descriptors_and_the_chunk_caches(tmp_path, monkeypatch):
+    def count_open(kind):
+        return h5py.h5f.get_obj_count(types=kind)
+
+    files = write_files(tmp_path, [10] * 40, chunk_rows=10)
+    earlier_files, earlier_datasets = count_open(h5py.h5f.OBJ_FILE), count_open(h5py.h5f.OBJ_DATASET)
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (4 * (earlier_files + 20), 4096))
+    monkeypatch.setattr("nnlo.data.hdf5.limits.CACHE_BYTES", 0)
+    readers = [nnlo.H5Data(1), nnlo.H5Data(1)]
+    for file in files:
+        for reader in readers:
+            reader.read_rows(file, 0, 1)
+    assert count_open(h5py.h5f.OBJ_FILE) <= earlier_files + 20
+    assert count_open(h5py.h5f.OBJ_DATASET) <= earlier_datasets + 2 * 4 * 2, "each reader keeps those of four files"
