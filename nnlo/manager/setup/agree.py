@@ -109,7 +109,7 @@ def _warn_of_unseen_pairing(job: Job, steps: Sequence[StepFacts]) -> None:
     if names and not shown.is_pairing_seen:
         LOG.warning(
             "nnlo cannot see how the loss pairs outputs and labels, and for %s it compares each output with %s: if the "
-            "loss pairs them otherwise, pass the metric as a function of (output, labels)",
+            "loss pairs them otherwise or skips some, pass the metric as a function of (output, labels)",
             " and ".join(names),
             shown.pairing,
         )

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -56,15 +57,29 @@ def read_label_use(calls: Sequence[CrossEntropyCall], output: Any, labels: Any) 
         return LabelUse(is_seen=True)
     labels = labels.cpu().long()
     for call in calls:
-        if torch.equal(call.target.cpu(), labels.flatten()):
-            return LabelUse(call.ignore_index, Pairing.SAME, is_seen=True)
-        if pairing := _find_pairing(call, output, labels):
-            return LabelUse(call.ignore_index, pairing, is_seen=True)
-        if _has_labels(call, labels):
-            return LabelUse(call.ignore_index, Pairing.SAME, is_seen=True)
-        if labels.dim() > 1 and _has_labels(call, labels[..., 1:]):
-            return LabelUse(call.ignore_index, Pairing.NEXT)
+        if use := _read_call(call, calls, output, labels):
+            return use
     return LabelUse(is_seen=labels.dim() != 2)  # only sequences are shifted
+
+
+def _read_call(
+    call: CrossEntropyCall, calls: Sequence[CrossEntropyCall], output: Any, labels: Tensor
+) -> LabelUse | None:
+    """How one of the `calls` reads the labels; None if it is about others."""
+    ignored = call.ignore_index
+    target = call.target.cpu()
+    if torch.equal(target, labels.flatten()):
+        return LabelUse(ignored, Pairing.SAME, is_seen=True)
+    if labels.dim() < 2:
+        return LabelUse(ignored, Pairing.SAME, is_seen=True) if _has_labels(call, labels) else None
+    for scores in _list_readings(output, labels):
+        if use := _match_scores(call, calls, scores, labels):
+            return use
+    if torch.equal(target, F.pad(labels[..., 1:], (0, 1), value=ignored).flatten()):  # as transformers shifts them
+        return LabelUse(ignored, Pairing.NEXT, is_seen=True)
+    if _has_labels(call, labels):
+        return LabelUse(ignored, Pairing.SAME, is_seen=True)
+    return LabelUse(ignored, Pairing.NEXT) if _has_labels(call, labels[..., 1:]) else None
 
 
 def _has_labels(call: CrossEntropyCall, labels: Tensor) -> bool:
@@ -72,24 +87,27 @@ def _has_labels(call: CrossEntropyCall, labels: Tensor) -> bool:
     return torch.equal(call.target.cpu().sort().values, labels.flatten().sort().values)
 
 
-def _find_pairing(call: CrossEntropyCall, output: Any, labels: Tensor) -> Pairing | None:
-    if not isinstance(output, Tensor) or output.is_nested or labels.dim() < 2 or output.dim() != labels.dim() + 1:
-        return None
-    for class_axis in (-1, 1):
-        scores = output.detach().movedim(class_axis, -1)
-        if scores.shape[:-1] == labels.shape and (pairing := _match_scores(call, scores, labels)):
-            return pairing
-    return None
+def _list_readings(output: Any, labels: Tensor) -> list[Tensor]:
+    """The output with its classes on the last axis, for each axis that the shape of the labels leaves for them."""
+    if not isinstance(output, Tensor) or output.is_nested or output.dim() != labels.dim() + 1:
+        return []
+    readings = (output.detach().movedim(class_axis, -1) for class_axis in (-1, 1))
+    return [scores for scores in readings if scores.shape[:-1] == labels.shape]
 
 
-def _match_scores(call: CrossEntropyCall, scores: Tensor, labels: Tensor) -> Pairing | None:
+def _match_scores(
+    call: CrossEntropyCall, calls: Sequence[CrossEntropyCall], scores: Tensor, labels: Tensor
+) -> LabelUse | None:
     """The pairing that gives the pairs of the call; None if none does, or both a shifted and an unshifted one."""
     top_scores, top_classes = scores.max(-1)
     score_pairs = _list_pairs(call.top_scores, call.target, call.ignore_index)
     class_pairs = _list_pairs(call.top_classes, call.target, call.ignore_index)
+    # Other calls may have the other pairs, as with micro-batches.
+    all_pairs = np.concatenate([_list_pairs(other.top_scores, other.target, other.ignore_index) for other in calls])
     by_scores = []
     by_classes = []
-    by_some_scores = []  # the loss may leave out further positions, such as those of a prompt
+    by_several_calls = []
+    in_part = []  # the loss skips further positions, such as those of a prompt
     for pairing in Pairing:
         expected = _list_pairs(*pairing.select(top_scores, labels), call.ignore_index)
         if np.array_equal(score_pairs, expected):
@@ -97,10 +115,11 @@ def _match_scores(call: CrossEntropyCall, scores: Tensor, labels: Tensor) -> Pai
         if np.array_equal(class_pairs, _list_pairs(*pairing.select(top_classes, labels), call.ignore_index)):
             by_classes.append(pairing)
         if np.isin(score_pairs, expected).all():
-            by_some_scores.append(pairing)
-    matches = by_scores or by_classes or by_some_scores
-    is_ambiguous = len(matches) > 1 and Pairing.NEXT in matches
-    return matches[0] if matches and not is_ambiguous else None
+            (by_several_calls if np.isin(expected, all_pairs).all() else in_part).append(pairing)
+    matches = by_scores or by_classes or by_several_calls or in_part
+    if not matches or (len(matches) > 1 and Pairing.NEXT in matches):
+        return None
+    return LabelUse(call.ignore_index, matches[0], is_seen=matches is not in_part)
 
 
 def _list_pairs(values: Tensor, labels: Tensor, ignored_label: int) -> NDArray[np.complex128]:

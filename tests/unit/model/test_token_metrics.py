@@ -13,6 +13,8 @@ from torch.utils.data import DataLoader
 import nnlo
 from nnlo.errors import OptionsError
 from nnlo.model import WholeSetMetric
+from nnlo.model.inspect.cross_entropies import TargetRecorder
+from nnlo.model.scores.pairing import Pairing, read_label_use
 from tests.support.loops import warnings_of_nnlo
 
 TAGS = 7
@@ -171,6 +173,14 @@ def test_a_metric_pairs_outputs_and_labels_as_the_models_own_loss_does(positions
     assert [entry["acc"], entry["val_acc"]] == pytest.approx([score_after_first(positions)] * 2)
 
 
+def test_the_shift_of_transformers_shows_although_all_scores_are_equal():
+    output = torch.zeros(1, 4, TAGS)
+    labels = torch.tensor([[-100, 3, 1, 2]])
+    with TargetRecorder() as recorder:
+        token_loss(output, F.pad(labels, (0, 1), value=-100)[:, 1:])
+    assert read_label_use(recorder.calls, output, labels) == (-100, Pairing.NEXT, True)
+
+
 def test_a_shift_is_followed_with_the_classes_first_and_no_padding():
     def loss(logits, labels):
         return F.cross_entropy(logits[..., :-1], labels[:, 1:])
@@ -186,9 +196,10 @@ def test_a_shift_is_followed_with_the_classes_first_and_no_padding():
     [
         (lambda logits, labels: token_loss(-logits[:, 1:], labels[:, 1:]), "the next label"),
         (lambda logits, labels: token_loss(logits[:, :-2], labels[:, 2:]), "its own position"),
+        (lambda logits, labels: token_loss(logits[:, 3:-1], labels[:, 3:-1]), "its own position"),
         (lambda logits, labels: logits[:, :-1].gather(2, labels[:, 1:, None].relu()).mean(), "its own position"),
     ],
-    ids=["other scores", "two ahead", "no cross entropy"],
+    ids=["other scores", "two ahead", "without both ends", "no cross entropy"],
 )
 def test_a_pairing_that_does_not_show_gets_a_warning(loss, assumed):
     with warnings_of_nnlo() as warnings:
