@@ -121,9 +121,7 @@ def print_reads(script: str, megabytes: int, ranks: int, only: str) -> None:
             if only in name:
                 write_files(Path(root, name), megabytes)
         alone, together = (ranks_of(script, count, root, "--reading") for count in (1, ranks))
-    print(
-        f"| 1 rank; {ranks} ranks | bytes read / stored | opens of a file | loads of a file | added MiB | seconds |"
-    )
+    print(f"| 1 rank; {ranks} ranks | bytes read / stored | opens of a file | loads of a file | added MiB | seconds |")
     print("| --- | --- | --- | --- | --- | --- |")
     for name, figures in alone.items():
         cells = [f"{round(value, 2):g}; {round(together[name][key], 2):g}" for key, value in figures.items()]

@@ -38,7 +38,7 @@ class AlignedShuffle(WindowShuffle):
     - Every second stream runs backwards. Two neighbours then need the window that they share at the same time.
     - A short last batch takes its samples from the ends of the streams, so that no worker reads a window just for it.
     - Each stream takes its windows from one region of the list. So a batch of sorted samples is mixed even if each
-      window is a single stretch.
+      window is a single stretch. Neighbours, which a worker reads together, have regions that lie far apart.
 
     Args:
         edges: The first sample of each stretch, in ascending order, and at the end the number of samples.
@@ -100,7 +100,8 @@ class AlignedShuffle(WindowShuffle):
         first_samples = stretches.rows_at(np.array(cuts[:-1]))
         by_place = np.roll(np.argsort(first_samples), rng.integers(len(sizes)))
         middles = np.cumsum(sizes[by_place]) - sizes[by_place] / 2
-        stream_numbers = np.searchsorted(self._stream_starts, middles)
+        regions = (middles * self.streams // self.samples).astype(int)
+        stream_numbers = np.argsort(order_strata(self.streams))[regions]
         order = by_place[np.lexsort((rng.random(len(sizes)), stream_numbers))]
         return (epoch * self.samples + order).tolist(), np.cumsum(sizes[order]).tolist()
 

@@ -42,13 +42,16 @@ class LabelSample:
             self.by_file[file] = len(first), values.astype(float).tolist()
 
     def select(self, index: SampleIndex, spans: Sequence[Span]) -> NDArray[Any]:
-        """The kept values among these spans of samples' numbers."""
+        """Kept values among these spans of samples' numbers, in which each sample has the same chance to be."""
         selected: list[float] = []
+        weights: list[float] = []  # the number of samples that each value stands for
         for file, file_spans in index.locate(spans):
             samples, values = self.by_file[file]
-            for first, stop in _choose_rows(samples, self._most).searchsorted(file_spans):
+            for first, stop in _choose_rows(samples, self._most).searchsorted(file_spans).tolist():
                 selected += values[first:stop]
-        return np.array(selected)
+                weights += [samples / len(values)] * (stop - first)
+        draws = np.random.default_rng(0).uniform(0, max(weights, default=1), len(weights))
+        return np.compress(draws < np.array(weights), selected)
 
     def covers(self, index: SampleIndex) -> bool:
         """Whether it has labels of each file with samples. A subclass may count them without loading the file."""

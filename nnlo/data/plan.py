@@ -121,7 +121,7 @@ class TrainingDataPlan:
         is_replicated: Whether every worker makes all batches whole, and so must get the same ones as the others.
         digest_order: Given an epoch that this worker has finished, returns a number that must be equal on all
             workers, or None if there is no such number.
-        window_batches: The batches in a window, if the order has chosen larger ones than `batches_per_assignment`.
+        longest_assignment: Replaces a lower `batches_per_assignment`, which checkpoints compare, for large windows.
         reading: What a dry run says of how often the files are read; empty without files.
         rewind: Gives the generators that the data hold their states from before the set-up has read any batch.
     """
@@ -145,7 +145,7 @@ class TrainingDataPlan:
     size_gain: str = field(default="", kw_only=True)
     is_replicated: bool = field(default=False, kw_only=True)
     digest_order: Callable[[int], int | None] = field(default=lambda epoch: None, kw_only=True)
-    window_batches: int = field(default=0, kw_only=True)
+    longest_assignment: int = field(default=0, kw_only=True)
     reading: str = field(default="", kw_only=True)
     rewind: Callable[[], None] | None = field(default=None, kw_only=True)
 

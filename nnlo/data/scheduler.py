@@ -19,9 +19,9 @@ from nnlo.runtime.worker_info import WorkerInfo
 UNBOUNDED = 1 << 62
 
 #: Spans per worker into which the rest of an epoch is divided. With few, long spans, few workers read the same window.
-_SPANS_PER_WORKER = 2
+SPANS_PER_WORKER = 2
 #: The same where fast workers cannot run on into the next epoch: shorter spans reduce their wait for slow ones.
-_SPANS_PER_WORKER_AT_BARRIER = 8
+SPANS_PER_WORKER_AT_BARRIER = 8
 
 
 @dataclass(order=True, slots=True)
@@ -198,7 +198,7 @@ class BatchScheduler:
     def lookahead(self, worker: int) -> int:
         """The batches that a worker may hold in advance: few near an epoch's end, so that no other waits for it."""
         pool = self._pool_of[worker]
-        return min(self.most_ahead, (pool.batches - pool.next) // (_SPANS_PER_WORKER * len(pool.workers)))
+        return min(self.most_ahead, (pool.batches - pool.next) // (SPANS_PER_WORKER * len(pool.workers)))
 
     def assign(self, worker: int) -> BatchSpan | None:
         """The next span for a worker; None if there is none now, or none any more."""
@@ -230,7 +230,7 @@ class BatchScheduler:
         if len(pool.workers) == 1:
             return remaining if pool.batches == UNBOUNDED else self._round_up_to_updates(min(remaining, self.grain))
         must_wait = self.synchronous or pool.epoch == self.epochs - 1
-        num_spans = (_SPANS_PER_WORKER_AT_BARRIER if must_wait else _SPANS_PER_WORKER) * len(pool.workers)
+        num_spans = (SPANS_PER_WORKER_AT_BARRIER if must_wait else SPANS_PER_WORKER) * len(pool.workers)
         min_length = 1 if must_wait else min(self.least, pool.batches // num_spans)
         return self._round_up_to_updates(min(self.grain, max(min_length, -(-remaining // num_spans))))
 

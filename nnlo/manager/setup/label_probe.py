@@ -19,6 +19,8 @@ from nnlo.io_errors import raise_if_io_error
 #: To judge the mixing, the labels of enough shuffle buffers are read to reach both of these numbers.
 _PROBED_BUFFERS = 8
 _PROBED_SAMPLES = 1024
+#: An aligned window may be a single file, so it takes more of them to meet the files of a rare class.
+_PROBED_ALIGNED_WINDOWS = 64
 
 
 def probe_skew(source: FileSource, order: WindowShuffle, classifies: bool, joins_streams: bool) -> float:
@@ -28,6 +30,7 @@ def probe_skew(source: FileSource, order: WindowShuffle, classifies: bool, joins
     count = min(order.num_windows, max(_PROBED_BUFFERS, _PROBED_SAMPLES // order.buffer))
     try:
         if isinstance(order, AlignedShuffle):
+            count = max(count, min(2 * order.num_windows, _PROBED_ALIGNED_WINDOWS) // order.streams)
             groups = _read_labels_in_use(source, order, count, classifies, joins_streams)
             return label_skew(groups, classifies) if groups else 0.0
         labels = _read_labels(source, order, _spread(count, order.num_windows), classifies)
@@ -50,7 +53,9 @@ def _read_labels_in_use(
     labels_per_row = np.median([len(values) for values in labels.values()]) * order.streams / order.batch
     rng = np.random.default_rng(0)
     groups = []
-    for pieces in times:
+    # The same windows at a second time would double what chance has done to them.
+    distinct_times = {tuple(piece.window for piece in pieces): pieces for pieces in times}
+    for pieces in distinct_times.values():
         known = [piece for piece in pieces if piece.window in labels]
         parts = [rng.permutation(labels[piece.window])[: ceil(labels_per_row * len(piece.rows))] for piece in known]
         if parts:

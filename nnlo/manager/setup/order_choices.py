@@ -56,6 +56,7 @@ class OrderChoices:
         chunk_rows: The rows in a chunk of each file; 0 if it is loaded whole.
         sample_bytes: The size of a sample in the shuffle buffer.
         stays_in_memory: Whether all windows are kept once they have been read.
+        has_own_parts: Whether each worker has samples of its own.
     """
 
     job: Job
@@ -64,6 +65,7 @@ class OrderChoices:
     chunk_rows: Mapping[str, int]
     sample_bytes: int
     stays_in_memory: bool
+    has_own_parts: bool
 
     @cached_property
     def units(self) -> dict[str, int]:
@@ -127,9 +129,7 @@ class OrderChoices:
         buffer = self.source.buffer
         if self.job.splits_batches:
             return self.source.data.whole_files or self.unit > max(1, buffer // (MOST_STREAMS * _LEAST_UNITS))
-        if self.job.algorithm.synchronous:
-            return self.unit > max(1, buffer // _LEAST_UNITS)
-        return self.unit > self.source.capacity  # the spans of asynchronous workers match only windows of one size
+        return self.unit > max(1, buffer // _LEAST_UNITS)
 
     def _list_fixed(self) -> list[OrderChoice]:
         """The orders with windows of one size, which runs before version 0.9.0 took for all files."""

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
+
 from nnlo.data.buffer import KEPT_WINDOWS
 from nnlo.data.cut import divide_rows
 from nnlo.data.h5 import H5Data
+from nnlo.data.index import SampleIndex
+from nnlo.data.scheduler import SPANS_PER_WORKER, SPANS_PER_WORKER_AT_BARRIER
 from nnlo.data.shuffle import MOST_STREAMS, divide_streams
 from nnlo.manager.setup.order_choices import OrderChoice, OrderChoices
 from nnlo.text.formatting import format_size
@@ -16,21 +20,56 @@ _WARNED_FACTOR = 2
 
 
 def estimate_reads(choices: OrderChoices, choice: OrderChoice) -> float:
-    """The decoded samples of an epoch over all samples. Asynchronous workers share further windows at its end."""
-    samples = choices.source.largest_part
-    workers = _count_sharing_workers(choices)
+    """The decoded samples of an epoch over all samples."""
+    readers = _count_fixed_readers(choices) or _count_window_readers(choices, choice)
+    return readers * _count_unit_windows(choices, choice)
+
+
+def _count_fixed_readers(choices: OrderChoices) -> float | None:
+    """The mean number of workers that read a unit, if the options decide that and the order does not."""
+    workers = choices.job.topology.workers
     if choices.job.config.sample_sizes is not None:
-        readers = float(workers)  # any sample of a batch may go to any worker
-    else:
-        # The window at the border between the samples of two workers is read by both.
-        borders = (min(workers, choice.streams) if choices.job.splits_batches else workers) - 1
-        readers = _count_stream_readers(choices, choice.streams) * (1 + borders * choice.window / samples)
-    return min(readers, workers) * _count_unit_windows(choices, choice)
+        return workers  # any sample of a batch may go to any worker
+    if choices.has_own_parts:
+        return max(1, workers * _count_units(choices, choices.source.index) / _count_units(choices, choices.index))
+    return None
 
 
-def _count_sharing_workers(choices: OrderChoices) -> int:
-    """The number of workers that draw on the same samples."""
-    return choices.job.topology.workers if choices.source.largest_part == choices.index.samples else 1
+def _count_units(choices: OrderChoices, index: SampleIndex) -> int:
+    """The number of units that hold the samples of `index`."""
+    count = 0
+    for file, spans in index.by_file(0, index.samples):
+        starts, stops = np.array(spans).T
+        firsts = starts // choices.units[file]
+        lasts = (stops - 1) // choices.units[file]
+        count += int(np.sum(lasts - firsts + 1) - np.sum(firsts[1:] == lasts[:-1]))
+    return count
+
+
+def _count_window_readers(choices: OrderChoices, choice: OrderChoice) -> float:
+    """The mean number of workers that read a window."""
+    job = choices.job
+    workers = job.topology.workers
+    windows = choices.index.samples / choice.window
+    if _shares_spans(choices):
+        usual = _count_span_readers(workers, windows, SPANS_PER_WORKER)
+        in_last_epoch = _count_span_readers(workers, windows, SPANS_PER_WORKER_AT_BARRIER)
+        readers = usual + (in_last_epoch - usual) / max(1, job.epochs)
+        return min(readers, 1 + choice.window / choices.source.data.batch_size)
+    # The window at the border between the samples of two workers is read by both.
+    borders = (min(workers, choice.streams) if job.splits_batches else workers) - 1
+    return min(workers, _count_stream_readers(choices, choice.streams) * (1 + borders / windows))
+
+
+def _shares_spans(choices: OrderChoices) -> bool:
+    """Whether workers take spans of batches as they become free."""
+    return not (choices.job.algorithm.synchronous or choices.has_own_parts) and choices.job.topology.workers > 1
+
+
+def _count_span_readers(workers: int, windows: float, spans_per_worker: int) -> float:
+    """The mean number of workers that read a window, if a span is a fixed share of what is left of the epoch."""
+    windows_left = np.arange(1, math.ceil(windows) + 1)
+    return float(np.minimum(workers, 1 + spans_per_worker * workers / windows_left).mean())
 
 
 def _count_stream_readers(choices: OrderChoices, streams: int) -> float:
@@ -60,10 +99,9 @@ def _count_unit_windows(choices: OrderChoices, choice: OrderChoice) -> float:
 
 def describe_reading(choices: OrderChoices, choice: OrderChoice) -> str:
     """The factor and the memory, for the report of a dry run."""
-    is_exact = choices.job.algorithm.synchronous or _count_sharing_workers(choices) == 1
-    factor = f"{'about' if is_exact else 'at least'} {estimate_reads(choices, choice):.1f}"
+    factor = estimate_reads(choices, choice)
     samples = choice.window * choice.streams
-    return f"an epoch reads the files {factor} times, through a shuffle buffer of {samples:,} samples"
+    return f"an epoch reads the files about {factor:.1f} times, through a shuffle buffer of {samples:,} samples"
 
 
 def describe_large_units(choices: OrderChoices, cheapest: OrderChoice) -> str:
@@ -71,28 +109,28 @@ def describe_large_units(choices: OrderChoices, cheapest: OrderChoice) -> str:
     if not cheapest.is_aligned:
         return ""
     factor = estimate_reads(choices, cheapest)
-    unavoidable = _count_stream_readers(choices, MOST_STREAMS)
-    if choices.job.config.sample_sizes is not None:
-        unavoidable = _count_sharing_workers(choices)
+    unavoidable = _count_fixed_readers(choices) or _count_stream_readers(choices, MOST_STREAMS)
     if factor < _WARNED_FACTOR * unavoidable:
         return ""
-    fixes = [_suggest_storage(choices)]
+    file = max(choices.units, key=choices.units.__getitem__)
+    fixes = [_suggest_storage(choices, file)]
+    if _shares_spans(choices) and choices.unit <= cheapest.window:
+        fixes = ["asynchronous workers share these, so give --synchronous or --split-batches if reading is slow"]
     for doublings in range(MOST_STREAMS.bit_length()):
         buffer = choices.unit << doublings
         if estimate_reads(choices, choices.list_aligned(buffer)[0]) < _WARNED_FACTOR * unavoidable:
             memory = format_size(KEPT_WINDOWS * buffer * choices.sample_bytes)
             fixes.insert(0, f"give --shuffle-buffer {buffer}, which takes up to {memory}")
             break
-    what = "a file that is loaded whole" if choices.source.data.whole_files else "a chunk"
+    what = f"{file}, which is loaded whole," if choices.source.data.whole_files else f"a chunk of {file}"
     cause = f"{what} spans {choices.unit:,} samples"
     return f"an epoch reads the files about {factor:.1f} times, since {cause}: {', or '.join(fixes)}"
 
 
-def _suggest_storage(choices: OrderChoices) -> str:
+def _suggest_storage(choices: OrderChoices, file: str) -> str:
     data = choices.source.data
-    parts = max(MOST_STREAMS, _count_sharing_workers(choices))
+    parts = max(MOST_STREAMS, choices.job.topology.workers)
     rows = max(1, min(choices.most_samples // MOST_STREAMS, choices.index.samples // (2 * parts)))
     if isinstance(data, H5Data) and not data.whole_files:
-        file = max(choices.units, key=choices.units.__getitem__)
         return f"store {data.suggest_chunks(file, rows)}"
     return f"store at most {rows:,} samples in each {'file' if data.whole_files else 'chunk'}"

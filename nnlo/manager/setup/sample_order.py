@@ -19,12 +19,15 @@ from nnlo.manager.data_setup import DATASET_ORDER, count_least_window, is_classi
 from nnlo.manager.setup.label_probe import probe_skew
 from nnlo.manager.setup.order_choices import OrderChoice, OrderChoices
 from nnlo.manager.setup.read_factor import describe_large_units, describe_reading, estimate_reads
+from nnlo.model.sync_norm.layers import list_norms
 from nnlo.roles.context import RankContext
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run
 
 #: The name of the order of data that are shuffled as a whole.
 _WHOLE = "whole"
+#: Assigned spans do not end where aligned windows do. With this many in a span, few are read by two workers.
+_ASSIGNED_WINDOWS = 8
 
 
 async def choose_order(transport: Transport, job: Job, context: RankContext) -> RankContext:
@@ -104,14 +107,15 @@ async def _mix(
 
     assert plan.index is not None
     chunk_rows = await _share_chunk_rows(transport, source)
-    choices = OrderChoices(job, source, plan.index, chunk_rows, sample_bytes, stays_in_memory)
+    has_own_parts = len(plan.epoch_batches) > 1
+    choices = OrderChoices(job, source, plan.index, chunk_rows, sample_bytes, stays_in_memory, has_own_parts)
     choice = choices.find(stored) if stored else None
     choice = choice or await _choose_by_labels(transport, job, context, choices)
     return replace(
         plan,
         make_loader=partial(IndexedLoader, source.data, source.index, choices.build(choice)),
         order=choices.name(choice),
-        window_batches=choice.window // batch if choice.is_aligned else 0,
+        longest_assignment=_ASSIGNED_WINDOWS * choice.window // batch if choice.is_aligned else 0,
         reading=plan.reading if stays_in_memory else describe_reading(choices, choice),
     )
 
@@ -171,7 +175,7 @@ async def _measure_skew(transport: Transport, job: Job, context: RankContext, or
     if len(context.train_data.epoch_batches) > 1:
         probes = transport.rank in job.topology.leads
     # A batch joins the windows of all streams, but the statistics of BatchNorm may come from a single window.
-    joins_streams = not context.layout.buffers
+    joins_streams = not (context.layout.buffers or list_norms(context.module, includes_plain=True))
     probe = partial(probe_skew, source, order or source.order, is_classification(job), joins_streams)
     skews: list[float] = await run_and_gather(transport, probe if probes else lambda: 0.0)
     return max(skews)

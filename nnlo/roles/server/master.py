@@ -86,7 +86,7 @@ class Master(Coordinator):
             context.train_data.epoch_batches,
             workers,
             job.epochs if job.rounds is None else NEVER,  # rejected updates do not count towards --rounds
-            grain=max(context.train_data.batches_per_assignment, context.train_data.window_batches),
+            grain=max(context.train_data.batches_per_assignment, context.train_data.longest_assignment),
             unit=plan.sync_every,
             synchronous=plan.is_synchronous,
             evenly=not plan.backup_workers,

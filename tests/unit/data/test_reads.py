@@ -17,6 +17,8 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import buffer
 from nnlo.data.aligned_shuffle import AlignedShuffle
 from nnlo.data.hdf5 import files as hdf5_files
+from nnlo.data.index import SampleIndex
+from nnlo.data.label_sample import LabelSample
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.scheduler import BatchSpan
 from tests.support.jobs import Built
@@ -81,8 +83,8 @@ class CountedFiles(WholeFiles):
         return super().load_data(file)
 
 
-def make_manager(data, files, workers, model=lambda: nn.Linear(8, CLASSES), **options):
-    algo = nnlo.Algo("sgd", lr=0.1, mode="allreduce", loss="sparse_categorical_crossentropy")
+def make_manager(data, files, workers, model=lambda: nn.Linear(8, CLASSES), mode="allreduce", **options):
+    algo = nnlo.Algo("sgd", lr=0.1, mode=mode, loss="sparse_categorical_crossentropy")
     options = {"split_batches": True, "output": None, **options}
     return nnlo.MPIManager(VirtualWorld(workers + 1), data, algo, Built(model), 1, files, None, **options)
 
@@ -121,7 +123,8 @@ def test_sorted_files_give_mixed_batches_and_with_batchnorm_mixed_parts(kind, ha
         return batch
 
     def model():
-        return nn.Sequential(nn.Linear(8, CLASSES), nn.BatchNorm1d(CLASSES) if has_norm else nn.Identity())
+        norm = nn.BatchNorm1d(CLASSES, track_running_stats=False) if has_norm else nn.Identity()
+        return nn.Sequential(nn.Linear(8, CLASSES), norm)
 
     labels = []
     assemble = IndexedLoader._assemble
@@ -172,6 +175,25 @@ def test_a_dry_run_prints_the_factor(tmp_path):
     with small_limits():
         report = make_manager(CountedChunks(), files, 1, shuffle_buffer=25).rehearse()
     assert "an epoch reads the files about 4.0 times" in report
+
+
+@pytest.mark.parametrize("options", [{"mode": "downpour"}, {"data_split": "even"}], ids=str)
+def test_the_factor_counts_workers_that_share_files(options, tmp_path):
+    files = write_files(tmp_path, [1280] * 12)
+    options = {"split_batches": False, **options}
+    with small_limits():
+        report = make_manager(CountedFiles(), files, 3, **options).rehearse()
+    reads = count_reads(CountedFiles(), files, 3, **options) - 1
+    assert float(re.search(r"about ([\d.]+) times", report)[1]) == pytest.approx(reads, rel=0.2)
+
+
+def test_the_kept_labels_of_a_large_file_count_for_all_its_samples():
+    counts = [50_000, *[100] * 500]
+    index = SampleIndex.of(list(map(str, range(len(counts)))), counts)
+    labels = LabelSample(len(counts), classifies=True)
+    for file, count in zip(index.files, counts, strict=True):
+        labels.add(file, np.full(count, file == "0"))
+    assert labels.select(index, [(0, index.samples)]).mean() == pytest.approx(0.5, abs=0.1)
 
 
 def test_several_spans_of_a_chunk_are_read_in_one_piece(tmp_path):
