@@ -21,6 +21,7 @@ from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.threads import allowed_cores
 from tests.mpi.forked import draw_blank
 from tests.mpi.launch import IMPLEMENTATIONS, available
+from tests.support.file_seconds import FileSeconds
 from tests.support.sampling import find_left_out
 from tests.support.scheduling import Scheduling, set_priority
 from tests.support.tiers import find_quick, imports_extra, list_params
@@ -39,8 +40,11 @@ settings.load_profile("patient")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--device", help="the accelerator that trainings use: standin, or a real one such as cuda")
     parser.addoption("--tier", choices=("quick", "slow"), help="only the tests of `make test`, or only the others")
-    parser.addoption("--first-rows", action="store_true", help="of the conformance table, only each mode's first row")
+    parser.addoption(
+        "--first-rows", action="store_true", help="of the conformance table, a sample of modes' first rows"
+    )
     parser.addoption("--all-cases", action="store_true", help="also tests marked `sweep`, and all of `sampled` ones")
+    parser.addoption("--file-seconds", action="store_true", help="print the seconds of each file, the dearest first")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -50,6 +54,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["OMP_NUM_THREADS"] = "1"
     os.fsync = _skip_fsync
     keep_trackers_offline()
+    if config.getoption("--file-seconds"):
+        config.pluginmanager.register(FileSeconds())
     if config.getoption("--device") == "standin":
         importlib.import_module("tests.support.standin")
     elif config.getoption("--device"):
@@ -88,6 +94,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if config.getoption("--first-rows"):
         first = {}
         _deselect(config, items, {item for item, row in rows.items() if first.setdefault(row.mode, row) is not row})
+        for item in rows:
+            item.add_marker(pytest.mark.sampled(4), append=False)
     if not config.getoption("--all-cases"):
         _deselect(config, items, find_left_out(items))
     if tier := config.getoption("--tier"):

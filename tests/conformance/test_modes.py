@@ -72,6 +72,7 @@ def on_quadratic(row: Row, workers: int = 3, epochs: int | None = None, make: Ca
     return train_here(world(row, workers), Rows(x, y, 8), algo, make, **options)
 
 
+@pytest.mark.sampled(20)
 @each_long_training
 def test_converges_on_a_quadratic(row: Row) -> None:
     run = on_quadratic(row)
@@ -121,6 +122,7 @@ def test_any_number_of_workers_keeps_types_and_shapes(workers: int, dtype: torch
     assert run.last["val_loss"] < run.history["epochs"][0]["loss"]
 
 
+@pytest.mark.sampled(26)
 @each_training
 def test_same_seed_same_bits(row: Row) -> None:
     first, second = on_quadratic(row, epochs=2), on_quadratic(row, epochs=2)
@@ -128,7 +130,7 @@ def test_same_seed_same_bits(row: Row) -> None:
     assert first.history["epochs"] == second.history["epochs"]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(26)
 @each_long_training
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
 def test_half_types_train_or_are_refused(dtype: torch.dtype, row: Row) -> None:
@@ -156,6 +158,7 @@ class Still(nn.Module):
         return 0.0 * self.inner(x)
 
 
+@pytest.mark.sampled(26)
 @each_training
 def test_zero_gradients_leave_the_weights_as_they_are(row: Row) -> None:
     run = on_quadratic(row, epochs=2, make=Still)

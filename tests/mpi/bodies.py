@@ -14,14 +14,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
 
-from tests.mpi.cases import list_cases
+from tests.mpi.cases import list_cases, read_most_cases
 from tests.mpi.launch import IMPLEMENTATIONS, SLOW, Job, JobFailure, Result
 from tests.mpi.run_bodies import merge
 
@@ -36,11 +36,13 @@ SECONDS = pytest.StashKey[float]()
 
 @dataclass(frozen=True)
 class Body:
-    """A function of a module, and the seconds that it may take."""
+    """A function of a module, and the seconds that it may take. The other fields are for sampling."""
 
     path: Path
     name: str
     seconds: float
+    most_cases: int | None = None
+    arguments: dict[str, Any] = field(default_factory=dict, compare=False)
 
     def __str__(self) -> str:
         """As the runner is told."""
@@ -50,7 +52,11 @@ class Body:
 def list_bodies(module: ModuleType, seconds: float) -> list[Body]:
     """The bodies of a module, or their cases."""
     functions = [value for name, value in vars(module).items() if name.startswith("body_")]
-    return [Body(Path(module.__file__), name, seconds) for function in functions for name in list_cases(function)]
+    return [
+        Body(Path(module.__file__), name, seconds, read_most_cases(function), arguments)
+        for function in functions
+        for name, arguments in list_cases(function).items()
+    ]
 
 
 def bodies_test(

@@ -52,6 +52,7 @@ def body_fit_with_unequal_numbers_of_loader_processes(comm):
     assert_same_weights(weights, train(Alone(), network(), load()))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", ["dataset", "processes", "stream"])
 def body_a_loop_with_random_shares_resumes(comm, form):
     loader = (

@@ -53,6 +53,7 @@ def train_alone(comm, loader, loss, is_random):
         return train(run, build_model(), loader, loss=loss)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("form", "collation"), CASES, ids=list(map(", ".join, CASES)))
 def body_a_loop_resumes_at_its_short_batch_on_more_ranks(comm, form, collation):
     collate, loss = COLLATIONS[collation]

@@ -45,6 +45,7 @@ def deep() -> nn.Module:
     return nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Tanh(), nn.Linear(5, 2))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "algo", [allreduce(**PARTS), local(sync_every=3, post_local_from=1)], ids=["allreduce", "local"]
 )

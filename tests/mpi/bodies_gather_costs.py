@@ -58,6 +58,7 @@ def record_collectives():
         yield started
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("copies", [1, 1000])
 @pytest.mark.parametrize("transport", TRANSPORTS)
 @pytest.mark.parametrize("way", ["fit", "loop"])

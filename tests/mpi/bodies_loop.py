@@ -177,6 +177,7 @@ SCRIPTS = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", SCRIPTS)
 def body_allreduce_is_one_process(comm, name):
     script = SCRIPTS[name]
@@ -259,6 +260,7 @@ def body_evaluation_and_early_stopping(comm, mode):
         assert loops.classify(model, loops.dataset(23)[:]).item() == pytest.approx(losses[-1], abs=1e-5)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(("stop", "everyone"), [("epoch", True), ("epoch", False), ("all", False)])
 def body_leaving_early(comm, mode, stop, everyone):
@@ -337,6 +339,7 @@ def interrupted(comm, folder, at_step, **options):
     return state, seen
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "step"),
     [

@@ -81,6 +81,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("fixed", [False, True])
 @pytest.mark.parametrize("change", CHANGES)
 def body_what_the_loop_has_changed_is_kept(comm, change, fixed):
@@ -271,6 +272,7 @@ FORMS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(("first", "second", "most"), [(6, 12, 2), (12, 6, 2), (3, 15, 5), (6, 6, 2)])
 def body_two_loaders_are_cut_in_proportion(comm, first, second, most, form):
@@ -303,6 +305,7 @@ def with_meters(name):
     return step
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("micro_batch", [1, 2, 5, None])
 @pytest.mark.parametrize("name", ["mean", "masked", "gathered"])
 def body_the_dict_is_that_of_the_global_batch(comm, name, micro_batch):

@@ -75,6 +75,7 @@ def train_and_validate(run, gather, model, samples=SAMPLES, prepares_validation=
     return model.state_dict(), printed
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("function", ["run.gather", "nnlo.gather"])
 @pytest.mark.parametrize("case", ["usual", "unprepared validation", "one short batch", "prefetcher"])
 def body_the_line_gives_every_worker_the_numbers_of_one_process(comm, function, case):
@@ -231,6 +232,7 @@ def add_losses(run, model, every=1, whole_weights=nn.Module.state_dict):
     return dict(whole_weights(model)), total / SAMPLES if is_plain else run.finish()["epochs"][0]["loss"]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("every", [1, 2])
 @pytest.mark.parametrize("wrap", ["nothing", "buckets", "ddp", "fsdp"])
 def body_summed_losses_are_added(comm, wrap, every):

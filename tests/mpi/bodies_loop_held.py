@@ -75,6 +75,7 @@ def body_a_group_may_end_with_a_padding_batch(comm, way):
     compare(comm, script)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["first is short", "second is short", "compiled"])
 def body_one_of_two_loaders_may_have_a_padding_batch(comm, way):
     sizes = (27, 32) if way == "first is short" else (32, 27)
@@ -264,6 +265,7 @@ def body_a_gradient_penalty_passes_through_a_model_that_gathers(comm, epochs):
     compare(comm, script, sync_batchnorm=None)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", list(OWN_ROWS))
 def body_a_derivative_of_own_rows_is_exact(comm, way):
     def loss(model, batch):
@@ -278,6 +280,7 @@ def body_a_derivative_of_own_rows_is_exact(comm, way):
     compare(comm, script, sync_batchnorm=None)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", [*WARNED, "forward mode"])
 def body_a_derivative_that_may_be_right_gets_one_warning(comm, way):
     def loss(model, batch):

@@ -23,6 +23,7 @@ CASES = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("form", "stop", "options"), CASES.values(), ids=list(CASES))
 def body_a_loop_stops_within_three_steps(comm, form, stop, options):
     with shared_folder(comm) as folder:

@@ -29,6 +29,7 @@ from tests.support.rank_files import shared_folder
 test = bodies_test(ranks=(5,), seconds=90, others=())
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("seed", covering_seeds(splits=True))
 def body_a_composed_loop(comm, seed):
     case = draw_case(seed, splits=True)
@@ -36,6 +37,7 @@ def body_a_composed_loop(comm, seed):
     assert verdict == "passed", f"{case}\n{reason}"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["MicroBatchesUnderAutocast", "MicroBatchesThatChangeTheModel", "FixedMicroBatches"])
 def body_a_habit_of_micro_batches_trains_alike_in_fit(comm, name):
     case = replace(draw_case(len(name), splits=True), habits=(getattr(micro, name),))
@@ -53,6 +55,7 @@ AWKWARD = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", AWKWARD)
 def body_an_awkward_pair_of_habits(comm, name):
     case = replace(draw_case(2, splits=True), habits=AWKWARD[name])
@@ -79,6 +82,7 @@ LOADERS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", LOADERS)
 def body_forms_of_data_resume(comm, name):
     expected = train(Alone(), network(), LOADERS[name]())

@@ -477,6 +477,7 @@ def train_scaled(comm, stop=None, **options):
         return model.state_dict() | {"scale": scaler.get_scale()}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("codec", ["fp16", "bins", "topk:ratio=0.1", "powersgd"])
 def body_a_scaler_and_a_codec_resume_exactly(comm, codec):
     with shared_folder(comm) as folder:

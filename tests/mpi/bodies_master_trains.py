@@ -72,6 +72,7 @@ def on_two_ranks(comm, **options):
     return comm.bcast(result)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("options", SETTINGS)
 def body_the_bits_are_those_of_one_rank_more(comm: MPI.Intracomm, options) -> None:
     weights, losses = fit(comm, **options)

@@ -53,6 +53,7 @@ def train_fixed(comm, form, **options):
         return accumulate(run, build_random_model(), RANDOM_LOADERS[form]())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("form", ["samples", "processes", "batches", "stream"])
 def body_fixed_micro_batches_train_as_on_one_rank(comm, form):
     expected = train_fixed(comm.Split(comm.rank), "collate_fn" if form == "processes" else form)
@@ -132,6 +133,7 @@ def body_split_takes_whole_micro_batches(comm):
     assert comm.allgather(len(batch[0])) == [4, 4, 6]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [0, 1])
 def body_graphs_train_as_in_plain_torch(comm, processes):
     loader = DataLoader(Graphs(), BATCH, collate_fn=join_graphs, num_workers=processes)

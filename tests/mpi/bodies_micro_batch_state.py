@@ -42,6 +42,7 @@ def accumulate(run, model, step, loader=None):
             optimizer.step()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", EXACT_LAYERS)
 def body_a_change_that_holds_for_the_batch_is_made_once(comm, name, way):
@@ -52,6 +53,7 @@ def body_a_change_that_holds_for_the_batch_is_made_once(comm, name, way):
     assert not [text for text in texts if "micro" in text]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", WAYS)
 def body_a_buffer_that_follows_the_samples_is_named_and_the_same_on_any_ranks(comm, way):
     alone, model = Network(RunningScale()), Network(RunningScale())
@@ -155,6 +157,7 @@ def contrastive(model, batch):
     return F.cross_entropy(10 * left @ right.T, torch.arange(len(left)))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 @pytest.mark.parametrize("name", ["contrastive", "masked"])

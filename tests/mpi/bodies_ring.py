@@ -176,6 +176,7 @@ def train(model, optimizer, loader, backward):
         optimizer.step()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("way", "backend"), [("fit", "auto"), ("loop", "auto"), ("loop", "mpi-native")])
 def body_buckets_train_as_plain_torch(comm, way, backend):
     expected, optimizer, loader = build()

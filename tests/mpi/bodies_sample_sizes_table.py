@@ -172,6 +172,7 @@ def find_cost(parts):
     return max(len(part) * max(part) for part in parts)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("place", "kind", "form"), CELLS)
 def body_batches_are_cut_by_size_and_the_weights_stay(comm, place, kind, form):
     key = place, kind == "dataset"  # all readers of files give the same samples

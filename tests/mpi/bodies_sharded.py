@@ -34,6 +34,7 @@ from tests.support.sharded import Model, assert_equal_to_plain, running, texts, 
 test = bodies_test(ranks=(4,), seconds=60, others=())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["fsdp", "hybrid", "blocks", "ddp"])
 @pytest.mark.parametrize("accumulation", [1, 3])
 def body_the_weights_are_those_of_one_process(comm, kind, accumulation):
@@ -174,6 +175,7 @@ def body_no_sync_reduces_nothing(comm):
             assert (gain.grad is None) == (step == 0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["fsdp", "ddp"])
 @pytest.mark.parametrize("samples", [1, 9])
 def body_an_evaluation_sees_each_sample_once(comm, kind, samples):
@@ -201,6 +203,7 @@ def body_an_evaluation_sees_each_sample_once(comm, kind, samples):
         evaluate(model)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("accumulation", "stop"), [(1, (1, 0)), (3, (0, 3))])
 def body_a_stopped_run_resumes_to_the_same_bits(comm, accumulation, stop):
     evaluate = torch.no_grad()(lambda model: model(texts(1)))
@@ -216,6 +219,7 @@ def body_a_stopped_run_resumes_to_the_same_bits(comm, accumulation, stop):
         assert not list(folder.glob(f"{store.UNFINISHED_PREFIX}*"))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("first_kind", "first_size", "second_kind", "second_size"),
     [
@@ -238,6 +242,7 @@ def body_a_run_resumes_at_another_size(comm, first_kind, first_size, second_kind
             loops.rest_until_all_come(comm)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("size", [2, 4])
 def body_a_resuming_worker_opens_only_its_own_shard(comm, size):
     with shared_folder(comm) as folder:
@@ -322,6 +327,7 @@ def body_a_folder_of_one_host_is_refused(comm):
             train(run, "fsdp")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["fsdp", "hybrid", "columns", "ddp", "plain"])
 def body_saved_weights_are_whole(comm, kind):
     with shared_folder(comm) as folder, running(comm) as run:
@@ -369,6 +375,7 @@ def body_a_collective_of_one_worker_is_named(comm, call, advice):
             run.barrier()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "dsgd", "downpour"])
 def body_the_script_has_collectives_of_its_own(comm, mode):
     def add_up():

@@ -50,6 +50,7 @@ def equals_virtual(comm: MPI.Intracomm, data: Data, **options: Any) -> None:
         check_equal(run, virtual)
 
 
+@pytest.mark.sampled(2)
 def body_synchronous_training_equals_the_virtual_clocks(comm: MPI.Intracomm) -> None:
     """A ragged last batch, dropout and BatchNorm included."""
     equals_virtual(comm, Rows(X, Y, 10), synchronous=True)
@@ -63,6 +64,7 @@ def body_synchronous_training_on_a_generator(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, Batches(cut(X, Y, [16] * 12 + [13])), synchronous=True)
 
 
+@pytest.mark.sampled(2)
 def body_asynchronous_training_with_one_worker_equals_the_virtual_clocks(comm: MPI.Intracomm) -> None:
     pair = comm.Split(int(comm.rank < 2))
     if comm.rank < 2:
@@ -120,6 +122,7 @@ def body_batch_norm_validates_as_in_one_process(comm: MPI.Intracomm) -> None:
     assert abs(run.last["val_loss"] - expected) <= (0.0 if m == 1 else 1e-11)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     "options", [{}, {"synchronous": True}, {"sync_every": 4}, {"synchronous": True, "sync_every": 2}]
 )
@@ -216,6 +219,7 @@ def body_history_has_its_schema(comm: MPI.Intracomm) -> None:
     assert len(history["validations"]) >= 5
 
 
+@pytest.mark.sampled(2)
 def body_training_on_copies_and_a_split_is_the_same(comm: MPI.Intracomm) -> None:
     made = tempfile.TemporaryDirectory() if comm.rank == 0 else None
     folder = Path(comm.bcast(made and made.name))
@@ -237,6 +241,7 @@ def body_training_on_copies_and_a_split_is_the_same(comm: MPI.Intracomm) -> None
         made.cleanup()
 
 
+@pytest.mark.sampled(2)
 def body_another_seed_gives_other_weights(comm: MPI.Intracomm) -> None:
     runs = [train(comm, Rows(X, Y, 10), Algo("sgd", synchronous=True), network, seed=seed) for seed in (1, 1, 2)]
     states = [run.state for run in runs if run is not None]

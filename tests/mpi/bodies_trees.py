@@ -37,6 +37,7 @@ def body_votes(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, *TREE, "sign")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("masters", "processes"), [TREE, TREE_OF_TEAMS])
 @pytest.mark.parametrize("mode", ["downpour", "gem", "easgd"])
 def body_asynchronous_training_takes_every_sample(comm: MPI.Intracomm, masters, processes, mode) -> None:

@@ -30,6 +30,7 @@ def trained(comm: MPI.Intracomm, **options):
     return count(comm, model, **options)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 def body_the_batches_of_a_slow_worker_go_to_others_and_each_counts_once(comm: MPI.Intracomm, transport) -> None:
     with tempfile.TemporaryDirectory() as folder:

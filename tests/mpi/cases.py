@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 def list_cases(body: Callable[..., None]) -> dict[str, dict[str, Any]]:
     """The keyword arguments of each case, by a name such as `body_resuming[local-12]`."""
-    marks = getattr(body, "pytestmark", [])
+    marks = [mark for mark in getattr(body, "pytestmark", []) if mark.name != "sampled"]
     if not marks:
         return {body.__name__: {}}
     cases = {}
@@ -21,6 +21,11 @@ def list_cases(body: Callable[..., None]) -> dict[str, dict[str, Any]]:
         assert name not in cases, f"two cases are named {name}: give ids=[...]"
         cases[name] = {key: value for _, arguments in rows for key, value in arguments.items()}
     return cases
+
+
+def read_most_cases(body: Callable[..., None]) -> int | None:
+    """The number in the body's mark `sampled`, which counts its cases in all jobs together."""
+    return next((mark.args[0] for mark in getattr(body, "pytestmark", []) if mark.name == "sampled"), None)
 
 
 def _list_rows(mark: pytest.Mark) -> list[tuple[str, dict[str, Any]]]:

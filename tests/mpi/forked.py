@@ -231,6 +231,7 @@ def join_host(process: int) -> None:
 def run_program() -> None:
     import runpy
 
+    sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     if sys.argv[0] == "-m":
         del sys.argv[0]
         sys.path[0] = os.getcwd()

@@ -30,6 +30,7 @@ def followed(np: int, mpi: str, folder: Path, *flags: str) -> Result:
     return result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("np", "mpi"), [(1, "mpich"), (3, "openmpi")])
 def test_all_that_is_described_works(np: int, mpi: str, tmp_path: Path) -> None:
     result = followed(np, mpi, tmp_path)

@@ -56,7 +56,7 @@ def test_a_converted_script_has_the_weights_of_the_original(page, original, rank
     for sign, launcher in (("-", original), ("+", f"mpirun -np {ranks} python")):
         script = diff.side(sign).replace("shuffle=True", "shuffle=True, generator=torch.Generator().manual_seed(1)")
         (tmp_path / "train.py").write_text(script)
-        reader = Reader(tmp_path, variables)
+        reader = Reader(tmp_path, variables, [forking_prefix() / "bin"])
         assert reader.run(f"{launcher} train.py") == 0, reader.said
         weights.append(torch.load(tmp_path / "model.pt"))
         (tmp_path / "model.pt").unlink()

@@ -57,6 +57,7 @@ def launched_by_the_other(mpi: str, program: list[str], tmp_path: Path, **variab
     return launch(3, program, mpi=mpi, timeout=60, cwd=tmp_path, env=env, forks=False)
 
 
+@pytest.mark.sampled(1)
 def test_the_launcher_of_the_other_mpi(mpi: str, tmp_path: Path) -> None:
     result = launched_by_the_other(mpi, ["nnlo", "doctor"], tmp_path)
     told, other = failed(result, "MPI"), IMPLEMENTATIONS[OTHER[mpi]]
@@ -110,6 +111,7 @@ main(["doctor", "--timeout", "2"])
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("until", "name"), [("nothing", "MPI"), ("MPI starts", "network")])
 def test_a_rank_that_hangs_is_not_waited_for(until: str, name: str, tmp_path: Path) -> None:
     result = launch(2, [sys.executable, "-c", HANGS, until], mpi="mpich", timeout=60, cwd=tmp_path)

@@ -69,6 +69,7 @@ def test_ranks_share_a_prediction(tmp_path):
         torch.testing.assert_close(torch.from_numpy(file["predictions"][:]), model(x))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("folds", ["1", "2"])
 def test_a_search_takes_the_data_of_a_model_file(folds, tmp_path):
     (tmp_path / "net.py").write_text(MODEL_FILE)

@@ -150,6 +150,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> Results:
     return results(folder / "left")
 
 
+@pytest.mark.sampled(1)
 def test_three_hosts_come_to_what_one_process_does(site: Site, expected: Results, tmp_path: Path) -> None:
     """With a master and on a graph to the last bit; a collective sums in an order of its own."""
     (tmp_path / "modes.yaml").write_text(EXPERIMENT)
@@ -177,6 +178,7 @@ def test_blocks_of_a_search_lie_across_hosts(site: Site, tmp_path: Path) -> None
     assert len((tmp_path / "search" / "results.csv").read_text().splitlines()) == 3
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("mpi", "wait", "code"),
     [("openmpi", SECONDS, 85), ("mpich", 0, None)],

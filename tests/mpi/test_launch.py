@@ -66,6 +66,7 @@ def test_job_that_hangs_is_killed_with_all_it_started(mpi: str) -> None:
     assert caught.value.result.stdout.count("up") == 2
 
 
+@pytest.mark.sampled(1)
 def test_process_left_behind_is_noticed_and_ended(mpi: str) -> None:
     with Job(2, [sys.executable, "-c", LEAVES], mpi=mpi) as job:
         with pytest.raises(JobFailure, match=r"(?s)left behind .*import time; time\.sleep"):

@@ -20,6 +20,7 @@ def read_result(folder):
     return json.loads((folder / "result.json").read_text())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("event", "text"),
     [
@@ -82,6 +83,7 @@ def test_the_loss_of_rank_zero_ends_the_job(tmp_path):
     assert "rank 0 is lost" in result.stderr and not (tmp_path / "result.json").exists(), result
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
 @pytest.mark.parametrize("kind", ["dataset", "stream", "drawn", "dataset unequal", "dataset whole", "drawn whole"])
 def test_split_batches_stay_the_same_training_without_a_lost_worker(kind):

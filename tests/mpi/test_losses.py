@@ -89,6 +89,7 @@ def test_without_its_first_rank_the_job_ends(tmp_path: Path) -> None:
     assert "rank 0 is lost" in result.stderr and "Traceback" not in result.stderr, result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_a_collective_goes_on_without_those_it_has_lost(transport: str, tmp_path: Path) -> None:
     """The first worker among them. Each round takes 1 off the weights together, and each sample has its part of it."""
@@ -116,6 +117,7 @@ def test_nodes_of_a_graph_go_on_without_those_they_have_lost(transport: str, tmp
     assert "Traceback" not in result.stderr
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mpi", available())
 def test_no_rank_outlives_its_launcher(mpi: str, tmp_path: Path) -> None:
     endless = command(tmp_path, num_epochs=10**6)
@@ -125,6 +127,7 @@ def test_no_rank_outlives_its_launcher(mpi: str, tmp_path: Path) -> None:
         job.finish(timeout=15)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("transport", "how"), [("mpi", "sleep"), ("shm", "held")])
 def test_workers_that_hang_are_lost(transport: str, how: str) -> None:
     """The second one is stopped, so that it cannot end itself: rank 0 gives it up, and it does not hold up the end."""
@@ -147,6 +150,7 @@ def test_a_suspended_master_between_is_given_up_with_the_workers_behind_it(tmp_p
     assert result.stderr.count("given up") == 1, result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_a_collective_ends_if_a_worker_is_suspended(transport: str, tmp_path: Path) -> None:
     """The others wait for it, and not for rank 0, which ends the job."""
@@ -162,6 +166,7 @@ def test_a_rank_lost_before_a_training_is_left_out_of_the_next() -> None:
     assert (result.code, result.stdout) == (0, "a rank has died [0, 1, 3]\n"), result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_an_exception_on_one_rank_ends_the_others(transport: str, tmp_path: Path) -> None:
     """There is no such signal, so that rank 2 raises an OSError."""

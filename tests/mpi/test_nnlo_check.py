@@ -24,6 +24,7 @@ def check(folder, *words, mpi="mpich", **variables):
     return result
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("words", "code", "text"),
     [
@@ -54,6 +55,7 @@ def find_line(text):
     return f"{CAUSES.name}, line {number}"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("words", "place", "cure"),
@@ -87,6 +89,7 @@ def test_draws_that_do_no_harm_are_the_same(words, tmp_path):
     assert f"taken out: each sample's noise in {find_line('randn_like(hidden)')}" in result.stdout, result
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("words", "code", "text"),
     [
@@ -110,6 +113,7 @@ def test_float64_does_not_push_a_loss_over_the_limit_of_gathering(tmp_path):
     assert result.code == 0, result
 
 
+@pytest.mark.sampled(1)
 def test_the_driver_is_checked(mpi, tmp_path, tmp_path_factory):
     data = str(tmp_path_factory.mktemp("data"))
     flags = ["--model", "mnist", "--data", "digits", "--split-batches", "--checkpoint", "cp"]
@@ -124,6 +128,7 @@ def test_a_script_without_split_batches_is_wrong_use(tmp_path):
     assert result.stderr.count("give split_batches=True") == 1, result
 
 
+@pytest.mark.sampled(1)
 def test_a_failure_on_one_rank_ends_all(mpi, tmp_path):
     result = check(tmp_path, SCRIPT, "fails", "processes", mpi=mpi)
     assert result.code == 3, result

@@ -17,6 +17,7 @@ def run(mpi, *arguments, **how):
     return launch(RANKS, program, mpi=mpi, cwd=Path(__file__).parents[2], timeout=120, **how)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("mpi", "device"), [("mpich", "cpu"), ("openmpi", "cpu"), ("mpich", "standin")], indirect=["mpi"]
@@ -42,6 +43,7 @@ def test_a_stall_within_a_sum_ends_the_job():
     assert result.stderr.count(" hangs: it has read or computed one batch for 2 s") == 1, result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mpi", ["openmpi"], indirect=True)
 @pytest.mark.parametrize("way", ["fit", "loop"])
 def test_the_others_go_on_after_a_stall_within_a_sum(mpi, way):

@@ -93,6 +93,7 @@ def compare(encoder, folder, runs):
     return f1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("runs", [[(1, EPOCHS)], [(3, 1), (3, EPOCHS)]], ids=["1 rank", "3 ranks, resumed"])
 def test_the_tagger_has_the_weights_and_the_f1_of_a_plain_loop(runs, tmp_path):
     save_tiny_encoder(tmp_path / "encoder")

@@ -10,6 +10,7 @@ pytestmark = pytest.mark.slow
 SCRIPT = Path(__file__).parent / "scripts" / "kept_arguments.py"
 
 
+@pytest.mark.sampled(1)
 def test_the_script_trains_as_plain_torch(mpi, tmp_path):
     pytest.importorskip("accelerate")
     moment = "before" if mpi == "mpich" else "after"

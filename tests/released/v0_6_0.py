@@ -46,5 +46,5 @@ def fit(name, interrupt_at=0, workers=3):
 def launch_loop(name, interrupts=False):
     """Start or resume v0_6_0_loop.py in the folder `stored`; returns how the job has ended."""
     script = Path(__file__).with_name("v0_6_0_loop.py")
-    root = {"PYTHONPATH": str(Path(__file__).parents[2])}  # which a forked rank would not read
-    return launch(LOOPS[name], [script, name, str(MID_LOOP if interrupts else 0)], env=root, forks=False)
+    root = {"PYTHONPATH": str(Path(__file__).parents[2])}
+    return launch(LOOPS[name], [script, name, str(MID_LOOP if interrupts else 0)], env=root)

@@ -51,7 +51,7 @@ def test_all_schedulers_of_torch_are_tried():
     assert set(SCHEDULERS) == set(lr_scheduler.__all__) - {"LRScheduler"}
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("is_released", [False, True])
 @pytest.mark.parametrize("interface", ["fit", "loop"])
 @pytest.mark.parametrize("name", SCHEDULERS)

@@ -36,6 +36,7 @@ def learn(speed: int, options: dict[str, Any], size: int = 4, epochs: int = 2, *
     return train_here(world, data, algo_of(options), network, epochs=epochs, val=val, seed=5, **more)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", WAYS)
 def test_it_is_repeated_bit_for_bit(way: str, tmp_path: Path) -> None:
     options, file = WAYS[way], tmp_path / "r"

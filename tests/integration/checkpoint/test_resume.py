@@ -23,6 +23,7 @@ from tests.support.resuming import BATCH, EXACT, SAMPLES, algo_of, kept_in, lear
 GRAPH = {order: (4, sgd(mode="dsgd", dsgd_order=order, dsgd_mu=0.5)) for order in ("combine-then-adapt", "together")}
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("what", EXACT | GRAPH)
 def test_after_every_step_it_goes_on_bit_for_bit(what: str, tmp_path: Path) -> None:
     size, options = (EXACT | GRAPH)[what]
@@ -113,7 +114,7 @@ def test_their_clock_goes_back_with_the_epoch(mode: str, tmp_path: Path) -> None
     assert [entry["samples"] for entry in run.history["epochs"]] == [SAMPLES, 2 * SAMPLES]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("workers", [2, 4])
 @pytest.mark.parametrize("options", [{}, {"synchronous": True}], ids=["asynchronous", "synchronous"])
 @pytest.mark.slow

@@ -207,6 +207,7 @@ def test_the_best_checkpoint_is_not_pruned(checkpoints):
     assert checkpoints.list_names() == ["000001", "000002"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_supervised", [False, True])
 def test_a_search_ends_and_repeats_the_trial_when_it_resumes(is_supervised, tmp_path, monkeypatch):
     numbers = []

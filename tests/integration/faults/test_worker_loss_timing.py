@@ -61,7 +61,7 @@ def trained(dying: dict[int, float], **algo: Any) -> tuple[Any, list[tuple[int, 
     return run, watched.seen
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("peer", [1, 2, 3, 4])
 @pytest.mark.parametrize("part", range(8))
 def test_no_round_counts_twice_or_is_forgotten(part: int, peer: int) -> None:
@@ -80,6 +80,7 @@ def test_no_round_counts_twice_or_is_forgotten(part: int, peer: int) -> None:
             assert loss == pytest.approx(1 - FAR - before / SAMPLES, abs=1e-9)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("peer", [1, 4])
 def test_votes_are_counted_once(peer: int) -> None:
     for moment in np.linspace(0, LAST, 12):

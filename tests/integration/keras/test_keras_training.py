@@ -161,6 +161,7 @@ def test_ranks_in_step_equal_the_joined_batch(options):
     assert_same(model, expected)
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("mode", list(MODES))
 def test_the_saved_model_has_statistics_and_obeys_constraints(mode):
     model = make()

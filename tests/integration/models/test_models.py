@@ -83,6 +83,7 @@ def loss_of(workload):
     return workload.loss(copy.deepcopy(workload.model), workload.collate(workload.samples)).item()
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("way", SYNCHRONOUS)
 def test_the_weights_are_those_of_a_plain_loop(workload, way):
     workers, options = SYNCHRONOUS[way]
@@ -112,6 +113,7 @@ def test_split_batches_give_the_weights_of_one_process(workload):
     assert not [warning for warning in history.get("warnings", []) if "mean over" in warning]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("mode", ["downpour", "local", "dsgd"])
 def test_other_modes_lower_the_loss(workload, mode):
     before = loss_of(workload)

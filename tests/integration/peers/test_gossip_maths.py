@@ -183,6 +183,7 @@ def exactly(nodes: Nodes) -> None:
     nodes.round(learns=False)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("graph", ["cycle", "wheel"])
 @pytest.mark.slow
 def test_nodes_with_unlike_data_come_to_the_optimum_of_their_sum(graph: str) -> None:

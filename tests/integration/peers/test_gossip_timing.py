@@ -52,6 +52,7 @@ def test_a_stalled_node_holds_up_the_others_by_their_distance(checkpoints: bool,
     assert [sum(time < 100 for time in times) for times in begun.values()] == [4, 4, 5, 6, 7, 6, 5, 4]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("options", [{}, {"target_metric": "val_loss,<,9"}])
 @pytest.mark.parametrize("graph", ["cycle", "none", "one-peer-exponential"])
 @pytest.mark.parametrize("data", DATA)
@@ -71,6 +72,7 @@ class Signal(Callback):
             self.manager.signals.caught = "SIGUSR1"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", ["cycle", "none"])
 @pytest.mark.parametrize("data", DATA)
 def test_nodes_that_are_apart_come_together_for_a_signal(data: str, graph: str, tmp_path: Path) -> None:
@@ -82,6 +84,7 @@ def test_nodes_that_are_apart_come_together_for_a_signal(data: str, graph: str, 
     assert figures(resumed) == figures(whole)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("seed", range(12))
 def test_whoever_dies_when_the_run_ends_and_accounts_for_its_samples(seed: int, tmp_path: Path) -> None:
     chance = random.Random(seed)

@@ -186,6 +186,7 @@ def test_a_graph_that_there_cannot_be_is_refused_before_anything_runs() -> None:
 # Checkpoints.
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("mode", MODES)
 def test_training_goes_on_bit_for_bit(mode: str, tmp_path: Path) -> None:
     x, y = labelled(200, 8, 4)

@@ -163,7 +163,7 @@ def test_a_master_of_one_worker_passes_on(mode: str, options: dict[str, Any]) ->
     check_as_flat(tree, flat, (4, 1, 1))
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("shape", [(3, 2, 1), (3, 3, 1), (3, 2, 2)])
 @pytest.mark.parametrize(("mode", "options"), ASYNCHRONOUS)
 def test_asynchronously_every_update_reaches_the_master(
@@ -243,6 +243,7 @@ def test_uneven_generators_never_hang(mode: str, options: dict[str, Any]) -> Non
     assert run.last["samples"] == 2 * 4 * sum(3 + 4 * worker for worker in range(4))
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize(("mode", "options"), SOME)
 def test_updates_that_are_not_finite_are_refused_one_by_one(mode: str, options: dict[str, Any]) -> None:
     run = trained((3, 2, 1), Spoiled(), algo_of(mode, options), epochs=1, max_bad_updates=1000)
@@ -260,6 +261,7 @@ def far_away(workers: int) -> VirtualWorld:
     return VirtualWorld(workers + 2, hosts=[Host((0,)), Host(ranks, len(ranks))], costs=costs)
 
 
+@pytest.mark.sampled(14)
 @pytest.mark.parametrize("spoiled", [2, 3])
 @pytest.mark.parametrize(("mode", "options"), SOME)
 def test_nobody_waits_behind_who_has_been_refused(mode: str, options: dict[str, Any], spoiled: int) -> None:

@@ -73,6 +73,7 @@ SAME = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("what", SAME)
 def test_any_number_of_servers_gives_the_same_bits_and_checkpoints(what: str, tmp_path: Path) -> None:
     workers, algo = SAME[what]

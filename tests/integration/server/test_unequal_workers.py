@@ -65,6 +65,7 @@ PATHS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("path", PATHS)
 def test_each_sample_counts_once_and_nobody_holds_up_the_others(path: str) -> None:
     make_world, options = PATHS[path]
@@ -142,6 +143,7 @@ def test_a_step_goes_on_without_a_worker_that_stalls_and_uses_one_that_recovers(
     assert sum(entry["ranks"].get("5", {}).get("late", 0) for entry in run.history["epochs"]) == 1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("path", ["messages", "shared memory", "servers"])
 @pytest.mark.parametrize("seed", range(2))
 def test_lost_workers_and_checkpoints_lose_no_sample(path: str, seed: int, tmp_path: Path) -> None:

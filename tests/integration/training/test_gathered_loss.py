@@ -41,6 +41,7 @@ def log(caplog):
     return caplog
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("name", LOSSES)
 @pytest.mark.parametrize("shares", [[1, 1, 1], [4, 1, 2, 1]])
 def test_a_loss_trains_and_validates_as_in_plain_torch(name, shares, log):
@@ -559,6 +560,7 @@ def test_gather_returns_its_argument_where_a_rank_has_the_whole_batch():
     assert last["val_rows"] == 11
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("way", OWN_ROWS)
 def test_a_derivative_of_own_rows_passes_through_gather(way):
     def step(model, batch):

@@ -31,6 +31,7 @@ def pairs(size=16):
     return DataLoader(TensorDataset(*batches().dataset.tensors[:2]), size)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("name", STEPS)
 def test_a_step_gives_the_weights_and_numbers_of_the_whole_batch(name, workers):
@@ -65,6 +66,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("name", LOSSES)
 def test_a_loss_trains_and_validates_on_the_whole_batch(name, workers):

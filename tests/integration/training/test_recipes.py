@@ -219,6 +219,7 @@ def test_a_replay_takes_the_steps_of_its_record(mode, tmp_path):
     assert same_bits(replayed.state_dict(), recorded.state_dict())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "recipe"), [(2, MOMENTUM), (4, MOMENTUM), (16, {"optimizer": "adamw", "lr": 0.01})]

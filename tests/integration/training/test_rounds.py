@@ -44,7 +44,7 @@ def updates(run: Run) -> int:
     return sum(entry["updates"] for entry in run.history["epochs"])
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize("rounds", [5])
 @pytest.mark.parametrize("what", [what for what in ALL if what != "post-local"])
 def test_there_are_as_many_steps_as_were_asked_for(what: str, rounds: int) -> None:
@@ -70,7 +70,7 @@ def test_rounds_that_are_epochs_are_what_these_are(what: str) -> None:
     assert same_bits(run.state, plain.state) and same_figures(run.history, plain.history)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("first", [14, 20])
 @pytest.mark.parametrize(
     "what",

@@ -96,6 +96,7 @@ def test_micro_batches_keep_the_weights(fixed):
     assert_same_weights(weights, task.train_plainly())
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", WITH_INDICES)
 def test_any_form_of_data_trains_as_without_sizes_also_after_a_resume_or_a_lost_worker(seed, tmp_path):
     case = Case(seed, tmp_path)
@@ -255,6 +256,7 @@ def test_a_search_resumes_with_the_same_sizes_in_any_form(tmp_path):
     assert len(search(tmp_path, torch.tensor(SIZES), trials=2, opt_restore=True).trials) == 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("sizes", "stored"), [(SIZES.tolist(), SIZES.tolist()), (range(40), "range()")])
 def test_a_search_resumes_whose_journal_has_no_checksum_of_the_sizes(sizes, stored, tmp_path):
     search(tmp_path, sizes, trials=1)

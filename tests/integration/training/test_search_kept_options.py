@@ -92,6 +92,7 @@ def test_a_rate_that_only_a_model_file_gets_is_warned_of(tmp_path):
     assert ["lr goes to get_model alone" in text for text in warnings] == [True]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_released", [False, True])
 def test_a_search_resumes_as_it_began(is_released, tmp_path):
     run = functools.partial(

@@ -78,6 +78,7 @@ def test_a_search_takes_the_scripts_seed():
     assert search() == search(seed=7) != search(seed=0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 7])
 def test_a_resumed_search_keeps_its_seed(seed, tmp_path):

@@ -73,6 +73,7 @@ PATHS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("path", PATHS)
 def test_workers_share_it_on_every_path(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert time_ratio(monkeypatch, PATHS[path]) < (0.65 if path in ("asynchronous", "pipeline") else 0.5)

@@ -36,6 +36,7 @@ def fit(workers, data=None, layer=nn.Identity, **changes):
     return model.state_dict(), history
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(int(os.environ.get("NNLO_TEST_JOBS", len(FORMS)))))
 def test_any_number_of_workers_is_one_process(seed, tmp_path):
     case = Case(seed, tmp_path)
@@ -125,6 +126,7 @@ def test_parts_are_read_once_and_have_random_numbers_of_their_own():
     assert len({number for _, number in draws}) == 10
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("preload", [0, 1])
 def test_workers_share_the_reading_of_a_large_sorted_file(preload, tmp_path, monkeypatch):

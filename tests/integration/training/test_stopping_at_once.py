@@ -27,6 +27,7 @@ class Enough(Callback):
             self.manager.stop("enough", at_once=True)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("samples", [1, 60])
 @pytest.mark.parametrize("what", WHAT)
 def test_it_stops_at_the_next_step_and_can_go_on_bit_for_bit(what: str, samples: int, tmp_path: Path) -> None:

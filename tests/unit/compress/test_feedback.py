@@ -49,6 +49,7 @@ def test_nothing_is_lost(text: str) -> None:
     torch.testing.assert_close(w - residual, -torch.stack(steps).sum(0), rtol=0, atol=1e-11 * (1 + w.abs().max()))
 
 
+@pytest.mark.sampled(4)
 @each_codec
 @pytest.mark.slow
 def test_the_residual_stays_bounded(text: str) -> None:

@@ -100,6 +100,7 @@ print(json.dumps(list(outcomes(path, path.read_bytes(), read))))
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"chunks": (16, 8), "compression": "gzip", "fletcher32": True}])
 @pytest.mark.slow
 def test_hdf5_files(options: dict[str, object], tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from tests.support import loops
 from tests.support.passes import STOPPING, WAITING, WAITS, Loop, stop_and_resume
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(("form", "stop"), [(form, stop) for form, stops in STOPPING.items() for stop in stops])
 def test_a_loop_stops_within_two_steps(form, stop, tmp_path):
     steps, warnings = stop_and_resume(form, stop, tmp_path, split_batches=True)

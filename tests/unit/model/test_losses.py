@@ -295,6 +295,7 @@ print(Algo(loss=sys.argv[1]).loss.function is halved)
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("spec", ["own_script.py:halved", "own_script:halved", "__main__:halved"])
 @pytest.mark.slow
 def test_a_script_may_name_a_function_of_its_own(spec, in_folder):

@@ -515,7 +515,7 @@ def texts_of(figure: Any) -> Iterator[list[Any]]:
     yield [*figure.texts, *(text for legend in figure.legends for text in legend.get_texts())]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("name", [name for name in PLOTS if PLOTS[name].has_data(MIXED)])
 @pytest.mark.slow

@@ -73,6 +73,7 @@ CASES = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.slow
 def test_a_plot_is_drawn(case: str, tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:

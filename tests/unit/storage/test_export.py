@@ -173,6 +173,7 @@ def test_a_file_that_is_there_is_refused(tmp_path: Path) -> None:
     assert (tmp_path / "Built_t_model.pt2").read_bytes() != b"old"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("name", "ranks"), [("torch-export", 1), ("torch-export", 2), ("onnx", 1)], indirect=["name"])
 def test_a_model_that_cannot_be_exported_is_refused_before_training(
     name: str, ranks: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
