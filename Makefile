@@ -33,7 +33,7 @@ ARGS ?=
 DEVICE ?= cuda
 # These run on a device too. The stand-in needs processes of its own, since torch cannot forget a device.
 ON_DEVICE := tests/devices tests/conformance tests/integration/models/test_models.py
-# On the stand-in, training to convergence takes long; tests/devices compares the start of every row with the CPU's.
+# On the stand-in, training to convergence takes long; tests/devices compares the start of rows with the CPU's.
 BRIEF := --first-rows -k 'not converges_on_a_quadratic and not learns_the_digits'
 PARALLEL := --numprocesses auto --maxprocesses 5
 ON_STANDIN := $(PARALLEL) --dist worksteal --device standin $(BRIEF) $(ON_DEVICE)
@@ -79,7 +79,7 @@ test-oldest test-newest: test-%: .venv-%/.quick
 	@PATH="$(CURDIR)/$(<D)/bin:$$PATH" $(KEEP) python -m pytest $(or $(ARGS),--tier quick $(PARALLEL))
 
 test-gpu: $(VENV)/.test
-	@$(PYTEST) --device $(DEVICE) $(ON_DEVICE) $(ARGS)
+	@$(PYTEST) --all-cases --device $(DEVICE) $(ON_DEVICE) $(ARGS)
 
 check: test lint test-slow
 

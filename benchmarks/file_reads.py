@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import math
 import re
@@ -84,6 +85,7 @@ def count_epoch(folder: Path) -> dict[str, float]:
     data = WholeFiles(batch) if folder.name == LOADED else nnlo.H5Data(batch)
     data.set_file_names(list(map(str, files)))
     model = nn.Sequential(nn.Flatten(), nn.Linear(math.prod(shape), 10))
+    gc.collect()
     release_freed_memory(1 << 30)
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     memory = read_peak_mib()

@@ -40,9 +40,7 @@ settings.load_profile("patient")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--device", help="the accelerator that trainings use: standin, or a real one such as cuda")
     parser.addoption("--tier", choices=("quick", "slow"), help="only the tests of `make test`, or only the others")
-    parser.addoption(
-        "--first-rows", action="store_true", help="of the conformance table, a sample of modes' first rows"
-    )
+    parser.addoption("--first-rows", action="store_true", help="of the conformance table, some modes' first rows")
     parser.addoption("--all-cases", action="store_true", help="also tests marked `sweep`, and all of `sampled` ones")
     parser.addoption("--file-seconds", action="store_true", help="print the seconds of each file, the dearest first")
 

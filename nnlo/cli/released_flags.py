@@ -88,12 +88,14 @@ _SEVENTH = dict.fromkeys(_FIFTH, "micro-batch fixed-micro-batches no-fixed-micro
 _NINTH_DATA = "val-features-name val-labels-name val-sample-weights-name"
 _NINTH = dict.fromkeys(_FIFTH, f"{_NINTH_DATA} sample-sizes") | {"nnlo landscape": _NINTH_DATA}
 
+_TENTH = dict.fromkeys(_NINTH, "output-kind class-axis") | {"nnlo doctor": "split-batches no-split-batches"}
+
 
 def _list_releases(command: str) -> list[frozenset[str]]:
     """All flags of a command in each release that has changed them, with their leading dashes."""
     names = _GENERAL.split()
     releases = []
-    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH, _NINTH):
+    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH, _NINTH, _TENTH):
         if command in added:
             names += added[command].split()
             releases.append(frozenset(f"--{name}" for name in names))

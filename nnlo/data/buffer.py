@@ -1,4 +1,4 @@
-"""The shuffle buffer: the windows of a sample order (see `nnlo.data.shuffle`) that are in memory.
+"""The shuffle buffer: the windows of a sample order (see `nnlo.data.order.shuffle`) that are in memory.
 
 Their memory is reused, since reading into fresh pages costs more than reading into old ones.
 """
@@ -20,7 +20,7 @@ from torch import Tensor
 
 from nnlo.data.base import Array, Arrays, Data, Span, as_list, copy_rows, slice_rows
 from nnlo.data.index import SampleIndex, slice_spans
-from nnlo.data.shuffle import SampleOrder, WindowSlice, identity_order
+from nnlo.data.order.shuffle import SampleOrder, WindowSlice, identity_order
 from nnlo.errors import DataError, FileSystemError
 from nnlo.io_errors import raise_if_io_error
 

@@ -19,15 +19,15 @@ import torch
 from torch import Tensor
 
 from nnlo.data.arrays.masks import fill_masked
-from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Arrays, Data, are_empty_labels, as_list, count_batch, count_rows, split_batch
 from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
 from nnlo.data.cut import ALL_ROWS, BatchCut
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.order_digest import OrderDigest
 from nnlo.data.index import SampleIndex, SpanTable
+from nnlo.data.order.balance import BalanceMonitor
+from nnlo.data.order.shuffle import SampleOrder, WindowSlice, pick_rows
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
-from nnlo.data.shuffle import SampleOrder, WindowSlice, pick_rows
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.rng import RNG_LOCK, RngState, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext

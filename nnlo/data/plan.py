@@ -12,11 +12,11 @@ import torch
 from nnlo.data.base import Array, Data, as_list, count_rows, describe_form
 from nnlo.data.cut import BatchCut
 from nnlo.data.index import SampleIndex
-from nnlo.data.label_sample import LabelSample
 from nnlo.data.loader import Batch, BatchLoader, as_batch, cast_numpy_floats
+from nnlo.data.order.label_sample import LabelSample
+from nnlo.data.order.shuffle import WindowShuffle
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.data.schema import Schema
-from nnlo.data.shuffle import WindowShuffle
 from nnlo.tensors.placement import copy_samples
 from nnlo.tensors.structure import list_arrays
 

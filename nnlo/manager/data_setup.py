@@ -12,7 +12,6 @@ import numpy as np
 from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.base import Data
 from nnlo.data.buffer import count_most_samples
 from nnlo.data.cut import BatchCut, warn_of_uneven_parts
@@ -22,12 +21,13 @@ from nnlo.data.datasets.reading import Reading
 from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
-from nnlo.data.label_sample import LabelSample
 from nnlo.data.loader import IndexedLoader, RowsLoader, mix_seed
+from nnlo.data.order.balance import has_simple_labels, label_skew, read_label_groups
+from nnlo.data.order.label_sample import LabelSample
+from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle, count_training_batches
 from nnlo.data.partition import DataSplit, SampleSubset, restrict_split, select_classes
 from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import BatchLocator, even_share
-from nnlo.data.shuffle import SequentialOrder, WindowShuffle, count_training_batches
 from nnlo.data.split import split_index
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error, suppress_bad_file
@@ -41,7 +41,7 @@ from nnlo.manager.data_probe import (
     read_on_all,
     require_pairs_for_teams,
 )
-from nnlo.manager.setup.file_samples import read_first_unit, share_first_rows, share_labels
+from nnlo.manager.order.file_samples import read_first_unit, share_first_rows, share_labels
 from nnlo.manager.setup.generator_setup import plan_generator, plan_generator_validation
 from nnlo.model import user_code
 from nnlo.runtime.rng import has_random_draws

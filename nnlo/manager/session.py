@@ -24,6 +24,7 @@ from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_algorithm, take_devices
 from nnlo.manager.evaluate import measure_worker, run_evaluation
+from nnlo.manager.order.sample_order import choose_order
 from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import fingerprint_training_data, with_provenance
@@ -40,7 +41,6 @@ from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.loader_generator import align_generators
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
-from nnlo.manager.setup.sample_order import choose_order
 from nnlo.manager.weighting import has_balanced_weights
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch

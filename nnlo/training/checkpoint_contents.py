@@ -74,7 +74,7 @@ def fingerprint(
         samples: The number of training samples.
         grain: The batches in a shuffle buffer.
         files: Identifies the training files; a difference gives only a warning.
-        order: The sample order, which a job takes over from its checkpoint (see `nnlo.manager.setup.sample_order`).
+        order: The sample order, which a job takes over from its checkpoint (see `nnlo.manager.order.sample_order`).
     """
     algorithm = job.algorithm
     server = job.algorithm.pattern is Pattern.SERVER

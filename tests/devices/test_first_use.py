@@ -66,6 +66,7 @@ def test_a_search_in_one_process():
     OptimizationDriver.search(SEARCH)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("driver", "words"), [("TrainingDriver", TRAIN), ("OptimizationDriver", [*SEARCH, "--block-size=1"])]

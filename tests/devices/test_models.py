@@ -175,6 +175,7 @@ def assert_same_training(make: Callable[[], nn.Module], device: torch.device, **
     torch.testing.assert_close(there.state_dict(), here.state_dict(), rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("case", CASES)
 def test_the_result_is_that_of_the_cpu(case: str, device: torch.device) -> None:
     make, options = CASES[case]

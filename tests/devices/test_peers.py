@@ -35,6 +35,7 @@ SETUPS = COLLECTIVES | {
 three_ranks = partial(VirtualWorld, 3)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("setup", SETUPS)
 def test_the_result_is_that_of_the_cpu(setup, device):
     there, here = (run(three_ranks(), place, SETUPS[setup]) for place in (device, "cpu"))
@@ -42,6 +43,7 @@ def test_the_result_is_that_of_the_cpu(setup, device):
     assert_same(there, here)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("setup", ["allreduce", "buckets", "local", "fp16", "fp16 buckets", "powersgd", "vote", "dsgd"])
 def test_an_update_that_is_not_finite_is_left_out_as_on_the_cpu(setup, device):
     there, here = (run(three_ranks(), place, SETUPS[setup], bad_row=20) for place in (device, "cpu"))

@@ -62,6 +62,7 @@ MASTERS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("options", MASTERS.values(), ids=MASTERS)
 def test_the_master_steps_on_its_device_as_on_the_cpu(device, monkeypatch, options):
     expected = fit(**options)

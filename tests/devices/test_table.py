@@ -16,6 +16,7 @@ def draws(row):
     return any(word in row.id for word in ("qsgd", "zero=random", "rand_zero"))
 
 
+@pytest.mark.sampled(26)
 @pytest.mark.slow
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.id)
 def test_the_result_is_that_of_the_cpu(row, device):

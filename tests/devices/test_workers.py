@@ -82,6 +82,7 @@ def assert_same_result(there: Run, here: Run) -> None:
         assert figures[0] == pytest.approx(figures[1], rel=1e-4, nan_ok=True), name
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("setup", SETUPS)
 def test_the_result_is_that_of_the_cpu(setup: str, device: torch.device) -> None:
     algo, options, ranks = SETUPS[setup]
@@ -97,6 +98,7 @@ def test_workers_measure_their_own_weights(device: torch.device) -> None:
     assert there == {peer: pytest.approx(figures, rel=1e-4) for peer, figures in here.items()}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("setup", ONE_PROCESS)
 def test_one_process_leaves_out_the_same_updates_as_on_the_cpu(setup: str, device: torch.device) -> None:
     options = {"data": batches(9, bad=(4, 8)), "val": batches(1), "epochs": 2, "schedule": "cosine"}

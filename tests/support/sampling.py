@@ -68,7 +68,7 @@ def _list_values(case: pytest.Item) -> list[Value]:
     if isinstance(params.get("body"), Body):
         params = params | params["body"].arguments
     values = [(name, id(value)) for name, value in params.items()]
-    if "conformance" in case.path.parts and "row" in params:
+    if hasattr(params.get("row"), "mode"):  # of the conformance table
         values.append(("mode", params["row"].mode))
     return values
 

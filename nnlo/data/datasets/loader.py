@@ -21,8 +21,8 @@ from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, join_sides, make_batch, mix_seed
+from nnlo.data.order.shuffle import count_training_batches
 from nnlo.data.scheduler import BatchLocator, BatchSpan, interleave_shares
-from nnlo.data.shuffle import count_training_batches
 
 #: The batches that are requested ahead from each loader process.
 PREFETCH_FACTOR = 2

@@ -15,7 +15,6 @@ import numpy as np
 from nnlo.combinations import OWN_SHARDS, refuse
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.data.balance import BalanceMonitor
 from nnlo.data.base import Data, count_batch, count_epoch_samples
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
@@ -25,6 +24,7 @@ from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summa
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoader, join_sides, mix_seed
+from nnlo.data.order.balance import BalanceMonitor
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, OptionsError

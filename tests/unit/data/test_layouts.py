@@ -14,7 +14,7 @@ from nnlo import Algo, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
-from nnlo.data.shuffle import WindowShuffle
+from nnlo.data.order.shuffle import WindowShuffle
 from nnlo.errors import DataError
 from tests.support.jobs import labelled, train_here
 

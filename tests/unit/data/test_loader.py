@@ -21,8 +21,8 @@ from nnlo.data.buffer import KEPT_WINDOWS, storage_dtype
 from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import BatchLoader, GeneratorLoader, IndexedLoader, as_batch
+from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle
 from nnlo.data.scheduler import UNBOUNDED, BatchSpan
-from nnlo.data.shuffle import SequentialOrder, WindowShuffle
 from nnlo.errors import DataError
 from nnlo.roles.compute.prefetch import DEPTH, Prefetcher
 

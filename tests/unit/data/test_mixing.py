@@ -12,13 +12,13 @@ from torch import nn
 
 from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data.balance import label_skew, read_label_groups
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
+from nnlo.data.order.balance import label_skew, read_label_groups
+from nnlo.data.order.shuffle import StratifiedShuffle, StreamedShuffle, WindowShuffle
+from nnlo.data.order.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.data.partition import SampleSubset
-from nnlo.data.shuffle import StratifiedShuffle, StreamedShuffle, WindowShuffle
-from nnlo.data.stretches import MIXING_LEVELS, stretch_edges
 from nnlo.errors import DataError
 from tests.support.jobs import Batches, cut, train_here
 
@@ -264,7 +264,7 @@ def test_a_file_that_breaks_costs_little_more_than_its_samples(tmp_path, large, 
 
 
 def test_one_warning_where_files_cannot_be_mixed(tmp_path, large, monkeypatch, caplog):
-    monkeypatch.setattr("nnlo.manager.setup.order_choices.MIXING_LEVELS", MIXING_LEVELS[:2])
+    monkeypatch.setattr("nnlo.manager.order.order_choices.MIXING_LEVELS", MIXING_LEVELS[:2])
     monkeypatch.setattr("nnlo.data.buffer.MOST_BYTES", 0)
     train(WholeFiles(BATCH), write(tmp_path, 8))
     assert caplog.text.count(WARNING) == 1

@@ -18,8 +18,8 @@ from nnlo.data import buffer as shuffle_buffer
 from nnlo.data.buffer import KEPT_WINDOWS
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
+from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle
 from nnlo.data.scheduler import UNBOUNDED, BatchScheduler, BatchSpan
-from nnlo.data.shuffle import SequentialOrder, WindowShuffle
 from nnlo.errors import DataError, OptionsError
 from tests.support.jobs import Rows, labelled, same_bits, train_here
 

@@ -15,11 +15,11 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import buffer
-from nnlo.data.aligned_shuffle import AlignedShuffle
 from nnlo.data.hdf5 import files as hdf5_files
 from nnlo.data.index import SampleIndex
-from nnlo.data.label_sample import LabelSample
 from nnlo.data.loader import IndexedLoader
+from nnlo.data.order.aligned_shuffle import AlignedShuffle
+from nnlo.data.order.label_sample import LabelSample
 from nnlo.data.scheduler import BatchSpan
 from tests.support.jobs import Built
 from tests.support.large_files import CLASSES, WholeFiles, small_limits, write_files

@@ -10,8 +10,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from nnlo.data.index import SampleIndex
+from nnlo.data.order.shuffle import WindowShuffle
 from nnlo.data.scheduler import UNBOUNDED, BatchScheduler, BatchSpan
-from nnlo.data.shuffle import WindowShuffle
 
 
 class Simulation:

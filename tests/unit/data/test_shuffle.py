@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from nnlo.data.base import Data
 from nnlo.data.index import SampleIndex
-from nnlo.data.shuffle import SequentialOrder, WindowShuffle, count_training_batches
+from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle, count_training_batches
 
 sizes = {"samples": st.integers(1, 200), "batch": st.integers(1, 30), "buffer": st.integers(1, 250)}
 

@@ -17,7 +17,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
-from nnlo.data.shuffle import SequentialOrder
+from nnlo.data.order.shuffle import SequentialOrder
 from nnlo.data.split import RUNS, split_index
 from nnlo.errors import DataError, OptionsError
 from nnlo.training.seeds import SeedPurpose, derive_seed

@@ -253,7 +253,9 @@ def test_a_metric_that_does_not_fit_is_named():
 
 def test_input_that_the_model_cannot_take():
     message = refusal(nn.Linear(4, 3), X, torch.tensor([0, 1]), CE)
-    assert message.startswith("the model fails on input (2, 6) float32 (RuntimeError: mat1 and mat2 shapes ")
+    assert re.match(
+        r"the model fails on input \(2, 6\) float32 \(RuntimeError: (addmm: )?mat1 and mat2 shapes ", message
+    )
     assert message.endswith("): correct the model, or give it other inputs")
     assert "float64" in refusal(nn.Linear(6, 3), X.double(), torch.tensor([0, 1]), CE)
     assert "input (2, 6), (2, 6) float32 (TypeError" in refusal(nn.Linear(6, 3), [X, X], torch.tensor([0, 1]), CE)

@@ -124,7 +124,7 @@ def test_the_same_seed_makes_the_same_trials() -> None:
     assert points(1) == points(1) != points(2)
 
 
-@pytest.mark.parametrize("searcher", ["bayesian", "genetic"])
+@pytest.mark.parametrize("searcher", ["genetic", "bayesian"])
 def test_a_single_block_gets_points_that_follow_from_all_earlier_results(searcher: str) -> None:
     trials = search_here(1, 4, Curves(epochs=1), searcher=searcher).trials
     assert len(trials) >= 4

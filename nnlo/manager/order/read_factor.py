@@ -10,9 +10,9 @@ from nnlo.data.buffer import KEPT_WINDOWS
 from nnlo.data.cut import divide_rows
 from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
+from nnlo.data.order.shuffle import MOST_STREAMS, divide_streams
 from nnlo.data.scheduler import SPANS_PER_WORKER, SPANS_PER_WORKER_AT_BARRIER
-from nnlo.data.shuffle import MOST_STREAMS, divide_streams
-from nnlo.manager.setup.order_choices import OrderChoice, OrderChoices
+from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
 from nnlo.text.formatting import format_size
 
 #: The user is warned if the size of the chunks or files multiplies the reading by this factor.

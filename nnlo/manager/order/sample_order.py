@@ -9,16 +9,16 @@ import torch
 
 from nnlo.comm.agreement import run_and_broadcast, run_and_gather, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
-from nnlo.data.balance import HARMFUL_SKEW
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
 from nnlo.data.loader import IndexedLoader
+from nnlo.data.order.balance import HARMFUL_SKEW
+from nnlo.data.order.shuffle import FileOrder, WindowShuffle
 from nnlo.data.plan import FileSource, TrainingDataPlan
-from nnlo.data.shuffle import FileOrder, WindowShuffle
 from nnlo.logs import LOG
 from nnlo.manager.data_setup import DATASET_ORDER, count_least_window, is_classification
-from nnlo.manager.setup.label_probe import probe_skew
-from nnlo.manager.setup.order_choices import OrderChoice, OrderChoices
-from nnlo.manager.setup.read_factor import describe_large_units, describe_reading, estimate_reads
+from nnlo.manager.order.label_probe import probe_skew
+from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
+from nnlo.manager.order.read_factor import describe_large_units, describe_reading, estimate_reads
 from nnlo.model.sync_norm.layers import list_norms
 from nnlo.roles.context import RankContext
 from nnlo.training.job import Job

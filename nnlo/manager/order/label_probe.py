@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from nnlo.data.aligned_shuffle import AlignedShuffle
-from nnlo.data.balance import has_simple_labels, label_skew, read_label_groups
+from nnlo.data.order.aligned_shuffle import AlignedShuffle
+from nnlo.data.order.balance import has_simple_labels, label_skew, read_label_groups
+from nnlo.data.order.shuffle import WindowShuffle
 from nnlo.data.plan import FileSource
-from nnlo.data.shuffle import WindowShuffle
 from nnlo.errors import DataError
 from nnlo.io_errors import raise_if_io_error
 

@@ -12,12 +12,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from nnlo.data.aligned_shuffle import AlignedShuffle
 from nnlo.data.buffer import count_most_samples
 from nnlo.data.index import SampleIndex
+from nnlo.data.order.aligned_shuffle import AlignedShuffle
+from nnlo.data.order.shuffle import MOST_STREAMS, StratifiedShuffle, StreamedShuffle, WindowShuffle
+from nnlo.data.order.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
 from nnlo.data.plan import FileSource
-from nnlo.data.shuffle import MOST_STREAMS, StratifiedShuffle, StreamedShuffle, WindowShuffle
-from nnlo.data.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
 from nnlo.training.job import Job
 
 #: Windows of one size, each of which cuts a unit, have to hold this many units. They then read up to a quarter more.

@@ -11,7 +11,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.base import Data
 from nnlo.data.buffer import map_arrays
 from nnlo.data.index import SampleIndex
-from nnlo.data.label_sample import LabelSample
+from nnlo.data.order.label_sample import LabelSample
 from nnlo.data.plan import ProbeBatch
 from nnlo.manager.data_probe import read_first_rows
 from nnlo.manager.sharing import all_gather_tensors

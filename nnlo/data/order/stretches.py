@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.data.index import SampleIndex
-from nnlo.data.shuffle import WindowShuffle
+from nnlo.data.order.shuffle import WindowShuffle
 
 
 @dataclass(frozen=True)

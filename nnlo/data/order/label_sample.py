@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from nnlo.data.balance import has_simple_labels, label_values
 from nnlo.data.base import Arrays, Span, as_list
 from nnlo.data.index import SampleIndex
+from nnlo.data.order.balance import has_simple_labels, label_values
 
 #: The labels that are kept of all files together, and at least of each one.
 _ALL_LABELS = 1 << 16

@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from nnlo.data.base import Span
 from nnlo.data.cut import ALL_ROWS, LEAST_PART, divide_rows
 from nnlo.data.index import SpanTable
+from nnlo.data.order.shuffle import WindowShuffle, divide_streams, order_strata
 from nnlo.data.scheduler import BatchSpan
-from nnlo.data.shuffle import WindowShuffle, divide_streams, order_strata
 
 
 class _Windows(NamedTuple):
