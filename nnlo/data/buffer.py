@@ -115,12 +115,17 @@ class ShuffleBuffer:
 
     def reserve_streams(self, streams: int) -> None:
         """Make room to read so many streams side by side."""
+        streams = min(streams, self._order.num_windows)
         self._streams = max(self._streams, streams)
         self.reserve_windows((KEPT_WINDOWS + self._data.preloading) * streams)
 
     def reserve_windows(self, count: int) -> None:
         """Make room for so many windows at the same time."""
         self._capacity = max(self._capacity, count)
+
+    def clear(self) -> None:
+        """Free the memory of all windows."""
+        self._cache = OrderedDict()
 
     def __getitem__(self, window: int) -> tuple[Tensors, Tensors]:
         """(x, y) of a window, in the order of the file list; rows beyond the end of the last window are undefined."""

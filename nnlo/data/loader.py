@@ -225,6 +225,10 @@ class IndexedLoader(BatchLoader):
         if self._preloads:
             self._buffer.preload((window for span in upcoming for window in self._windows_of(span)), keep)
 
+    def close(self) -> None:
+        """Free the shuffle buffer, which would else wait for the garbage collector beside that of the next run."""
+        self._buffer.clear()
+
     def _windows_of(self, span: BatchSpan) -> Iterable[int]:
         rows = ALL_ROWS if self.cut and self.cut.sizes else self._own_rows(span.epoch, span.first, self._order.batch)
         return self._order.windows_of(span, rows)

@@ -158,7 +158,7 @@ class Session:
                 context = await self._open_checkpoints(transport, job, context, overwrite)
             context = await prepare_shares(transport, job, context)
             with report_if_slow("choosing the order of the samples"):
-                context = await choose_order(transport, job, context)
+                context = await choose_order(transport, job, context, loan)
                 context = await prepare_sizes(transport, job, context)
             with report_if_slow("trying the formats of --export"):
                 exports = await run_on_rank_zero(

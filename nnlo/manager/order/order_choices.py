@@ -142,9 +142,11 @@ class OrderChoices:
         """The aligned orders for a value of that option: with the least memory, with more, and then with cut units."""
         most_samples = shuffle_buffer or self.most_samples
         streams = MOST_STREAMS if self.job.splits_batches else 1
-        while streams > 1 and (streams * self.unit > most_samples or streams > self.source.data.batch_size):
+        holds_all = self.index.samples + self.unit <= most_samples  # further streams then share their windows
+        most_streams = min(self.source.data.batch_size, streams if holds_all else most_samples // self.unit)
+        while streams > max(1, most_streams):
             streams //= 2  # so that the usual numbers of workers share no stream
-        room = most_samples // streams
+        room = max(most_samples // streams, self.unit if holds_all else 1)
         if self.unit > room:
             pieces = -(-self.unit // room)
             least = most = -(-self.unit // pieces)

@@ -78,7 +78,7 @@ def _count_stream_readers(choices: OrderChoices, streams: int) -> float:
         return 1
     batch = choices.source.data.batch_size
     parts = divide_rows(batch, [1] * choices.job.topology.workers)
-    rows_read = sum(
+    rows_read: int = sum(
         stream.stop - stream.start
         for stream in divide_streams(batch, streams)
         for part in parts

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 
@@ -30,11 +31,11 @@ _WHOLE = "whole"
 _ASSIGNED_WINDOWS = 8
 
 
-async def choose_order(transport: Transport, job: Job, context: RankContext) -> RankContext:
+async def choose_order(transport: Transport, job: Job, context: RankContext, cleanup: ExitStack) -> RankContext:
     """Choose how the training samples are shuffled, and return `context` with a data plan for that order.
 
     Every rank must call this, once the checkpoint to resume from is known. A checkpoint or record that names no order
-    was begun in blocks of consecutive samples, and keeps that order.
+    was begun in blocks of consecutive samples, and keeps that order. `cleanup` frees large shuffle buffers.
 
     Raises:
         DataError: On every rank, if a file or the record to replay cannot be read.
@@ -57,7 +58,7 @@ async def choose_order(transport: Transport, job: Job, context: RankContext) -> 
         if source.largest_part > source.buffer and await _measure_skew(transport, job, context, None) > HARMFUL_SKEW:
             _warn(transport, job, "this run goes on in the order it began in: train anew to have the samples mixed")
         return context
-    plan = await _mix(transport, job, context, source, stored[0] if stored else None)
+    plan = await _mix(transport, job, context, source, stored[0] if stored else None, cleanup)
     if stored and stored != [plan.order] and context.restored and len(plan.epoch_batches) == 1:
         LOG.warning("--restore: the training files have other chunks: samples of this epoch may count twice")
     return replace(context, train_data=plan)
@@ -86,7 +87,7 @@ def _stored_order(job: Job, context: RankContext) -> list[str | None]:
 
 
 async def _mix(
-    transport: Transport, job: Job, context: RankContext, source: FileSource, stored: str | None
+    transport: Transport, job: Job, context: RankContext, source: FileSource, stored: str | None, cleanup: ExitStack
 ) -> TrainingDataPlan:
     """Return the data plan that shuffles all samples at once if memory and options allow, else buffer by buffer.
 
@@ -113,11 +114,15 @@ async def _mix(
     choice = choice or await _choose_by_labels(transport, job, context, choices)
     return replace(
         plan,
-        make_loader=partial(IndexedLoader, source.data, source.index, choices.build(choice)),
+        make_loader=partial(_open_loader, source, choices.build(choice), cleanup),
         order=choices.name(choice),
         longest_assignment=_ASSIGNED_WINDOWS * choice.window // batch if choice.is_aligned else 0,
         reading=plan.reading if stays_in_memory else describe_reading(choices, choice),
     )
+
+
+def _open_loader(source: FileSource, order: WindowShuffle, cleanup: ExitStack, dtype: torch.dtype) -> IndexedLoader:
+    return cleanup.enter_context(closing(IndexedLoader(source.data, source.index, order, dtype)))
 
 
 async def _choose_by_labels(transport: Transport, job: Job, context: RankContext, choices: OrderChoices) -> OrderChoice:

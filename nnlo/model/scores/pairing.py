@@ -106,8 +106,8 @@ def _match_scores(
     all_pairs = np.concatenate([_list_pairs(other.top_scores, other.target, other.ignore_index) for other in calls])
     by_scores = []
     by_classes = []
-    by_several_calls = []
-    in_part = []  # the loss skips further positions, such as those of a prompt
+    by_several_calls: list[Pairing] = []
+    in_part: list[Pairing] = []  # the loss skips further positions, such as those of a prompt
     for pairing in Pairing:
         expected = _list_pairs(*pairing.select(top_scores, labels), call.ignore_index)
         if np.array_equal(score_pairs, expected):

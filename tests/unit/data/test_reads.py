@@ -2,6 +2,7 @@
 
 import re
 import resource
+import weakref
 from collections import Counter
 
 import h5py
@@ -140,13 +141,23 @@ def test_sorted_files_give_mixed_batches_and_with_batchnorm_mixed_parts(kind, ha
 def test_all_workers_together_hold_no_more_than_the_limit(workers, most_samples, tmp_path, monkeypatch):
     def spy(template, samples, dtype):
         sizes.append(samples)
-        return allocate(template, samples, dtype)
+        memory = allocate(template, samples, dtype)
+        features.append(weakref.ref(memory.arrays[0]))
+        return memory
 
     sizes = []
+    features = []
     allocate = buffer.WindowMemory.allocate
     monkeypatch.setattr(buffer.WindowMemory, "allocate", spy)
     count_reads(CountedChunks(), write_files(tmp_path, [1600] * 4, CHUNK_ROWS), workers, most_samples)
     assert 0 < sum(sizes) <= 2 * min(most_samples, 16 * CHUNK_ROWS)
+    assert all(array() is None for array in features), "a later run has the memory"
+
+
+def test_workers_share_no_stream_of_a_few_files_that_fit_into_the_limit(tmp_path):
+    data = CountedFiles()
+    count_reads(data, write_files(tmp_path, [480] * 6), workers=8, most_samples=3500)
+    assert data.decoded.total() <= 2 * 6 + 1 + 7, "to count and to train, the first rows, and at each border"
 
 
 @pytest.mark.parametrize(
@@ -238,3 +249,15 @@ def test_a_long_list_stays_within_the_descriptors_and_the_chunk_caches(tmp_path,
             reader.read_rows(file, 0, 1)
     assert count_open(h5py.h5f.OBJ_FILE) <= earlier_files + 20
     assert count_open(h5py.h5f.OBJ_DATASET) <= earlier_datasets + 2 * 4 * 2, "each reader keeps those of four files"
+
+
+def test_the_aligned_order_stays():
+    """A checkpoint names batches by their numbers."""
+    order = AlignedShuffle(np.array([0, 3, 7, 9, 12, 14]), 4, 5, seed=5, streams=2)
+    loader = IndexedLoader(WholeFiles(4), SampleIndex.of(["a"], [14]), order, None)
+    assert [loader.list_keys(2, k).tolist() for k in range(order.batches)] == [
+        [6, 3, 8, 13],
+        [4, 5, 12, 7],
+        [10, 9, 0, 1],
+        [11, 2],
+    ]
