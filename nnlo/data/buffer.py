@@ -121,7 +121,8 @@ class ShuffleBuffer:
 
     def reserve_windows(self, count: int) -> None:
         """Make room for so many windows at the same time."""
-        self._capacity = max(self._capacity, count)
+        if count > self._capacity:  # the reading thread may raise it too
+            self._capacity = count
 
     def clear(self) -> None:
         """Free the memory of all windows."""

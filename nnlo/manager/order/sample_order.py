@@ -149,9 +149,8 @@ async def _choose_by_labels(transport: Transport, job: Job, context: RankContext
 
 async def _count_rows_in_order(transport: Transport, source: FileSource, usual: int) -> int:
     """Return how many consecutive samples to read at once: the `usual` number, or more for large chunks."""
-    return max(
-        usual, await run_on_all(transport, partial(count_least_window, source.data, source.index, source.sample))
-    )
+    least = await run_on_all(transport, partial(count_least_window, source.data, source.index, source.sample))
+    return max(usual, least)
 
 
 def _stored_bytes(source: FileSource, dtype: torch.dtype) -> int:
