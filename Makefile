@@ -41,7 +41,7 @@ ON_STANDIN := $(PARALLEL) --dist worksteal --device standin $(BRIEF) $(ON_DEVICE
 # The first line of the output. CONTRIBUTING.md says how the figures are measured.
 COST.demo := 2 minutes on two cores, and 1.2 GB
 COST.test := 5 minutes on two cores after the installation of make demo, and 1.2 GB
-COST.test-slow := 80 minutes on two cores, and 2.4 GB
+COST.test-slow := 50 minutes on two cores, and 2.4 GB
 COST.test-standin := 5 minutes on two cores after the installation of make lint, and 2.4 GB
 COST.check := as long as make test, lint and test-slow together, and 2.4 GB
 COST.lint := 3 minutes on two cores the first time, and 2.4 GB

@@ -93,6 +93,7 @@ def perceptron() -> nn.Module:
     return nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
 
 
+@pytest.mark.sampled(6)
 @each_mode_and_codec
 def test_learns_the_digits(row: Row) -> None:
     (x, y), (tx, ty) = digits()
@@ -122,7 +123,7 @@ def test_any_number_of_workers_keeps_types_and_shapes(workers: int, dtype: torch
     assert run.last["val_loss"] < run.history["epochs"][0]["loss"]
 
 
-@pytest.mark.sampled(26)
+@pytest.mark.sampled(13)
 @each_training
 def test_same_seed_same_bits(row: Row) -> None:
     first, second = on_quadratic(row, epochs=2), on_quadratic(row, epochs=2)
@@ -130,7 +131,7 @@ def test_same_seed_same_bits(row: Row) -> None:
     assert first.history["epochs"] == second.history["epochs"]
 
 
-@pytest.mark.sampled(26)
+@pytest.mark.sampled(13)
 @each_long_training
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
 def test_half_types_train_or_are_refused(dtype: torch.dtype, row: Row) -> None:
@@ -158,7 +159,7 @@ class Still(nn.Module):
         return 0.0 * self.inner(x)
 
 
-@pytest.mark.sampled(26)
+@pytest.mark.sampled(13)
 @each_training
 def test_zero_gradients_leave_the_weights_as_they_are(row: Row) -> None:
     run = on_quadratic(row, epochs=2, make=Still)

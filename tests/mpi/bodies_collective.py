@@ -25,6 +25,7 @@ test = bodies_test(ranks=(5,), seconds=60, sampled=True)
 VECTORS = pytest.mark.parametrize("short", [shared_group.SHORT, 0], ids=["unsliced", "sliced"])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", SAME)
 @VECTORS
 def body_m_workers_are_one_process(comm: MPI.Intracomm, name, short) -> None:
@@ -61,6 +62,7 @@ def body_an_epoch_of_uneven_shares_ends_for_all(comm: MPI.Intracomm, algo, has_o
         assert [entry["samples"] for entry in run.history["epochs"]] == [rows, 2 * rows, 3 * rows]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "algo",
     [allreduce(**PARTS), local(outer_momentum=0.5), Algo(None, mode="local", loss="mse")],

@@ -29,7 +29,7 @@ def make_source():
     return ModelSpec("net", "net", lambda: torch.nn.Linear(3, 1), get_datasets=lambda: (data, data))
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("case", list(CASES))
 def body_the_early_device_is_that_of_the_set_up(comm, case):
     """The host seems to have four GPUs. The training notes the one that it is assigned, and goes on on the CPU."""

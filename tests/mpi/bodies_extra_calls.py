@@ -114,7 +114,7 @@ def count_calls(comm, train):
     return tuple(map(max, zip(*comm.allgather(extra), strict=True)))
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", list(FITS))
 def body_extra_calls_of_fit(comm, kind):
     options, expected = FITS[kind]

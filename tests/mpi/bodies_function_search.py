@@ -55,7 +55,7 @@ def body_each_trial_is_a_distributed_training_also_after_an_earlier_run(comm):
         assert value == pytest.approx(score(model), abs=1e-6)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "dsgd"])
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 def body_an_exception_anywhere_in_a_loop_fails_only_its_trial(comm, mode, transport):
@@ -87,7 +87,7 @@ def body_an_exception_anywhere_in_a_loop_fails_only_its_trial(comm, mode, transp
     )
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 @pytest.mark.parametrize("master_trains", [False, True])
 def body_fit_fails_or_is_pruned_by_a_callback(comm, transport, master_trains):
@@ -115,6 +115,7 @@ def body_fit_fails_or_is_pruned_by_a_callback(comm, transport, master_trains):
     assert result.trials[0]["value"] == result.trials[3]["value"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("on_all", [True, False])
 def body_a_pruned_loop_stops_on_all_ranks(comm, on_all):
     stops = []

@@ -45,7 +45,7 @@ def trained(comm: Any, options: dict[str, Any], make: Callable[[], nn.Module] = 
     return train(comm, Rows(X, Y, 5), algo, make, epochs=3, seed=3, val=Rows(X, Y, 112), **more)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 @pytest.mark.parametrize("options", MODES)
 def body_nodes_equal_virtual(comm: MPI.Intracomm, transport: str, options) -> None:

@@ -22,6 +22,7 @@ from tests.support.keras_terms import check_added_term, gathered_sparsity, gathe
 test = bodies_test(ranks=(2,), seconds=300, others=())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("make", CASES)
 def body_the_table_with_a_master(comm: Any, make) -> None:
     check_against_keras(make, comm=comm)

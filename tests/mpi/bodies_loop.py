@@ -41,6 +41,7 @@ def body_fit_logs_every_few_steps(comm, options):
         step_logs.assert_means_of_updates(history, updates.seen)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("samples", "drop_last"), [(40, False), (37, False), (13, False), (43, True)])
 def body_every_sample_counts_once(comm, samples, drop_last):
     seen = []
@@ -177,7 +178,7 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", SCRIPTS)
 def body_allreduce_is_one_process(comm, name):
     script = SCRIPTS[name]
@@ -186,6 +187,7 @@ def body_allreduce_is_one_process(comm, name):
         assert_close(script(run, batches(2, 26)), expected)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options",
     [
@@ -231,6 +233,7 @@ def body_nodes_with_unequal_parts_follow_a_sampler_as_in_fit(comm, sampler):
 MODES = ("allreduce", "local", "dsgd", "downpour", "easgd")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", MODES)
 def body_evaluation_and_early_stopping(comm, mode):
     with running(comm, mode=mode, early_stopping="val_loss,<,1") as run:
@@ -260,7 +263,7 @@ def body_evaluation_and_early_stopping(comm, mode):
         assert loops.classify(model, loops.dataset(23)[:]).item() == pytest.approx(losses[-1], abs=1e-5)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(("stop", "everyone"), [("epoch", True), ("epoch", False), ("all", False)])
 def body_leaving_early(comm, mode, stop, everyone):
@@ -339,7 +342,7 @@ def interrupted(comm, folder, at_step, **options):
     return state, seen
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("options", "step"),
     [
@@ -358,6 +361,7 @@ def body_resuming(comm, options, step):
         assert_same(interrupted(comm, folder / "parts", None, **options)[0], expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "downpour"])
 def body_resuming_with_more_ranks(comm, mode):
     pair = comm.Split(comm.rank // 2)

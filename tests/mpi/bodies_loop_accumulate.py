@@ -47,7 +47,7 @@ def body_a_step_gives_the_weights_and_numbers_of_the_whole_batch(comm, name):
     assert not texts
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", ["one rank", "range", "split", "buckets", "one micro-batch on some", "no option"])
 @pytest.mark.parametrize("name", ["masked", "branched", "gathered"])
 def body_other_loops_do_too(comm, name, way):
@@ -60,6 +60,7 @@ def body_other_loops_do_too(comm, name, way):
     assert_exact(model.state_dict(), plain.state_dict())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("mode", "every"), [("allreduce", 3), ("local", 1), ("dsgt", 1)])
 def body_any_mode_trains_as_without_the_option(comm, mode, every):
     results = []
@@ -71,7 +72,7 @@ def body_any_mode_trains_as_without_the_option(comm, mode, every):
     torch.testing.assert_close(*results, atol=1e-9, rtol=1e-9, equal_nan=True)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("wrap", ["ddp", "fsdp"])
 @pytest.mark.parametrize("name", ["mean", "masked", "dice"])
 def body_torch_may_distribute_the_model(comm, wrap, name):

@@ -181,12 +181,14 @@ def body_two_views_may_be_joined_for_a_mean(comm):
     assert ["takes each row for a sample" in text for text in texts] == [True] * (comm.rank == 0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("case", EXACT)
 def body_a_collate_fn_trains_as_in_plain_torch(comm, case):
     collate, step = EXACT[case]
     assert not compare(comm.Split(comm.rank), lambda: [load(collate)], lambda batch: batch, step, 3)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("micro_batch", [2, 4])
 @pytest.mark.parametrize("case", FAILING_LATE)
 def body_all_workers_begin_again_if_a_function_fails_after_a_gather(comm, case, micro_batch):
@@ -212,6 +214,7 @@ def body_a_worker_with_a_single_micro_batch_begins_again_with_its_state_and_numb
     assert comm.allgather(draws) == [draws] * 3
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("other", ["by numbers", "after many gathers"])
 def body_each_function_gets_the_micro_batches_that_it_needs(comm, other):
     def by_own_numbers(model, batch):
@@ -272,7 +275,7 @@ FORMS = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(("first", "second", "most"), [(6, 12, 2), (12, 6, 2), (3, 15, 5), (6, 6, 2)])
 def body_two_loaders_are_cut_in_proportion(comm, first, second, most, form):

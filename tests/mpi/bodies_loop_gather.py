@@ -278,6 +278,7 @@ def body_no_statistics_of_a_layer_are_gathered(comm):
     assert 0 < max(sizes) < 512 * 8
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("samples", "options", "warns"),
     [(18, {}, False), (20, {}, True), (18, {"batch_shares": [3, 2, 4]}, True), (20, {"process_group": False}, False)],

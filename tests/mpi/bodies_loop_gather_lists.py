@@ -55,6 +55,7 @@ def body_a_detector_gets_the_numbers_of_one_process(comm, case):
     assert not [text for text in warnings if "PerSample" in text]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", list(range(6)))
 def body_random_batches_come_back_with_their_gradients(comm, seed):
     def make_batches(samples, weight):

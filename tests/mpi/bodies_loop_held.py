@@ -151,6 +151,7 @@ def body_a_drawn_part_lasts_through_the_steps_of_two_optimizers(comm):
 # Whole batches.
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", ["no_grad", "eval", "eval in a pass", "eval after split"])
 def body_a_validation_on_whole_batches_is_not_joined(comm, way):
     def script(run):
@@ -293,6 +294,7 @@ def body_a_derivative_that_may_be_right_gets_one_warning(comm, way):
     assert ["leads through a gather" in text for text in texts] == [True] * (not comm.rank), texts
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["dual tensor", "jvp"])
 def body_forward_mode_gets_one_warning_in_fit(comm, way):
     def loss(model, batch):
@@ -324,6 +326,7 @@ def body_a_step_after_a_plain_backward_is_refused(comm):
                 optimizer.step()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", [*REFUSED, "jvp"])
 def body_other_derivatives_are_refused(comm, way):
     def loss(model, batch):

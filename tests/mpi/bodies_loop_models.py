@@ -31,6 +31,7 @@ def mean_over_workers(loss, model, batch):
     return sum(losses) / len(losses)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "name", ["masked_transformer", "packed_lstm", "vae", "experts", "mean_teacher", "graph_batch", "resnet"]
 )

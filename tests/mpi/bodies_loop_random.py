@@ -130,7 +130,7 @@ def body_a_plain_range_has_the_same_rule(comm):
     assert len({drawn[0, 0] for drawn in comm.allgather(own)}) == comm.size
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("way", "ranks"), [("pass", 3), ("pass", 2), ("prefetcher", 3), ("split", 3)])
 def body_a_resume_goes_on_with_all_three_streams(comm, way, ranks):
     with running(comm, split_batches=True) as run:

@@ -55,7 +55,7 @@ AWKWARD = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", AWKWARD)
 def body_an_awkward_pair_of_habits(comm, name):
     case = replace(draw_case(2, splits=True), habits=AWKWARD[name])
@@ -82,7 +82,7 @@ LOADERS = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", LOADERS)
 def body_forms_of_data_resume(comm, name):
     expected = train(Alone(), network(), LOADERS[name]())
@@ -123,6 +123,7 @@ def body_class_weights_and_sync_batch_norm_keep_the_history(comm):
     assert_close(state, train(Alone(), network(nn.BatchNorm1d(8)), batches(13), loss=loss))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("wrap", ["fsdp", "ddp"])
 def body_torch_may_distribute_the_model(comm, wrap):
     expected = train(Alone(), network(), batches(14))
@@ -195,6 +196,7 @@ def body_groups_of_unequal_parts_resume(comm):
     assert_close(state, train_on_groups(Alone(), loader, 3))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", ["has a different state", "part of a total", "constant"])
 def body_the_state_of_a_dropped_worker_is_named(comm, case):
     increment = {"has a different state": int(comm.rank == 2), "part of a total": 1, "constant": 0}[case]

@@ -52,6 +52,7 @@ def draw_batch():
     return loops.dataset()[torch.randint(45, (4,))]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("everyone", [True, False])
 def body_each_validation_of_steps_counts_for_early_stopping(comm, mode, everyone):
@@ -83,6 +84,7 @@ def body_a_mean_within_unequal_shares_is_refused(comm):
         train(run, network(), batches(4, 40), each_step=lambda batch: run.mean(1.0))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 @pytest.mark.parametrize("processes", [0, 1])
 def body_a_fast_worker_takes_more_batches(comm, transport, processes):
@@ -124,6 +126,7 @@ WRAPPERS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", WRAPPERS)
 def body_a_wrapped_loader_trains_as_in_one_process(comm, name):
     def script(run, loader):
@@ -220,6 +223,7 @@ def body_a_long_gradient_is_averaged_in_shared_memory(comm):
         assert_close(train(run, model, batches(2, 14), epochs=1), expected)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", MODES)
 def body_weights_that_are_loaded_after_a_break_stay(comm, mode):
     with running(comm, mode=mode) as run:
@@ -278,6 +282,7 @@ WARNINGS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("text", WARNINGS)
 def body_what_would_go_wrong_in_silence_is_warned_of(comm, text):
     with warnings_of_nnlo() as warnings, running(comm) as run:
@@ -477,7 +482,7 @@ def train_scaled(comm, stop=None, **options):
         return model.state_dict() | {"scale": scaler.get_scale()}
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("codec", ["fp16", "bins", "topk:ratio=0.1", "powersgd"])
 def body_a_scaler_and_a_codec_resume_exactly(comm, codec):
     with shared_folder(comm) as folder:

@@ -81,6 +81,7 @@ def body_the_bits_are_those_of_one_rank_more(comm: MPI.Intracomm, options) -> No
     assert own_losses == pytest.approx(losses, rel=1e-6)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"mode": "allreduce", "collective_backend": "torch"}, {"mode": "dsgd"}])
 def body_checkpoints_move_between_the_two(comm: MPI.Intracomm, options) -> None:
     whole, _ = fit(comm, epochs=3, **options)

@@ -63,6 +63,7 @@ def body_a_buffer_that_follows_the_samples_is_named_and_the_same_on_any_ranks(co
     assert [text.count("'layers.1.scale'") for text in texts if "nnlo.gather()" in text] == [1]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", WAYS)
 def body_such_a_buffer_is_named_once_if_only_one_worker_has_several_micro_batches(comm, way):
     texts = train(comm, way, Network(RunningScale()), micro_batch=4, fixed_micro_batches=True)
@@ -76,6 +77,7 @@ def adversarial(model, batch):
     return F.cross_entropy(model(x.detach() + 0.1 * x.grad.sign()), batch[1])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("micro_batch", [None, 2])
 def body_a_gradient_that_a_step_has_cleared_is_not_trained_on(comm, micro_batch):
     plain, model = Network(), Network()
@@ -130,6 +132,7 @@ def body_each_loader_moves_the_running_statistics_by_its_own_batch(comm):
     assert_exact(*results)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["mean", "gathered"])
 def body_draws_outside_the_function_stay_each_workers_own(comm, name):
     def draw(accumulates):
@@ -173,6 +176,7 @@ def body_autocast_gives_the_weights_of_the_whole_batch_to_rounding(comm, name, d
     assert (model - plain).norm() < (0.05 if dtype == "bfloat16" else 0.01) * (plain - start).norm()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["masked", "contrastive"])
 def body_ddp_may_have_a_static_graph(comm, name):
     def step(model, batch):

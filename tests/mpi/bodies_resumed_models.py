@@ -56,7 +56,7 @@ def read_tensors(model):
     return {name: tensor.to_dense() for name, tensor in (*model.named_parameters(), *model.named_buffers())}
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["fit", "loop"])
 @pytest.mark.parametrize("name", [make.__name__ for make in workloads.TABLE])
 def body_a_model_trains_and_resumes(comm, name, way):

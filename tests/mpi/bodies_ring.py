@@ -70,6 +70,7 @@ async def check_rows(group):
     assert torch.equal(incoming, rows[:, group.rank]) and torch.equal(table, rows[0])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("hosts", [UNEQUAL, list(range(7))], ids=["unequal", "single"])
 def body_awkward_lengths_of_each_type_on_2_to_7_ranks(comm, hosts):
     async def main(transport):

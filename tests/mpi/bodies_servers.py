@@ -37,6 +37,7 @@ def trained(comm: Any, mode: str, options: dict[str, Any], epochs: int = 2, **mo
     return train(comm, Rows(X, Y, 10), algo(mode, **options), wide, epochs=epochs, num_servers=SERVERS, **more)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("mode", "options"), [("downpour", {"synchronous": True, "clip_norm": 1.0}), ("sign", {})])
 def body_synchronous_runs_resume_and_equal_those_of_one_server(comm: MPI.Intracomm, mode, options) -> None:
     with tempfile.TemporaryDirectory() as own:
@@ -54,6 +55,7 @@ def body_synchronous_runs_resume_and_equal_those_of_one_server(comm: MPI.Intraco
         comm.Barrier()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("mode", "options"),
     [("downpour", {"pipeline": True, "max_staleness": 2, "compress": "topk"}), ("gem", {}), ("easgd", {})],
@@ -65,6 +67,7 @@ def body_asynchronous_training_takes_every_sample(comm: MPI.Intracomm, mode, opt
         assert set(run.last["ranks"]) <= {str(rank) for rank in range(SERVERS, comm.size)}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options",
     [

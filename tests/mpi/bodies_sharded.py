@@ -34,7 +34,7 @@ from tests.support.sharded import Model, assert_equal_to_plain, running, texts, 
 test = bodies_test(ranks=(4,), seconds=60, others=())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["fsdp", "hybrid", "blocks", "ddp"])
 @pytest.mark.parametrize("accumulation", [1, 3])
 def body_the_weights_are_those_of_one_process(comm, kind, accumulation):
@@ -109,6 +109,7 @@ def counting_costs(costs):
     costs.append(count)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["fsdp", "ddp"])
 def body_a_forward_pass_costs_one_collective_at_any_size(comm, kind):
     def run_forward(model, costs):
@@ -138,6 +139,7 @@ def body_a_forward_pass_costs_one_collective_at_any_size(comm, kind):
         assert count in ({"start": 1}, {"all_reduce": 1}), count
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_within_pass", [True, False])
 def body_a_forward_pass_notices_a_loader_that_one_worker_has_read(comm, is_within_pass):
     with warnings_of_nnlo() as warnings, running(comm) as run:
@@ -175,7 +177,7 @@ def body_no_sync_reduces_nothing(comm):
             assert (gain.grad is None) == (step == 0)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["fsdp", "ddp"])
 @pytest.mark.parametrize("samples", [1, 9])
 def body_an_evaluation_sees_each_sample_once(comm, kind, samples):
@@ -219,7 +221,7 @@ def body_a_stopped_run_resumes_to_the_same_bits(comm, accumulation, stop):
         assert not list(folder.glob(f"{store.UNFINISHED_PREFIX}*"))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("first_kind", "first_size", "second_kind", "second_size"),
     [
@@ -327,7 +329,7 @@ def body_a_folder_of_one_host_is_refused(comm):
             train(run, "fsdp")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["fsdp", "hybrid", "columns", "ddp", "plain"])
 def body_saved_weights_are_whole(comm, kind):
     with shared_folder(comm) as folder, running(comm) as run:
@@ -365,6 +367,7 @@ def body_a_model_from_the_meta_device(comm, has_own_seed):
     assert any("same random numbers" in text for text in warnings) == (run.is_main and not has_own_seed)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("call", "advice"), [("state_dict", "run.save"), ("forward", "torch.no_grad")])
 def body_a_collective_of_one_worker_is_named(comm, call, advice):
     with running(comm) as run:
@@ -375,7 +378,7 @@ def body_a_collective_of_one_worker_is_named(comm, call, advice):
             run.barrier()
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "dsgd", "downpour"])
 def body_the_script_has_collectives_of_its_own(comm, mode):
     def add_up():

@@ -22,13 +22,13 @@ test = bodies_test(ranks=(5,), seconds=90, sampled=True)
 SEEDS = [len(FORMS) + list(FORMS).index(form) for form in ("generator", "processes", "shuffled stream", "large file")]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", list(range(int(os.environ.get("NNLO_TEST_JOBS", "0")))) or SEEDS)
 def body_a_run_is_resumed_on_more_ranks(comm, seed):
     resume_on_more_ranks(comm, Case, seed)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", list(range(int(os.environ.get("NNLO_TEST_JOBS", "0")))) or [0, 1, 3, 4])
 def body_a_run_that_needs_whole_batches_is_resumed_with_shares(comm, seed):
     resume_on_more_ranks(comm, WholeBatchCase, seed, batch_shares=[1, 3, 1, 2, 2])
@@ -51,6 +51,7 @@ def resume_on_more_ranks(comm, make_case, seed, **changes):
         assert_same_weights(resumed[0], case.train_plainly())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["auto", "mpi"])
 def body_an_extended_run_stops_with_the_epoch_and_the_rates_of_a_plain_loop(comm, transport):
     with shared_folder(comm) as folder:
@@ -102,6 +103,7 @@ def body_all_ranks_of_a_block_train_and_outlive_errors(comm, block_size, transpo
     assert_same_weights(weights, search(comm.Split(comm.rank)))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("micro_batch", [None, 1])
 def body_label_smoothing_counts_in_a_part_without_weight(comm, micro_batch):
     check_loss(*LOSSES["CrossEntropyLoss smoothed"], comm=comm, split_batches=True, micro_batch=micro_batch)

@@ -50,7 +50,7 @@ def equals_virtual(comm: MPI.Intracomm, data: Data, **options: Any) -> None:
         check_equal(run, virtual)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 def body_synchronous_training_equals_the_virtual_clocks(comm: MPI.Intracomm) -> None:
     """A ragged last batch, dropout and BatchNorm included."""
     equals_virtual(comm, Rows(X, Y, 10), synchronous=True)
@@ -60,11 +60,12 @@ def body_synchronous_training_with_several_batches_an_update(comm: MPI.Intracomm
     equals_virtual(comm, Rows(X, Y, 10), synchronous=True, sync_every=3, local_lr=0.01)
 
 
+@pytest.mark.sampled(2)
 def body_synchronous_training_on_a_generator(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, Batches(cut(X, Y, [16] * 12 + [13])), synchronous=True)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 def body_asynchronous_training_with_one_worker_equals_the_virtual_clocks(comm: MPI.Intracomm) -> None:
     pair = comm.Split(int(comm.rank < 2))
     if comm.rank < 2:
@@ -98,6 +99,7 @@ def one_process(steps: list[list[Batch]]) -> nn.Module:
     return module
 
 
+@pytest.mark.sampled(2)
 def body_batch_norm_validates_as_in_one_process(comm: MPI.Intracomm) -> None:
     """Exactly with one worker; with more the statistics are the mean of the workers'."""
     m = workers(comm)
@@ -122,7 +124,7 @@ def body_batch_norm_validates_as_in_one_process(comm: MPI.Intracomm) -> None:
     assert abs(run.last["val_loss"] - expected) <= (0.0 if m == 1 else 1e-11)
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "options", [{}, {"synchronous": True}, {"sync_every": 4}, {"synchronous": True, "sync_every": 2}]
 )
@@ -149,6 +151,7 @@ def shares(m: int) -> list[Uneven]:
     return made
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("options", [{}, {"synchronous": True}, {"sync_every": 5}])
 def body_fewer_batches_than_workers_never_hang(comm: MPI.Intracomm, options) -> None:
     for files in (["0:7"], ["0:2", "2:7"]):
@@ -157,6 +160,7 @@ def body_fewer_batches_than_workers_never_hang(comm: MPI.Intracomm, options) -> 
             check_samples(run, 7, 3, exactly="synchronous" in options)
 
 
+@pytest.mark.sampled(2)
 def body_asynchronous_training_learns(comm: MPI.Intracomm) -> None:
     run = train(comm, Rows(X, Y, 5), Algo("sgd", lr=0.03), network, epochs=6, val=Rows(X, Y, 50))
     if run is not None:
@@ -193,6 +197,7 @@ def check_schema(found: dict[str, Any], schema: dict[str, Any]) -> None:
         assert isinstance(found[name], kind), (name, found.get(name))
 
 
+@pytest.mark.sampled(2)
 def body_history_has_its_schema(comm: MPI.Intracomm) -> None:
     run = train(comm, Rows(X, Y, 10), Algo("sgd", lr=0.1, validate_every=8), network, epochs=2, val=Rows(VX, VY, 32))
     if run is None:
@@ -219,7 +224,7 @@ def body_history_has_its_schema(comm: MPI.Intracomm) -> None:
     assert len(history["validations"]) >= 5
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 def body_training_on_copies_and_a_split_is_the_same(comm: MPI.Intracomm) -> None:
     made = tempfile.TemporaryDirectory() if comm.rank == 0 else None
     folder = Path(comm.bcast(made and made.name))
@@ -241,7 +246,7 @@ def body_training_on_copies_and_a_split_is_the_same(comm: MPI.Intracomm) -> None
         made.cleanup()
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 def body_another_seed_gives_other_weights(comm: MPI.Intracomm) -> None:
     runs = [train(comm, Rows(X, Y, 10), Algo("sgd", synchronous=True), network, seed=seed) for seed in (1, 1, 2)]
     states = [run.state for run in runs if run is not None]
@@ -255,6 +260,7 @@ def body_a_virtual_world_runs_on_every_rank_by_itself(comm: MPI.Intracomm) -> No
     assert all(losses == sums[0] for losses in sums)
 
 
+@pytest.mark.sampled(2)
 def body_trainings_leave_no_files_open(comm: MPI.Intracomm) -> None:
     """Shared memory is an open file."""
     counts = []

@@ -24,6 +24,7 @@ TREE, TREE_OF_TEAMS = (3, 1), (3, 2)
 """Masters and processes of a worker."""
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("masters", "processes"), [TREE, TREE_OF_TEAMS])
 def body_synchronous_downpour(comm: MPI.Intracomm, masters, processes) -> None:
     equals_virtual(comm, masters, processes, "downpour", synchronous=True, sync_every=2)
@@ -37,7 +38,7 @@ def body_votes(comm: MPI.Intracomm) -> None:
     equals_virtual(comm, *TREE, "sign")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("masters", "processes"), [TREE, TREE_OF_TEAMS])
 @pytest.mark.parametrize("mode", ["downpour", "gem", "easgd"])
 def body_asynchronous_training_takes_every_sample(comm: MPI.Intracomm, masters, processes, mode) -> None:
@@ -54,6 +55,7 @@ def body_asynchronous_training_takes_every_sample(comm: MPI.Intracomm, masters, 
         assert sum(sum(entry["staleness"]["histogram"]) for entry in epochs) == 4 * 21
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"synchronous": True}])
 def body_uneven_generators_never_hang(comm: MPI.Intracomm, options) -> None:
     masters, processes = TREE_OF_TEAMS

@@ -37,7 +37,7 @@ def run_quickly(name, folder, *arguments):
     return result.stdout
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "name",
     [

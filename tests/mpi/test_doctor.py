@@ -86,6 +86,7 @@ def test_both_wheels_in_one_environment(tmp_path: Path) -> None:
     assert failed(result, "MPI").endswith(f"keep one MPI in this environment: {fix}")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.skipif((os.cpu_count() or 1) < 2, reason="one core is all there is")
 def test_workers_that_share_one_core(mpi: str, tmp_path: Path) -> None:
     program = (

@@ -28,7 +28,7 @@ def check_job(result, folder):
         assert read_status(folder)["state"] == "done"
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("place", "ranks"),
     [

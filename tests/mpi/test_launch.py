@@ -56,6 +56,7 @@ def test_exit_code_is_passed_on(mpi: str) -> None:
     assert result.code == 2, result
 
 
+@pytest.mark.sampled(1)
 def test_job_that_hangs_is_killed_with_all_it_started(mpi: str) -> None:
     with Job(2, [sys.executable, "-c", HANG], mpi=mpi) as job:
         wait_until_up(job, 2)

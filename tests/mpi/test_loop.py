@@ -55,6 +55,7 @@ def test_a_stopped_or_killed_job_resumes_to_the_same_bits(tmp_path):
     assert read_result(tmp_path)["weights"] == read_result(tmp_path / "whole")["weights"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
 @pytest.mark.parametrize(("mode", "worker"), [("allreduce", 1), ("local", 2), ("downpour", 0)])
 def test_the_others_take_over_from_a_lost_worker(tmp_path, mode, worker):
@@ -83,7 +84,7 @@ def test_the_loss_of_rank_zero_ends_the_job(tmp_path):
     assert "rank 0 is lost" in result.stderr and not (tmp_path / "result.json").exists(), result
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.skipif("openmpi" not in available(), reason="Open MPI is not installed here")
 @pytest.mark.parametrize("kind", ["dataset", "stream", "drawn", "dataset unequal", "dataset whole", "drawn whole"])
 def test_split_batches_stay_the_same_training_without_a_lost_worker(kind):

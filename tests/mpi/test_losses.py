@@ -47,6 +47,7 @@ def found(folder: Path) -> tuple[list[float], dict[str, Any]]:
     return left["w"], left["history"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("step", "transport"), [(0, "mpi"), (5, "shm"), (5, "auto")])
 def test_the_others_do_what_a_lost_worker_had_not_done(step: int, transport: str, tmp_path: Path) -> None:
     result = trained(4, tmp_path, (2, step, 2), transport=transport)
@@ -104,6 +105,7 @@ def test_a_collective_goes_on_without_those_it_has_lost(transport: str, tmp_path
     assert max(w) < 0 and "Traceback" not in result.stderr
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_nodes_of_a_graph_go_on_without_those_they_have_lost(transport: str, tmp_path: Path) -> None:
     """The samples of a lost node are its own, and go with it."""

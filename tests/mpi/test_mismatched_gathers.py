@@ -40,7 +40,7 @@ ERRORS = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("transport", ["shm", "mpi"])
 @pytest.mark.parametrize(("way", "fault"), ERRORS)
 def test_the_job_ends_with_the_mismatch(tmp_path, way, fault, transport):

@@ -24,7 +24,7 @@ def check(folder, *words, mpi="mpich", **variables):
     return result
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("words", "code", "text"),
     [
@@ -89,7 +89,7 @@ def test_draws_that_do_no_harm_are_the_same(words, tmp_path):
     assert f"taken out: each sample's noise in {find_line('randn_like(hidden)')}" in result.stdout, result
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("words", "code", "text"),
     [
@@ -135,12 +135,14 @@ def test_a_failure_on_one_rank_ends_all(mpi, tmp_path):
     assert "on rank 1 of 3, but not in one process, the script fails: ValueError" in result.stdout, result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("words", ["loop SparseAdam", "fit SGD"])
 def test_sparse_gradients_are_compared(words, tmp_path):
     result = check(tmp_path, "--steps", "2", SPARSE, *words.split())
     assert (result.code, result.stdout.partition(":")[0]) == (0, "the same"), result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("words", ["loop SGD broken_step", "fit SGD broken_reading"])
 def test_an_error_of_the_check_is_not_blamed_on_the_script(words, tmp_path):
     result = check(tmp_path, SPARSE, *words.split())

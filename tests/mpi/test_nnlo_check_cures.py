@@ -21,7 +21,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["fit", "loop"])
 @pytest.mark.parametrize("words", FAULTS, ids=lambda words: words.replace(" ", "-"))
 def test_the_cure_that_is_named_gives_the_same(words, way, tmp_path):

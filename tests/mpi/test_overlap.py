@@ -29,6 +29,7 @@ def test_sums_end_within_one_long_operation(mpi, device):
     assert result.stdout.count("completed") == RANKS * trainings * steps_with_overlap, result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("level", ["funneled", "serialized"])
 def test_a_lower_thread_level_trains_without_the_thread(level):
     result = run("mpich", "cpu", "train_without_thread", env={"MPI4PY_RC_THREAD_LEVEL": level})

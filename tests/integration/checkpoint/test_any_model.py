@@ -76,7 +76,7 @@ def test_a_loop_resumes_to_the_same_bits(build, mode, tmp_path):
     assert_same(read_tensors(resumed), read_tensors(loop(build(), 2, mode=mode)))
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"split_batches": True}, {"synchronous": True}, {"mode": "dsgd"}], ids=str)
 @pytest.mark.parametrize("build", [quantised, adapter])
 def test_fit_resumes_to_the_same_bits(build, options, tmp_path):

@@ -95,6 +95,7 @@ def saved(tmp_path):
     return {"checkpoint": tmp_path, "restore": "auto"}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", ["loop", "fit"])
 @pytest.mark.parametrize(
     ("change", "cause"),
@@ -120,6 +121,7 @@ def drop_spare(model):
     model.spare = None
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("epochs", [2, 3])
 @pytest.mark.parametrize(("way", "is_trainable"), [("loop", False), ("fit", False), ("fit", True)])
 def test_a_removed_layer_that_is_unused_may_stay_with_a_warning(way, is_trainable, epochs, saved, caplog):
@@ -169,6 +171,7 @@ def test_pruning_is_found_in_a_checkpoint_that_does_not_list_the_changed_paramet
         train("loop", prune_half, 3, **saved)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", ["loop", "fit"])
 @pytest.mark.parametrize(
     ("change", "script"),

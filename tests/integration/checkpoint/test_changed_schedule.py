@@ -51,7 +51,7 @@ def test_all_schedulers_of_torch_are_tried():
     assert set(SCHEDULERS) == set(lr_scheduler.__all__) - {"LRScheduler"}
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_released", [False, True])
 @pytest.mark.parametrize("interface", ["fit", "loop"])
 @pytest.mark.parametrize("name", SCHEDULERS)
@@ -92,7 +92,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("interface", INTERFACES)
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_change_takes_effect_and_is_logged_once(change, interface, tmp_path, caplog):

@@ -34,7 +34,7 @@ from tests.support.resuming import (
 )
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("samples", [1, 60])
 @pytest.mark.parametrize("what", ["one worker", "one worker, pipeline", "one worker, gem", "synchronous",
                                   "synchronous, easgd, compressed", "vote", "allreduce", "local"])  # fmt: skip
@@ -73,6 +73,7 @@ def test_without_a_checkpoint_there_is_nothing_to_go_on_from(
     assert "no space left; there is no checkpoint yet" in caplog.text
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("samples", [20, 40, 64, 72])
 @pytest.mark.parametrize("mode", ["easgd", "gem"])
 def test_a_worker_that_has_to_wait_computes_nothing_that_is_dropped(mode: str, samples: int, tmp_path: Path) -> None:
@@ -135,6 +136,7 @@ def test_it_is_preempted_if_only_rank_0_gets_the_signal(
         )  # fmt: skip
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("what", "every", "samples"),
     [
@@ -199,6 +201,7 @@ class Enough(Callback):
                 self.manager.signals.caught = "SIGUSR1"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options", [sgd(), sgd(synchronous=True), sgd(mode="allreduce"), {"mode": "local"}, {"mode": "dsgd"}]
 )

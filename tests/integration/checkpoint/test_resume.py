@@ -23,7 +23,7 @@ from tests.support.resuming import BATCH, EXACT, SAMPLES, algo_of, kept_in, lear
 GRAPH = {order: (4, sgd(mode="dsgd", dsgd_order=order, dsgd_mu=0.5)) for order in ("combine-then-adapt", "together")}
 
 
-@pytest.mark.sampled(10)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("what", EXACT | GRAPH)
 def test_after_every_step_it_goes_on_bit_for_bit(what: str, tmp_path: Path) -> None:
     size, options = (EXACT | GRAPH)[what]
@@ -43,6 +43,7 @@ def test_after_every_step_it_goes_on_bit_for_bit(what: str, tmp_path: Path) -> N
     assert epochs == sorted(epochs) and any(epoch % 1 for epoch in epochs), "none was within an epoch"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("optimizer", ["momentum", "adagrad"])
 @pytest.mark.parametrize("shares", [(True, False), (False, True, False)], ids=str)
 def test_with_and_without_shared_memory_in_turn(optimizer: str, shares: Sequence[bool], tmp_path: Path) -> None:
@@ -153,6 +154,7 @@ def test_what_the_state_would_not_fit_is_refused(what: str, tmp_path: Path) -> N
         learn(5, algo_of(after), restore=tmp_path)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("before", "after"),
     [

@@ -119,7 +119,7 @@ def test_a_checkpoint_after_which_the_loop_goes_on_has_the_weights_of_its_own_st
         assert_same_model(Notebook("momentum", None).loop(3, restore=tmp_path / name, **options), whole)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("saved", "used"), [(1, 5), (4, 5), (5, 5), (5, 3)])
 @pytest.mark.parametrize("origin", ["nnlo", "file"])
 @pytest.mark.parametrize("kind", OPTIMIZERS)

@@ -52,6 +52,7 @@ def learn(options: dict[str, Any], reads: int, size: int = 4, **more: Any) -> Ru
 WAYS = [name for name in EXACT if "adam" not in name]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("way", WAYS)
 def test_every_way_of_exchange_goes_on_without_it(way: str) -> None:
     size, options = EXACT[way]

@@ -173,7 +173,7 @@ def anyhow(seed: int, dying: list[int], size: int, chance: random.Random) -> Vir
     return VirtualWorld(size, costs=costs, faults=faults, seed=seed)
 
 
-@pytest.mark.sampled(11)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(40))
 def test_whoever_dies_when_each_sample_counts_and_those_who_are_left_are_alike(
     seed: int, at_the_end: dict[int, Tensor]

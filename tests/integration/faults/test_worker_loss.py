@@ -148,7 +148,7 @@ WAYS: tuple[dict[str, object], ...] = (
 )
 
 
-@pytest.mark.sampled(17)
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", range(44))
 def test_whoever_dies_when_the_others_do_every_sample_once(seed: int) -> None:
     """Workers die at random steps, messages and notice take random times: training ends, and each sample is counted."""

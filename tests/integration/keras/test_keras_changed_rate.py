@@ -69,6 +69,7 @@ def halve_late():
     return [keras.callbacks.LearningRateScheduler(lambda epoch, rate: rate / 2 if epoch >= 2 else rate)]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("saved", "used"), [(1, 4), (3, 3), (3, 4), (4, 3)])
 @pytest.mark.parametrize(("rate", "make_callbacks"), [(0.1, halve_late), (cosine(5), list)])
 def test_a_used_model_goes_on_at_the_rate_of_the_checkpoint(rate, make_callbacks, saved, used, tmp_path):

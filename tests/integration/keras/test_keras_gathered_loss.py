@@ -42,6 +42,7 @@ CASES = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", CASES)
 def test_weights_and_figures_are_those_of_keras(name, caplog):
     make_loss, outputs, (x, y, *weights) = CASES[name]

@@ -12,11 +12,13 @@ from tests.support.keras_masks import CASES, KINDS, TOKENS, build, check_masked
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", CASES)
 def test_split_batches(name):
     check_masked(name, split_batches=True, comm=VirtualWorld(4))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["a mask and two outputs", "an ignored class"])
 @pytest.mark.parametrize("ranks", [0, 3])
 def test_micro_batches(name, ranks):

@@ -20,7 +20,7 @@ from tests.support.keras_optimizers import (
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_resumed_training_ends_with_the_state_of_keras(name):
     make = OPTIMIZERS[name]

@@ -58,6 +58,7 @@ def assert_same(model, expected, atol=2e-6):
         np.testing.assert_allclose(got, wanted, atol=atol)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("activation", "loss", "y"),
     [
@@ -161,7 +162,7 @@ def test_ranks_in_step_equal_the_joined_batch(options):
     assert_same(model, expected)
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", list(MODES))
 def test_the_saved_model_has_statistics_and_obeys_constraints(mode):
     model = make()

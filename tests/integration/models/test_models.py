@@ -83,7 +83,7 @@ def loss_of(workload):
     return workload.loss(copy.deepcopy(workload.model), workload.collate(workload.samples)).item()
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", SYNCHRONOUS)
 def test_the_weights_are_those_of_a_plain_loop(workload, way):
     workers, options = SYNCHRONOUS[way]
@@ -103,6 +103,7 @@ def test_the_weights_are_those_of_a_plain_loop(workload, way):
         torch.testing.assert_close(dict(model.named_buffers()), dict(expected.named_buffers()), atol=1e-5, rtol=0)
 
 
+@pytest.mark.sampled(2)
 def test_split_batches_give_the_weights_of_one_process(workload):
     expected = train_plainly(workload, rows_of_steps(1, {"split_batches": True}))
     options = {"mode": "allreduce", "split_batches": True, "sync_batchnorm": workload.has_batch_norm}
@@ -113,7 +114,7 @@ def test_split_batches_give_the_weights_of_one_process(workload):
     assert not [warning for warning in history.get("warnings", []) if "mean over" in warning]
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", ["downpour", "local", "dsgd"])
 def test_other_modes_lower_the_loss(workload, mode):
     before = loss_of(workload)

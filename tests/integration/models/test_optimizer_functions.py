@@ -143,6 +143,7 @@ def test_what_would_have_no_effect_is_refused(entries, options, said):
         fit(configure, **options)
 
 
+@pytest.mark.sampled(3)
 @needs_torchscript
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 @pytest.mark.parametrize("optimizer", [lambda model: torch.optim.NAdam(model.parameters()), "nadam"])

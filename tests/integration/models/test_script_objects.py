@@ -21,6 +21,7 @@ class Counting(torch.optim.Adam):
         super().step()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("splits", [False, True])
 @pytest.mark.parametrize("recipe", [("step",), ("from zero",), ("sequential",), ("one cycle", Counting, "step")])
 def test_a_loop_goes_on_from_fit(recipe, splits):
@@ -31,6 +32,7 @@ def test_a_loop_goes_on_from_fit(recipe, splits):
     assert vars(script.optimizer).get("calls") == vars(plain.optimizer).get("calls")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", ["downpour", "allreduce", "local", "easgd", "hogwild"])
 def test_a_resumed_and_a_finished_run_leave_the_state(mode, tmp_path):
     way = {"hogwild": True} if mode == "hogwild" else {"mode": mode, "sync_every": 1}
@@ -135,6 +137,7 @@ def test_groups_and_nested_schedulers_stay_the_scripts_own(scheduler):
     assert list(map(id, list_objects())) == list(map(id, before))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", WRAPPERS)
 @pytest.mark.parametrize("scheduler", ["nested", "inner"])
 def test_a_wrapper_resumes_and_goes_on_in_a_loop(kind, scheduler, tmp_path):

@@ -22,6 +22,7 @@ def test_label_smoothing_counts_in_micro_batches_without_weight(ranks, options):
     check_loss(smoothed(), CLASSES, comm=VirtualWorld(ranks) if ranks else None, **options)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSES)
 def test_split_batches_give_the_weights_of_a_plain_loop(name):

@@ -44,6 +44,7 @@ def run_in_order(script: str) -> torch.Tensor:
     return parameters_to_vector(names["model"].parameters()).detach()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("case", "workers"), [("example", 3), ("resumable", 1), ("defaults", 1)])
 def test_fit_reaches_the_weights_of_the_trainer(case, workers, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -192,7 +192,7 @@ def train_plainly(job, inputs, labels, batches):
     return model, optimizer, scheduler
 
 
-@pytest.mark.sampled(15)
+@pytest.mark.sampled(4)
 @pytest.mark.filterwarnings("ignore:`torch.jit.script`")
 @pytest.mark.parametrize("job", list(map(Job, range(int(os.environ.get("NNLO_TEST_JOBS", "42"))))), ids=str)
 def test_each_stage_equals_the_plain_one(job, tmp_path, monkeypatch, caplog):

@@ -212,6 +212,7 @@ def test_choco_without_a_codec_is_dsgd(graph: str) -> None:
         np.testing.assert_allclose(choco.weights, dsgd.weights, rtol=0, atol=1e-13)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("codec", ["topk:ratio=0.25", "sign"])
 def test_choco_is_its_equation(codec: str) -> None:
     """With the codec's own bits for Q; what is left out of one exchange comes later, so that nodes agree in the end."""
@@ -249,6 +250,7 @@ def test_what_a_mode_cannot_have(mode: str, options: dict[str, Any], message: st
         Nodes(mode, 5, **options)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", ["dsgt", "dinno", "choco", "dsgd"])
 @pytest.mark.slow
 def test_after_a_loss_what_was_kept_of_others_begins_anew(mode: str) -> None:

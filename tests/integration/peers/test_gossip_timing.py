@@ -72,7 +72,7 @@ class Signal(Callback):
             self.manager.signals.caught = "SIGUSR1"
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("graph", ["cycle", "none"])
 @pytest.mark.parametrize("data", DATA)
 def test_nodes_that_are_apart_come_together_for_a_signal(data: str, graph: str, tmp_path: Path) -> None:
@@ -84,7 +84,7 @@ def test_nodes_that_are_apart_come_together_for_a_signal(data: str, graph: str, 
     assert figures(resumed) == figures(whole)
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_whoever_dies_when_the_run_ends_and_accounts_for_its_samples(seed: int, tmp_path: Path) -> None:
     chance = random.Random(seed)

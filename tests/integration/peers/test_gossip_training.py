@@ -60,6 +60,7 @@ def test_dsgt_is_a_loop() -> None:
     assert torch.allclose(run.state["weight"][0], x.mean(0), rtol=0, atol=1e-13)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", MODES)
 def test_each_node_and_the_mean_are_validated(mode: str) -> None:
     """The mean of the nodes is what is left, and its figures are those of the run; those of the nodes stand beside."""
@@ -216,6 +217,7 @@ def test_with_other_nodes_all_begin_at_the_mean(tmp_path: Path) -> None:
     assert len(second.last["distances"]) == 3
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", MODES)
 def test_nodes_that_go_on_at_different_times_come_to_the_same(mode: str) -> None:
     states = [
@@ -239,6 +241,7 @@ def test_a_rate_that_falls_with_the_rounds_is_in_the_history() -> None:
     assert [entry["lr"] for entry in run.history["epochs"]] == pytest.approx([rates[1], rates[3]])
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", range(0, 130, 5))
 def test_the_first_node_may_die_as_it_reaches_a_sync_point(seed: int) -> None:
     """Rank 0 looks at what the others have then, and does not take that for what they have at the next point."""

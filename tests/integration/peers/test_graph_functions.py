@@ -76,6 +76,7 @@ def test_sums_hold_when_edges_change(mode: str, monkeypatch: pytest.MonkeyPatch)
     assert max(float(torch.stack(values).sum(0).abs().max()) for values in kept.values()) < 1e-12
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", MODES)
 def test_a_matrix_of_ones_is_the_complete_graph(mode: str) -> None:
     assert same_bits(learn(mode, lambda _: np.ones((NODES, NODES)), 3).state, learn(mode, "complete", 3).state)

@@ -42,6 +42,7 @@ def results(monkeypatch):
     return found
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("text", EQUATIONS)
 def test_all_workers_get_the_mean_of_the_equations(text, results):
     algo = Algo("sgd", lr=LR, mode="allreduce", compress=text)

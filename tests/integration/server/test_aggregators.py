@@ -88,7 +88,7 @@ def check_as_flat(tree: Run, flat: Run, shape: Sequence[int]) -> None:
         assert by_worker(mine, shape, names) == by_worker(theirs, flat_shape, names)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize(("mode", "options"), SYNCHRONOUS)
 def test_synchronously_a_tree_is_one_master(mode: str, options: dict[str, Any], shape: tuple[int, ...]) -> None:
@@ -125,6 +125,7 @@ def test_workers_without_a_batch_are_waited_for_no_more() -> None:
         check_as_flat(tree, flat, (3, 2, 1))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("mode", "options"), SYNCHRONOUS)
 def test_synchronously_sums_do_not_depend_on_who_is_quick(mode: str, options: dict[str, Any]) -> None:
     """At an epoch's end the head may owe unlike answers to workers behind one master: one is told far ahead of another.
@@ -152,6 +153,7 @@ def slow_above(most: int) -> Callable[[int, int], float]:
     return lambda peer, samples: 1e-3 * samples * (2.6 if peer > most else 1.0)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("mode", "options"), [*ASYNCHRONOUS, ("downpour", {"synchronous": True, "backup_workers": 1})])
 def test_a_master_of_one_worker_passes_on(mode: str, options: dict[str, Any]) -> None:
     """Then the order of updates is that of the flat layout, asynchronous ones too; the last worker is slower."""
@@ -163,7 +165,7 @@ def test_a_master_of_one_worker_passes_on(mode: str, options: dict[str, Any]) ->
     check_as_flat(tree, flat, (4, 1, 1))
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("shape", [(3, 2, 1), (3, 3, 1), (3, 2, 2)])
 @pytest.mark.parametrize(("mode", "options"), ASYNCHRONOUS)
 def test_asynchronously_every_update_reaches_the_master(
@@ -237,13 +239,14 @@ def test_a_message_combines_one_version_where_that_matters(synchronous: bool, ba
 SOME = [*SYNCHRONOUS[:2], *SYNCHRONOUS[4:6], *SYNCHRONOUS[7:9], *ASYNCHRONOUS]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("mode", "options"), SOME)
 def test_uneven_generators_never_hang(mode: str, options: dict[str, Any]) -> None:
     run = trained((3, 2, 1), Uneven(), algo_of(mode, options), epochs=2)
     assert run.last["samples"] == 2 * 4 * sum(3 + 4 * worker for worker in range(4))
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("mode", "options"), SOME)
 def test_updates_that_are_not_finite_are_refused_one_by_one(mode: str, options: dict[str, Any]) -> None:
     run = trained((3, 2, 1), Spoiled(), algo_of(mode, options), epochs=1, max_bad_updates=1000)
@@ -261,7 +264,7 @@ def far_away(workers: int) -> VirtualWorld:
     return VirtualWorld(workers + 2, hosts=[Host((0,)), Host(ranks, len(ranks))], costs=costs)
 
 
-@pytest.mark.sampled(14)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("spoiled", [2, 3])
 @pytest.mark.parametrize(("mode", "options"), SOME)
 def test_nobody_waits_behind_who_has_been_refused(mode: str, options: dict[str, Any], spoiled: int) -> None:
@@ -338,6 +341,7 @@ def test_others_take_over_from_a_worker_that_is_lost(mode: str, options: dict[st
     assert "3" not in run.last["ranks"] and run.history["outcome"] == "done"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("mode", "options"), [SYNCHRONOUS[0], SYNCHRONOUS[7], ASYNCHRONOUS[0], ASYNCHRONOUS[3]])
 def test_a_stop_reaches_all(mode: str, options: dict[str, Any]) -> None:
     x, y = labelled(200)

@@ -144,7 +144,7 @@ def test_three_of_four_that_are_alike() -> None:
     assert all(entry["late"] > 0 for entry in run.last["ranks"].values())
 
 
-@pytest.mark.sampled(13)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(40))
 def test_it_never_hangs(seed: int) -> None:
     """Any number of workers, of spared ones, of batches behind an update, of losses: the clock comes to its end."""

@@ -92,6 +92,7 @@ def test_synchronous_workers_have_the_same_weights(down: str) -> None:
     check(trained(3, algo(down, synchronous=True), data(sizes)), reference(down, 3, sizes))
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("options", [{}, {"synchronous": True}, {"max_staleness": 1}, {"delay_compensation": 0.5}])
 @pytest.mark.parametrize("down", ["fp16", "sign", "topk:ratio=0.1", "qsgd:levels=5"])
 def test_both_ends_have_the_same_bits(down: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:

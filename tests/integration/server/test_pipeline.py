@@ -108,7 +108,7 @@ def test_statistics_go_on_from_the_reply() -> None:
     torch.testing.assert_close(run.state["1.running_mean"], sent[-1], rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [

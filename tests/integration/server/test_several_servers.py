@@ -166,6 +166,7 @@ def test_rejected_updates_reach_no_slice_and_samples_count_once(algo: dict[str, 
     assert run.last["bytes_up"] > updates * 4 * run.history["parameters"]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("hangs", [False, True], ids=["dies", "hangs"])
 @pytest.mark.parametrize("algo", [TOGETHER, SGD, {**SGD, "aggregate": 2}], ids=["together", "alone", "aggregate"])
 def test_a_worker_ends_between_two_slices(algo: dict[str, Any], hangs: bool, monkeypatch: pytest.MonkeyPatch) -> None:

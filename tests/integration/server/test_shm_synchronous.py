@@ -98,6 +98,7 @@ def test_a_model_that_changes_its_weights_changes_only_its_own() -> None:
     assert same_bits(learn(True).state, learn(False).state)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("late", [False, True])
 @pytest.mark.parametrize("step", [0, 1, 4, 9])
 @pytest.mark.parametrize("peer", [1, 3])

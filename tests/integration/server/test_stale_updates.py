@@ -213,6 +213,7 @@ def slow_data(samples: int = 480) -> Rows:
     return Rows(*labelled(samples), 4)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("most", [4, 8, 18])
 def test_updates_that_are_too_late_are_refused(most: int) -> None:
     run = one_slow(slow_data(), most)

@@ -107,6 +107,7 @@ def test_a_script_without_a_log_is_told_what_changes_its_results(verbose, caplog
     assert shown.count("nnlo: --scale auto: workers differ") == verbose
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("make", [VirtualWorld, on_one_host])
 def test_equal_workers_keep_the_bits_of_synchronous_steps(make: Callable[..., Any]) -> None:
     def train(**options: Any) -> Run:
@@ -143,7 +144,7 @@ def test_a_step_goes_on_without_a_worker_that_stalls_and_uses_one_that_recovers(
     assert sum(entry["ranks"].get("5", {}).get("late", 0) for entry in run.history["epochs"]) == 1
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", ["messages", "shared memory", "servers"])
 @pytest.mark.parametrize("seed", range(2))
 def test_lost_workers_and_checkpoints_lose_no_sample(path: str, seed: int, tmp_path: Path) -> None:

@@ -58,6 +58,7 @@ def test_who_counts_changes_no_weight(data: Any, workers: int, setting: str) -> 
             assert mine[name] == theirs[name], name
 
 
+@pytest.mark.sampled(2)
 @each_setting
 def test_who_counts_changes_nothing_where_gradients_are_refused(setting: str) -> None:
     x = X.copy()
@@ -68,6 +69,7 @@ def test_who_counts_changes_nothing_where_gradients_are_refused(setting: str) ->
     assert [run.last["refused"] for run in (served, alone)] == [1, 1]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_who_counts_changes_nothing_under_a_schedule(setting: str) -> None:
     served, alone = (

@@ -81,12 +81,14 @@ def test_an_option_changes_the_result_or_is_refused_or_warned_of():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)  # 150 cases, each of which trains several times
-def test_random_combinations():
+@pytest.mark.timeout(900)  # up to 150 cases, each of which trains several times
+@pytest.mark.parametrize("thirds", [1, pytest.param(3, marks=pytest.mark.sweep)])
+def test_random_combinations(thirds):
     """`python -m tests.combinations` tries more."""
-    counts, faults = run_cases({seed: draw(seed) for seed in range(150)})
+    counts, faults = run_cases({seed: draw(seed) for seed in range(50 * thirds)})
     assert faults == []
-    assert counts["trained"] >= 90 and min(counts[oracle] for oracle in ("plain loop", "resumed", "val_loss")) >= 5
+    assert counts["trained"] >= 30 * thirds
+    assert min(counts[oracle] for oracle in ("plain loop", "resumed", "val_loss")) >= 5 * thirds / 3
 
 
 def test_combinations_that_need_care():
@@ -122,6 +124,7 @@ def test_augmentation_is_that_of_one_process():
     assert (faults, counts["one process"], counts["resumed"]) == ([], 2, 1)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "case",

@@ -41,6 +41,7 @@ def use_backend(monkeypatch):
     return lambda backend: monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"loss": nn.CrossEntropyLoss()}, {"step": own_step}], ids=["default", "own"])
 def test_one_graph_serves_all_batches_and_trains_the_same_weights(use_backend, options):
     counter = CompileCounterWithBackend("aot_eager")

@@ -199,6 +199,7 @@ def several(workers: int, sizes: Sequence[int], codec: Reference) -> nn.Module:
     return module
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("text", ["sign", "bins:bits=4", "topk:ratio=0.1"])
 @pytest.mark.parametrize(
     ("make", "workers"), [(lambda text: downpour(text, synchronous=True), 3), (allreduce, 2)], ids=["server", "peers"]
@@ -210,6 +211,7 @@ def test_each_worker_keeps_its_own_residual(make: Callable[..., Algo], workers: 
     close(run.state, several(workers, sizes, CODECS[text][0]).state_dict())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("last", [(), (8, 4), (8,)], ids=str)
 @pytest.mark.parametrize("feedback", [True, False])
 def test_low_rank_among_two_workers_is_that_of_their_mean(feedback: bool, last: tuple[int, ...]) -> None:

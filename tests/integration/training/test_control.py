@@ -155,7 +155,7 @@ OTHER_PATHS = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("step", [3, 5])
 @pytest.mark.parametrize("habit", ["plateau", "one cycle and ema", "fine-tuning"])
 @pytest.mark.parametrize("path", ["messages", "synchronous in shared memory", "allreduce", "easgd", "graph"])

@@ -29,6 +29,7 @@ def step(model, batch):
     return detection_loss(*nnlo.gather((model(batch[0]), batch[1])))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", ["step", "loss"])
 @pytest.mark.parametrize(("workers", "options"), [(3, {}), (2, {"micro_batch": 3}), (1, {"micro_batch": 4})])
 def test_a_detector_trains_and_validates_as_in_plain_torch(way, workers, options, caplog):

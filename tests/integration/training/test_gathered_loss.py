@@ -41,7 +41,7 @@ def log(caplog):
     return caplog
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", LOSSES)
 @pytest.mark.parametrize("shares", [[1, 1, 1], [4, 1, 2, 1]])
 def test_a_loss_trains_and_validates_as_in_plain_torch(name, shares, log):
@@ -111,6 +111,7 @@ OPTIONS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", OPTIONS)
 def test_options_mean_what_they_do_for_one_worker(name):
     models = [build(nn.BatchNorm1d if name == "BatchNorm" else nn.Identity) for _ in range(2)]
@@ -201,6 +202,7 @@ def test_a_mean_that_joined_rows_would_change_stays_local(name, log):
 WORDS = [f"word {number}" for number in range(1000)]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "vocabulary",
     [WORDS, set(WORDS), dict.fromkeys(WORDS, 0), torch.zeros(1 << 21), torch.zeros(1 << 21).numpy()],
@@ -216,6 +218,7 @@ def test_a_vocabulary_does_not_decide_what_the_loss_gets(vocabulary, log):
     assert reason in log.text
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("loss", "limit", "options", "sizes", "is_warned"),
     [
@@ -262,6 +265,7 @@ def test_large_inputs_of_the_full_batch_stay_apart_unless_the_loss_is_no_mean(lo
     assert (NOT_GATHERED in log.text) != is_gathered
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("first", "limit", "gets"), [({"gather_loss": False}, 1 << 20, "each part"), ({}, 1, "the global batch")]
 )
@@ -501,6 +505,7 @@ def test_parts_that_are_padded_differently_keep_a_mean_right_and_name_the_cure(l
         fit(3, build(), loader, step=lambda model, batch: sequence_mean(*nnlo.gather((model(batch[0]), batch[1]))))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("workers", "splits"), [(1, False), (3, False), (3, True)])
 @pytest.mark.parametrize("way", ["loss", "step"])
 def test_the_full_batch_reaches_the_loss_whole(workers, splits, way):
@@ -560,7 +565,7 @@ def test_gather_returns_its_argument_where_a_rank_has_the_whole_batch():
     assert last["val_rows"] == 11
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", OWN_ROWS)
 def test_a_derivative_of_own_rows_passes_through_gather(way):
     def step(model, batch):
@@ -585,7 +590,7 @@ def compare_with_plain_torch(step, layer, **options):
     assert_same_model(model, plain)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("way", WARNED)
 @pytest.mark.parametrize("layer", [Centred, nn.BatchNorm1d])
 def test_a_derivative_that_may_be_right_gets_one_warning(way, layer, log):

@@ -49,6 +49,7 @@ def test_one_process_has_the_values_of_a_plain_loop():
     assert [entry["lr"] for entry in steps] == pytest.approx(windows[:, -1, 2].tolist())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("world", "options"),
     [

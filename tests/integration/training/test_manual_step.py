@@ -77,6 +77,7 @@ def test_a_round_with_nan_leaves_no_trace() -> None:
     assert history["epochs"][0]["refused_samples"] == 16
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"mode": "allreduce"}, {"mode": "local"}, {"mode": "easgd", "synchronous": True}])
 def test_resumes_bit_for_bit(options: dict[str, Any], tmp_path: Path) -> None:
     def noisy(model: Any, batch: Any, optimizers: Any) -> None:

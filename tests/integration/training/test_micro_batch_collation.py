@@ -34,6 +34,7 @@ def fit(loader, val_loader=None, **options):
     return model, history
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("options", [{}, {"split_batches": True}], ids=str)
 @pytest.mark.parametrize("case", EXACT)
 def test_the_weights_are_those_of_plain_torch(case, options):
@@ -101,6 +102,7 @@ def test_a_model_may_pool_by_indices_that_are_numbered_within_the_batch(options)
     assert history["validations"][-1]["val_loss"] == pytest.approx(loss(model(*x), y).item())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("workers", "micro_batch"), [(3, 2), (3, 4), (5, 2)])
 @pytest.mark.parametrize("case", FAILING_LATE)
 def test_all_workers_begin_again_if_a_step_fails_after_a_gather(case, workers, micro_batch):

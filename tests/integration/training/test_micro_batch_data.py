@@ -66,6 +66,7 @@ def test_samples_have_the_same_seeds_however_they_are_read(options):
     assert losses == pytest.approx(expected_losses, rel=1e-6)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [

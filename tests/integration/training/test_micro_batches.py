@@ -66,7 +66,7 @@ LOSSES = {
 }
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("name", LOSSES)
 def test_a_loss_trains_and_validates_on_the_whole_batch(name, workers):
@@ -81,6 +81,7 @@ def test_a_loss_trains_and_validates_on_the_whole_batch(name, workers):
     assert last["val_loss"] == pytest.approx(function(plain(x), y).item(), rel=1e-9)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options",
     [

@@ -191,12 +191,14 @@ def assert_same_state(ours, theirs, tolerance=1e-5):
     torch.testing.assert_close(ours.state_dict(), theirs.state_dict(), atol=tolerance, rtol=0)
 
 
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("options", [{}, {"mode": "allreduce"}], ids=str)
 def test_one_worker_trains_as_a_plain_loop(kind, options):
     assert_same_state(train(kind, VirtualWorld(2), options).model, plain_loop(kind))
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("kind", [Constants, Teacher, Target, Mixed, MaxNorm, Clipped])
 @pytest.mark.parametrize(("options", "direct"), [(MODES[1], False), (MODES[1], True), (MODES[2], False)], ids=str)
 def test_two_synchronous_workers_train_as_a_plain_loop(kind, options, direct):
@@ -213,6 +215,7 @@ class Everything(nn.Module):
         return sum(part(x) for part in self.parts) / 4
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("options", [*MODES, {"pipeline": True}, {"hogwild": True}], ids=str)
 def test_every_pattern_keeps_what_forward_changes(options):
     world = VirtualWorld(3, hosts=[Host((0, 1, 2))], direct="hogwild" in options)

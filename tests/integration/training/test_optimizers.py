@@ -102,12 +102,14 @@ def assert_plain(state, create, make=Experts):
     torch.testing.assert_close(state, dict(model.state_dict()), rtol=0, atol=1e-5)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("case", [pytest.param(case, marks=needs_muon if case == "muon" else ()) for case in CASES])
 def test_one_process_agrees_with_torch(case):
     optimizer, settings, create = CASES[case]
     assert_plain(train_here(None, Batches(SINGLE), Algo(optimizer, **settings), Experts, epochs=2).state, create)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("case", ["adamw", "function"])
 @pytest.mark.parametrize(
     ("world", "mode", "batches", "options"),
@@ -141,6 +143,7 @@ def test_workers_share_the_state_of_torchs_optimizers(case, monkeypatch):
     assert len(shared) == workers + 1
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("optimizer", [torch.optim.AdamW, pytest.param(TORCH_MUON, marks=needs_muon)])
 @pytest.mark.parametrize(
     "mode",
@@ -155,7 +158,7 @@ def test_other_modes_train_and_leave_an_unused_parameter_alone(optimizer, mode):
     torch.testing.assert_close(run.state["spare.weight"], Experts().spare.weight, rtol=0, atol=1e-6)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("case", ["adamw", "dampened", "nadam", "function"])
 @pytest.mark.parametrize("mode", [{"synchronous": True}, {"mode": "allreduce"}], ids=str)
 def test_resuming_gives_the_same_bits(case, mode, tmp_path):

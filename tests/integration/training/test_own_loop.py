@@ -18,6 +18,7 @@ from tests.support import loops
 from tests.support.loops import Alone, batches, network, running, train
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("mode", ["allreduce", "local", "downpour"])
 @pytest.mark.parametrize("name", ["resnet", "masked_transformer", "packed_lstm", "vae", "experts", "graph_batch"])
 def test_it_trains_as_without_nnlo(name, mode):

@@ -134,6 +134,7 @@ def test_the_rate_of_a_model_file_is_the_users(defaults, tmp_path):
     assert history["epochs"][-1]["lr"] == MOMENTUM["lr"]
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("make", [VirtualWorld, on_one_host])
 @pytest.mark.parametrize("times", [(1, 1, 1, 1), (1, 2.2, 2.2, 30)], ids=["equal", "unequal"])
 @pytest.mark.parametrize("rounds", [None, 37])
@@ -193,6 +194,7 @@ def test_rounds_resume_to_the_same_bits_and_can_be_extended(more, tmp_path):
     assert fit(VirtualWorld(5), restore=tmp_path, **options | {"rounds": 50})["epochs"][-1]["samples"] == 50
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("make", [VirtualWorld, on_one_host])
 @pytest.mark.parametrize(("before", "after"), [(1, 4), (4, 1), (2, 4)])
 def test_a_recipe_resumes_without_stale_gradients_on_any_number_of_workers(make, before, after, tmp_path):

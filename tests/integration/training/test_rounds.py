@@ -44,7 +44,7 @@ def updates(run: Run) -> int:
     return sum(entry["updates"] for entry in run.history["epochs"])
 
 
-@pytest.mark.sampled(11)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("rounds", [5])
 @pytest.mark.parametrize("what", [what for what in ALL if what != "post-local"])
 def test_there_are_as_many_steps_as_were_asked_for(what: str, rounds: int) -> None:
@@ -60,6 +60,7 @@ def test_there_are_as_many_steps_as_were_asked_for(what: str, rounds: int) -> No
     assert len(epochs) - 1 <= heard.steps[-1] / SAMPLES <= len(epochs)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "what", ["one worker", "one worker, gem, tau", "synchronous", "vote", "allreduce, tau", "local"]
 )
@@ -70,7 +71,7 @@ def test_rounds_that_are_epochs_are_what_these_are(what: str) -> None:
     assert same_bits(run.state, plain.state) and same_figures(run.history, plain.history)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", [14, 20])
 @pytest.mark.parametrize(
     "what",
@@ -98,6 +99,7 @@ def test_rates_fall_over_the_rounds() -> None:
     assert [entry["lr"] for entry in run.history["epochs"]] == [pytest.approx(1 - 12 / 16), pytest.approx(1 - 15 / 16)]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("late", [{"max_staleness": 0}, {}])
 @pytest.mark.parametrize("masters", [1, 2])
 def test_rates_fall_over_the_rounds_also_if_updates_are_late(late: dict[str, int], masters: int) -> None:
@@ -108,6 +110,7 @@ def test_rates_fall_over_the_rounds_also_if_updates_are_late(late: dict[str, int
         assert rate == pytest.approx(1 - (steps - 1) / 40, abs=1 / 40 if masters > 1 else 1e-6)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("ranks", [{"num_masters": 3}, {"num_processes": 2}])
 @pytest.mark.parametrize("options", [sgd(), sgd(synchronous=True), {"mode": "easgd", "sync_every": 2}])
 def test_with_aggregators_and_with_teams(options: dict[str, Any], ranks: dict[str, int]) -> None:
@@ -115,6 +118,7 @@ def test_with_aggregators_and_with_teams(options: dict[str, Any], ranks: dict[st
     assert updates(learn(7, algo_of(options), rounds=9, **ranks)) == 9
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("what", ["one worker", "synchronous", "vote", "allreduce", "local", "dsgt"])
 def test_it_goes_on_from_a_checkpoint_to_the_same_end(what: str, tmp_path: Path) -> None:
     size, options = ALL[what]
@@ -128,6 +132,7 @@ def test_it_goes_on_from_a_checkpoint_to_the_same_end(what: str, tmp_path: Path)
         learn(size, algo_of(options), rounds=9, restore=first)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("what", ["allreduce", "dsgd"])
 @pytest.mark.parametrize("after", range(7))
 def test_a_loss_does_not_change_their_number(what: str, after: int) -> None:

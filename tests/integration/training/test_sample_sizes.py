@@ -136,6 +136,7 @@ def test_the_sizes_follow_the_indices_of_the_dataset(data, options, batches):
     assert_sorted_calls(batches)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options",
     [

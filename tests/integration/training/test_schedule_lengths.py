@@ -42,6 +42,7 @@ def read_advice(caplog):
     return "".join(text.partition(": ")[2] for text in caplog.messages if text.startswith("the schedule"))
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     ("scheduler", "interval", "advice"),
     [
@@ -66,6 +67,7 @@ def test_fit_advises_on_each_kind_of_scheduler(scheduler, interval, advice, capl
     assert read_advice(caplog) == advice
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "options",
     [

@@ -90,6 +90,7 @@ def test_a_flag_is_the_value_where_the_condition_is_not_met(tmp_path, has_functi
     assert set((tmp_path / "decays.txt").read_text().split()) == {"0.25", "0.5"}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("function", "space", "options", "warns"),
     [

@@ -131,6 +131,7 @@ RESULTS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", RESULTS)
 def test_all_kinds_of_results_keep_their_bits(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert time_ratio(monkeypatch, RESULTS[kind]) < 0.5

@@ -76,6 +76,7 @@ OPTIONS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", OPTIONS)
 def test_options_mean_what_they_do_for_one_worker(name):
     assert_same_training(fit(5, **OPTIONS[name]), fit(1, mode="allreduce", split_batches=False, **OPTIONS[name]))

@@ -27,7 +27,7 @@ class Enough(Callback):
             self.manager.stop("enough", at_once=True)
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("samples", [1, 60])
 @pytest.mark.parametrize("what", WHAT)
 def test_it_stops_at_the_next_step_and_can_go_on_bit_for_bit(what: str, samples: int, tmp_path: Path) -> None:
@@ -57,6 +57,7 @@ def test_it_needs_no_checkpoint_for_that(what: str) -> None:
     assert run.history["outcome"] == "stopped" and steps[-1] <= 1 + 104
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("what", WHAT)
 def test_it_goes_on_also_from_the_checkpoint_before_the_one_it_stopped_at(what: str, tmp_path: Path) -> None:
     """That one is under way when it is told to stop, by whoever hears how the epoch was; then the job is killed."""

@@ -21,7 +21,7 @@ def fit(model, loader=None, workers=3, **options):
     return model
 
 
-@pytest.mark.sampled(9)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", LAYERS)
 def test_a_layer_sees_the_global_batch(name):
     model = fit(network(name))

@@ -63,7 +63,7 @@ def check_equal(team: Run, alone: Run, ranks: int) -> None:
             assert [mine["ranks"][lead][name] for name in RANK] == [leads[lead][name] for name in RANK]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.parametrize(("mode", "options"), CASES)
 def test_a_team_is_one_worker(mode: str, options: dict[str, Any], ranks: int) -> None:

@@ -53,6 +53,7 @@ def workers_have(name: str, mode: str, **settings: float) -> Algo:
     return Algo(None, mode=mode, sync_every=2, worker_optimizer=name, worker_optimizer_params=settings)
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("mode", ["downpour", "allreduce", "easgd", "local"])
 @pytest.mark.parametrize("builder", [Built, Grouped])
 @pytest.mark.parametrize("name", ["sgd", "adam", "adamw", "rmsprop"])

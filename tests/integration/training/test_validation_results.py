@@ -63,6 +63,7 @@ def test_a_preemption_does_not_move_the_stop(samples, tmp_path):
     assert_like_plain_loop(fit(world(2), 9, **options), 3, plateau)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("workers", "splits"), [(3, True), (1, True), (1, False)])
 @pytest.mark.parametrize("lowering", [{"scheduler": plateau}, {"callbacks": [HalveFromSecond()]}])
 def test_an_extended_run_has_the_rates_of_a_plain_loop(lowering, workers, splits, tmp_path):

@@ -27,6 +27,7 @@ def test_a_job_with_shares_resumes_at_another_size_as_one_process(seed, tmp_path
         assert_same_weights(resumed[0], case.train_plainly())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(int(os.environ.get("NNLO_TEST_JOBS", "5"))))
 def test_a_job_whose_shares_change_outlives_a_worker(seed, tmp_path):
     case = WholeBatchCase(seed, tmp_path)

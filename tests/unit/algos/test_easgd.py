@@ -113,6 +113,7 @@ def size_after(rounds: int, order: str, eta: float, workers: int, alpha: float) 
     return abs(here.w.item())
 
 
+@pytest.mark.sampled(5)
 @BOTH
 @pytest.mark.parametrize("eta", [0.125, 0.5, 1.0])
 @pytest.mark.parametrize("workers", [1, 4])

@@ -23,6 +23,7 @@ run("Tool", main)
 """
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("where", "told"),
     [

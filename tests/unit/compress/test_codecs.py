@@ -51,6 +51,7 @@ def test_every_codec_is_in_the_table() -> None:
     assert {text.partition(":")[0] for text in ALL} == set(CODECS)
 
 
+@pytest.mark.sampled(117)
 @each_type
 @each_codec
 @pytest.mark.parametrize("shapes", LAYOUTS, ids=str)

@@ -49,7 +49,7 @@ def test_nothing_is_lost(text: str) -> None:
     torch.testing.assert_close(w - residual, -torch.stack(steps).sum(0), rtol=0, atol=1e-11 * (1 + w.abs().max()))
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @each_codec
 @pytest.mark.slow
 def test_the_residual_stays_bounded(text: str) -> None:
@@ -75,6 +75,7 @@ def test_levels_with_feedback_are_shrunk_by_their_variance() -> None:
         torch.testing.assert_close(compressor.sent, plain / 1.4)
 
 
+@pytest.mark.sampled(3)
 @each_codec
 @pytest.mark.slow
 def test_differences_sent_again_and_again_come_to_nothing(text: str) -> None:

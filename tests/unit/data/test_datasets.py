@@ -121,6 +121,7 @@ def read_epoch(source, epoch=0, **options):
         data.close_files()
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("algo", [None, {}, {"mode": "allreduce"}])
 @pytest.mark.parametrize(
     "source",

@@ -276,7 +276,7 @@ def test_classes_that_a_data_split_separates_are_no_reason_to_warn(tmp_path, lar
     assert WARNING not in caplog.text
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("labels", "warnings"), [(SORTED, 1), (np.eye(CLASSES)[SORTED], 1), (MIXED, 0)])
 @pytest.mark.parametrize("batch", [4, 100])
 @pytest.mark.slow

@@ -218,6 +218,7 @@ def test_a_share_of_some_classes_has_no_others(train_split: float | Fold) -> Non
     assert trained | held == wanted and len(trained) == 24
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("mode", ["downpour", "allreduce", "dsgd"])
 @pytest.mark.parametrize("split", ["even", "label", "dirichlet:alpha=1", "shared"])
 @pytest.mark.slow

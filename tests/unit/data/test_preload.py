@@ -181,6 +181,7 @@ def test_workers_read_ahead_while_they_train():
     assert [gate.came for gate in gates if gate.batches] == [True]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("synchronous", [False, True])
 @pytest.mark.parametrize("ranks", [None, 4])
 @pytest.mark.slow

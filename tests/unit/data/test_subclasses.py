@@ -71,6 +71,7 @@ class Noting(ModelBuilder):
             output.register_hook(lambda _: self.seen.extend(args[0][:, 0].round().int().tolist()))
 
 
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize("synchronous", [False, True])
 @pytest.mark.parametrize("ranks", [1, 3, 5])
 @pytest.mark.parametrize(

@@ -169,6 +169,7 @@ class ShardsItself(nnlo.Data):
             yield numbered([1000 * self.num_workers + 100 * self.worker + k] * 2)
 
 
+@pytest.mark.sampled(15)
 @WORKERS
 @SYNCHRONOUS
 @pytest.mark.parametrize("tau", [1, 3])

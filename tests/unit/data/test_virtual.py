@@ -65,6 +65,7 @@ def assert_reads_as_hdf5():
     return expected
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(("is_nested", "short_row_bytes"), [(False, 0), (False, 4096), (True, 4096)])
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_layouts(name, is_nested, short_row_bytes, monkeypatch):

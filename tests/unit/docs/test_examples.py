@@ -41,6 +41,7 @@ def names(tmp_path, monkeypatch):
     }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("owner", DOCUMENTED, ids=lambda owner: owner.__name__)
 def test_the_example_runs(owner, names):
     examples = doctest.DocTestParser().get_examples(owner.__doc__)

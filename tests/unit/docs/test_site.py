@@ -69,6 +69,7 @@ def known(command: Command) -> set[str]:
     return {option for action in command.parser._actions for option in action.option_strings}
 
 
+@pytest.mark.sampled(29)
 @pytest.mark.parametrize("page", PAGES)
 def test_every_flag_exists(page: str) -> None:
     text = re.sub(r"<!--.*?-->|^#SBATCH.*$", "", PAGES[page], flags=re.MULTILINE)

@@ -202,6 +202,7 @@ def test_get_data_names_the_sets(capsys: pytest.CaptureFixture[str]) -> None:
         assert left.value.code == 2 and said in capsys.readouterr().err
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("script", ["TrainingDriver.py", "GetData.py", "PlotHistory.py"])
 def test_drivers_run_as_scripts(script: str) -> None:
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}

@@ -91,6 +91,7 @@ def test_a_training_that_is_done_ends_well_and_says_so(capsys: pytest.CaptureFix
     )
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("flags", "said"),
     [

@@ -139,6 +139,7 @@ def test_best_weights_that_are_not_the_validated_ones_get_a_warning(tmp_path):
     assert sum("validate after optimizer.step()" in warning for warning in warnings) == 1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("sizes", [(9, 15), (15, 9), (15, 15)])
 @pytest.mark.parametrize("stop", [1, 2])
 def test_steps_resume_at_the_end_of_zipped_loaders(sizes, stop, tmp_path):

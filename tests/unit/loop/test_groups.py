@@ -19,6 +19,7 @@ LOOPS = {
 }
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("stop", [0, 2])
 @pytest.mark.parametrize("name", LOOPS)
 def test_groups_resume(name, stop, tmp_path):

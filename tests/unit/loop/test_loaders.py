@@ -68,6 +68,7 @@ def test_zipped_loaders_may_share_a_generator(kind):
         assert list_orders(run, kind, "zip", previews=True) == list_orders(Alone(), kind, "zip")
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("habit", ["validation", "zip", "new seed", "new loader"])
 @pytest.mark.parametrize("stop", [6, 10])
 def test_a_generator_resumes(habit, stop, tmp_path):

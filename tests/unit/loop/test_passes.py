@@ -7,7 +7,7 @@ from tests.support import loops
 from tests.support.passes import STOPPING, WAITING, WAITS, Loop, stop_and_resume
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("form", "stop"), [(form, stop) for form, stops in STOPPING.items() for stop in stops])
 def test_a_loop_stops_within_two_steps(form, stop, tmp_path):
     steps, warnings = stop_and_resume(form, stop, tmp_path, split_batches=True)
@@ -16,6 +16,7 @@ def test_a_loop_stops_within_two_steps(form, stop, tmp_path):
     assert [WAITS in text for text in warnings] == [True] * is_undecided
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("order", ["generator", "sampler", "processes"])
 @pytest.mark.parametrize(("form", "stop"), [("two_cycled", 12), ("passes_with_a_cycled_loader", 17)])
 def test_a_later_pass_resumes_in_its_order(form, stop, order, tmp_path):

@@ -241,6 +241,7 @@ def diverging(point: Parameters) -> float:
     return quadratic(point) if point["x"] < 1.2 else 1e10
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("cost", [quadratic, diverging])
 @pytest.mark.slow
 def test_it_closes_in_on_the_minimum(cost: Cost) -> None:

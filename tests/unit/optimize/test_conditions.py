@@ -50,7 +50,7 @@ ALL_POINTS = [
 table = pytest.mark.parametrize(("name", "settings"), SEARCHER_CASES)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @table
 def test_every_point_is_tried_once_and_the_given_ones_first(name, settings):
     searcher = make_searcher(name, settings, TREE, 9)

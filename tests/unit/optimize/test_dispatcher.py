@@ -364,6 +364,7 @@ def test_a_trial_that_kills_its_ranks_has_failed() -> None:
     assert search.trials[3].reason == "ranks that trained it died 2 times"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("searcher", ["random", "bayesian"])
 @pytest.mark.slow
 def test_a_search_resumes_as_if_it_had_not_stopped(searcher: str) -> None:

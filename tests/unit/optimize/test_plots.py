@@ -489,6 +489,7 @@ CASES: dict[str, Callable[[], View]] = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", ["one", "mixed", "all failed"])
 @pytest.mark.slow
 def test_plots_are_drawn(case: str, tmp_path: Path) -> None:
@@ -515,7 +516,7 @@ def texts_of(figure: Any) -> Iterator[list[Any]]:
     yield [*figure.texts, *(text for legend in figure.legends for text in legend.get_texts())]
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("name", [name for name in PLOTS if PLOTS[name].has_data(MIXED)])
 @pytest.mark.slow

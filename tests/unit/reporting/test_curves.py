@@ -112,6 +112,7 @@ def test_metrics_are_what_is_neither_the_loss_nor_a_count() -> None:
     assert metric_names(history(2, metrics=("top5", "acc"))) == ["top5", "acc"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("along", "metric"), [("seconds", None), ("samples", "loss"), ("samples", "acc")])
 @pytest.mark.slow
 def test_other_axes_and_a_chosen_metric(

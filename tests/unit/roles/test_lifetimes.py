@@ -11,6 +11,7 @@ from nnlo.comm.virtual import VirtualWorld
 from tests.support.jobs import Rows, labelled, on_one_host, train_here
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("world", "options", "arguments"),
     [

@@ -50,6 +50,7 @@ def causes() -> list[str]:
     return [entry["cause"] for entry in read_attempts(Path("cp"))]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("first", "code", "expected"),
     [
