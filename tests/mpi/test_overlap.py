@@ -17,7 +17,6 @@ def run(mpi, *arguments, **how):
     return launch(RANKS, program, mpi=mpi, cwd=Path(__file__).parents[2], timeout=120, **how)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("mpi", "device"), [("mpich", "cpu"), ("openmpi", "cpu"), ("mpich", "standin")], indirect=["mpi"]

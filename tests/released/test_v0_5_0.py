@@ -3,12 +3,22 @@
 import json
 
 import pytest
+import torch
 
 from tests.mpi.launch import available
 from tests.released import v0_3_0, v0_5_0
 from tests.released.trainings import assert_close, unpack
 
-pytestmark = pytest.mark.usefixtures("inputs")
+pytestmark = pytest.mark.usefixtures("inputs", "same_dropout")
+
+
+@pytest.fixture
+def same_dropout():
+    """The stored results have the dropout masks of torch 2.13. From the same seed, torch 2.6 draws others."""
+    torch.manual_seed(0)
+    is_dropped = torch.nn.functional.dropout(torch.ones(20), 0.3) == 0
+    if is_dropped.nonzero().flatten().tolist() != [0, 1, 3, 5, 19]:
+        pytest.skip("this torch draws other dropout masks")
 
 
 def read_expected(kind, name):
