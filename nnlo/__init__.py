@@ -15,8 +15,10 @@ from nnlo.runtime.status import report_start, supervised_status
 from nnlo.version import __version__
 
 if TYPE_CHECKING:
-    from nnlo.api import evaluate, fit, predict, search
-    from nnlo.comm import rank, size
+    from nnlo.api import evaluate as evaluate
+    from nnlo.api import fit, predict, search
+    from nnlo.comm import rank as rank
+    from nnlo.comm import size as size
     from nnlo.data import Data, H5Data
     from nnlo.errors import TrialPruned
     from nnlo.loop import Run, init
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from nnlo.training.algo import Algo
     from nnlo.training.callbacks import Callback
 
+# `evaluate`, `rank` and `size` are public too. Scripts have their own, which `from nnlo import *` must not replace.
 __all__ = [
     "Algo",
     "Callback",
@@ -44,16 +47,13 @@ __all__ = [
     "Trial",
     "TrialPruned",
     "__version__",
-    "evaluate",
     "fit",
     "gather",
     "get_worker_info",
     "init",
     "predict",
-    "rank",
     "same_random",
     "search",
-    "size",
 ]
 
 #: The module of each public class and function, which is imported on first use.

@@ -58,6 +58,15 @@ def test_the_public_names_are_there() -> None:
     assert {*POSITIONAL, "__version__"} <= set(nnlo.__all__)
 
 
+def test_a_star_import_leaves_the_usual_names_of_a_script() -> None:
+    own = {"rank": 1, "size": 3, "evaluate": print}
+    script = dict(own)
+    exec("from nnlo import *", script)
+    assert script["fit"] is nnlo.fit
+    assert {name: script[name] for name in own} == own
+    assert all(callable(getattr(nnlo, name)) for name in own)
+
+
 @pytest.mark.parametrize("name", POSITIONAL)
 def test_positional_parameters_keep_their_order(name: str) -> None:
     found = parameters(getattr(nnlo, name), inspect.Parameter.POSITIONAL_OR_KEYWORD)
