@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
 from nnlo import MPIManager
 from nnlo.cli.command import Command, run
-from nnlo.cli.evaluate import add_stored_loss, complete_options, evaluate, format_metrics
+from nnlo.cli.evaluate import complete_options, evaluate, format_metrics
 from nnlo.cli.predict import write_predictions
 from nnlo.cli.training import PROG, command
 from nnlo.comm import world_comm
@@ -89,9 +89,6 @@ def make_manager(
 
     with RunWarnings() as warnings:
         resolved = run_on_all_sync(load, undo=lambda _: None)
-        if user_options.get("evaluate") is not None:
-            user_options = add_stored_loss(user_options, resolved)
-            resolved = resolved.with_options(command_line, user_options)
         test_files = None
         if user_options.get("test_data") is not None:
             test_files = HeldOutFiles(command_line, user_options, resolved)

@@ -12,14 +12,14 @@ from nnlo.comm.agreement import broadcast_result
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.manager.restore import earlier_fingerprint
-from nnlo.model.losses import get_loss
+from nnlo.model.losses import Loss
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
 from nnlo.reporting.files import OutputFiles
+from nnlo.resolve.evaluation import is_same_loss
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.stored_model import StoredModel
-from nnlo.resolve.training import ResolvedConfig
 from nnlo.storage.io.atomic import WriteError
 from nnlo.storage.io.files import check_writable, write_history
 from nnlo.text.formatting import format_metric_short
@@ -34,27 +34,18 @@ def format_metrics(metrics: Mapping[str, float], prefix: str = "") -> str:
 def complete_options(user_options: Values) -> dict[str, Any]:
     """The options, with the seed of the weights' training as the default. All ranks call this."""
     stored = broadcast_result(lambda: _read_stored_options(user_options))
-    stored.pop("loss", None)  # see `add_stored_loss`, which needs the model file
+    stored.pop("loss", None)  # a command without --loss has always meant the default loss
     options = stored | dict(user_options)
     if _has_only_test_data(user_options):
         options["val_data"] = options.pop("test_data")
     return options
 
 
-def add_stored_loss(options: Values, resolved: ResolvedConfig) -> Values:
-    """The options with the loss of the weights' training, unless they or the model file ask for another one.
-
-    All ranks call this.
-    """
-    loss = broadcast_result(lambda: _read_stored_options(options)).get("loss")
-    given = {name for layer in resolved.layers for name, value in layer.items() if value is not None}
-    source = resolved.source
-    has_own_default = "loss" in source.defaults and not source.is_ready_made
-    if loss is None or "loss" in options or has_own_default or source.training_step:
-        return options
-    if given & {"class_weights", "ignore_label"} and not get_loss(loss).classifies:
-        return options
-    return {**options, "loss": loss}
+def _warn_of_other_loss(user_options: Values, loss: Loss) -> None:
+    stored = _read_stored_options(user_options).get("loss")
+    is_chosen = "loss" in user_options or loss.step.function(validates=True)
+    if stored and not is_chosen and not is_same_loss(stored, loss.name):
+        LOG.warning("the weights were trained with another loss than %s: to use it, give --loss %s", loss.name, stored)
 
 
 def _warn_of_other_seed(user_options: Values) -> None:
@@ -80,7 +71,7 @@ def _read_stored_options(user_options: Values) -> dict[str, Any]:
     provenance = earlier.get("provenance") or (read_provenance(weights.initial) if weights.initial else {})
     seed = provenance.get("split", {}).get("seed", earlier.get("split_seed", earlier.get("seed")))
     options = {} if seed is None else {"seed": seed}
-    if provenance.get("loss_name", "").isidentifier():  # never 'module:callable', by which a file could run code
+    if "loss_name" in provenance:
         options["loss"] = provenance["loss_name"]
     return options
 
@@ -97,6 +88,9 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
         subject = f"--output {files.folder}"
         advice = "give another --trial-name"
         broadcast_result(lambda: check_writable(files.folder, paths, files.overwrite, subject, advice))
+    # Before the evaluation, since the labels may not suit the default loss.
+    if world_comm().rank == 0:
+        _warn_of_other_loss(user_options, manager.job.given_loss)
     metrics = manager.evaluate_and_export()
     tested = test_files.score(None, world_comm()) if test_files else None
     if metrics is None:

@@ -6,7 +6,7 @@ import copy
 import logging
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +16,7 @@ from nnlo.adapter import adapter_of
 from nnlo.errors import NnloError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.model.losses import get_loss
+from nnlo.model.losses import DEFAULT_LOSS, get_loss
 from nnlo.observer import Observer
 from nnlo.resolve.fit import build_fit_manager, check_keywords
 from nnlo.resolve.in_trial import adapt_to_trial
@@ -31,8 +31,16 @@ EVALUATION_OPTIONS = (
     *("classes", "seed", "device", "max_gpus", "deterministic"),
 )
 _OTHER_KEYWORDS = ("step", "sample_weights", "batch_size", "class_weight", "sample_weight")
-_DEFAULT_LOSSES = ("categorical_crossentropy", "sparse_categorical_crossentropy", "CrossEntropyLoss")
+_CROSS_ENTROPIES = {"categorical_crossentropy", "sparse_categorical_crossentropy", "CrossEntropyLoss"}
 _DATA_NAMES = re.compile(r"(?<![^\s(])(--(train|val)-data|(train|val)_data)(?![\w./-])")
+
+
+def is_same_loss(stored: str, name: str) -> bool:
+    """Whether the `loss_name` of a provenance means the loss that is called `name`."""
+    if stored.isidentifier():  # never 'module:callable', by which a file could run code
+        with suppress(OptionsError):  # a later release may know more losses
+            stored = get_loss(stored).name
+    return stored == name or {stored, name} <= _CROSS_ENTROPIES
 
 
 def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm: Any) -> MPIManager:
@@ -44,7 +52,7 @@ def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm
     option_set = training_options()
     values = adapt_to_trial(check_keywords(option_set, keywords, "evaluate()", adapter_of(model).is_keras))
     trained_loss = get_provenance(model).get("loss_name")
-    is_other_loss = trained_loss and get_loss(trained_loss).name not in _DEFAULT_LOSSES
+    is_other_loss = trained_loss and not is_same_loss(trained_loss, DEFAULT_LOSS)
     if is_other_loss and not (values.keys() & {"loss", "step"} or launched_rank()):
         LOG.warning("evaluate() does not take the loss of fit(): to use that, pass loss=%r", trained_loss)
     # The data take the place of the training data too, which set the batch size and may have sample weights.

@@ -203,23 +203,27 @@ def make_manager(comm, build_model, **options):
 @pytest.mark.parametrize("observer", ["hook", "metric", "loss"])
 def body_the_functions_of_a_managers_user_see_all_rows_on_rank_0(comm, observer):
     seen = set()
+    builders = set()
 
-    def collect(output, labels):
+    def huber(output, labels):  # which is also the name of a built-in loss
         seen.update(output[:, 0].tolist())
         return output.mean()
 
     def build_model():
+        builders.add(comm.rank)
         model = nn.PReLU(init=1.0)
         if observer == "hook":
             model.register_forward_hook(lambda module, inputs, output: seen.update(output[:, 0].tolist()))
         return model
 
-    options = {"hook": {}, "metric": {"metrics": [collect]}, "loss": {"loss": collect}}[observer]
+    options = {"hook": {}, "metric": {"metrics": [huber]}, "loss": {"loss": huber}}[observer]
     manager = make_manager(comm, build_model, **options)
     for evaluate in (manager.evaluate, manager.evaluate_and_export):
         seen.clear()
         evaluate()
         assert seen == (set() if comm.rank else set(X[:, 0].tolist()))
+    if observer != "hook":
+        assert builders <= {0}
 
 
 def body_a_managers_model_keeps_what_it_counts_in_an_evaluation(comm):

@@ -43,7 +43,7 @@ from nnlo.manager.sharing import broadcast_model
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.losses import LOSSES, torch_losses
+from nnlo.model.losses import torch_losses
 from nnlo.model.metrics import CustomMetric
 from nnlo.model.replica import place_model, place_objective
 from nnlo.model.step import eval_without_grad
@@ -138,6 +138,9 @@ class Evaluator:
     async def _take_model(self) -> nn.Module:
         """This rank's model, with the weights of rank 0's; an empty module on a rank that needs none."""
         transport = self.transport
+        # Only the caller of `nnlo.evaluate` has agreed that its functions see some of the batches.
+        has_functions = self.given is None and _has_user_functions(self.job)
+        await self._stay_alone_if("a step, the loss or a metric may keep a state" if has_functions else "")
         is_needed = transport.rank == 0 or has_balanced_weights(self.job)  # every rank counts labels for those
         modules = [nn.Module() if self.given is None else self.given]
         fault = None
@@ -146,9 +149,8 @@ class Evaluator:
         await raise_on_all(transport, fault if is_needed else None)
         await self._stay_alone_if(f"another rank cannot load the model ({describe_error(fault)})" if fault else "")
         module = modules[0] if modules else nn.Module()
-        # Only the caller of `nnlo.evaluate` has agreed that its functions see some of the batches.
-        sees_batches = self.given is None and _has_user_functions(self.job, module)
-        await self._stay_alone_if("a step, a hook, the loss or a metric may keep a state" if sees_batches else "")
+        has_hooks = self.given is None and any(any(module_hooks(owner)) for owner in module.modules())
+        await self._stay_alone_if("a hook of the model may keep a state" if has_hooks else "")
         if len(self._ranks) > 1:
             await broadcast_model(transport, module)
         return module
@@ -236,12 +238,11 @@ class Evaluator:
                 set_threads(self.transport.rank, places, set(range(self.transport.size)).difference(self._ranks))
 
 
-def _has_user_functions(job: Job, module: nn.Module) -> bool:
-    """Whether each batch reaches a function of the user's besides the model's `forward`."""
-    step = job.loss.step
-    is_built_in_loss = job.loss.name in LOSSES or job.loss.name in torch_losses()
-    if step.training or step.validation or not is_built_in_loss:
+def _has_user_functions(job: Job) -> bool:
+    """Whether each batch reaches a step, a loss or a metric of the user's."""
+    loss = job.given_loss
+    # Only a loss that was chosen by its name has a rule for the labels.
+    is_built_in_loss = loss.labels is not None or type(loss.function) in torch_losses().values()
+    if loss.step.training or loss.step.validation or not is_built_in_loss:
         return True
-    if any(isinstance(metric, CustomMetric) for metric in job.metrics):
-        return True
-    return any(any(module_hooks(owner)) for owner in module.modules())
+    return any(isinstance(metric, CustomMetric) for metric in job.metrics)

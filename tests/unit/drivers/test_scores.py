@@ -92,8 +92,8 @@ def test_the_winner_of_a_search_is_tested():
     assert document["test"] == score_plainly(load_model("mlp_t_search/best_weights.pt"))
 
 
-def test_the_split_and_the_loss_are_those_of_the_training(capsys):
-    history = run_driver(*SPLIT, "--seed", "7", "--epochs", "1", "--loss", "NLL", "--checkpoint", "cp")
+def test_the_split_is_that_of_the_training(capsys):
+    history = run_driver(*SPLIT, "--seed", "7", "--epochs", "1", "--checkpoint", "cp")
     expected = history["epochs"][0]["val_loss"]
     capsys.readouterr()
     for source in (["mlp_t_weights.pt"], ["mlp_t_weights.safetensors"], ["--restore", "cp"]):
@@ -214,27 +214,16 @@ def test_a_scheduler_without_state_dict_may_be_left_out():
 
 
 @pytest.mark.parametrize(
-    ("addition", "flags"),
-    [
-        ("def training_step(model, batch): return model(batch[0]).abs().mean()", []),
-        ("get_model.defaults = {'loss': 'categorical_crossentropy'}", []),
-        ("", ["--class-weights", "balanced"]),
-    ],
+    ("loss", "flags", "warns"),
+    [("mse", [], True), ("mse", ["--loss", "categorical_crossentropy"], False), ("CrossEntropy", [], False)],
 )
-def test_the_stored_loss_gives_way_to_the_model_file_and_the_options(addition, flags):
+def test_an_evaluation_keeps_its_default_loss_and_names_that_of_the_training(loss, flags, warns, capsys):
     write_h5("hot.h5", features=X, labels=np.eye(4, dtype="f4")[Y])
-    source = "import torch\ndef get_model(): return torch.nn.Linear(8, 4)\n"
-    Path("first.py").write_text(source)
-    Path("second.py").write_text(source + addition)
-    common = ["--train-data", "hot.h5", "--val-data", "hot.h5", "--trial-name", "t"]
-    TrainingDriver.train([*common, "--model", "first.py", "--loss", "mse", "--epochs", "1"])
-    torch.save(dict(torch.load("first_t_weights.pt")), "bare.pt")
-
-    def score(name):
-        TrainingDriver.train([*common, *flags, "--model", "second.py", "--evaluate", f"{name}.pt", "--output", name])
-        return json.loads(Path(name, "second_t_evaluation.json").read_text())["val_loss"]
-
-    assert score("first_t_weights") == score("bare")
+    Path("train.list").write_text("hot.h5\n")
+    run_driver("--loss", loss, "--val-data", "hot.h5", "--epochs", "1")
+    scores = evaluate("mlp_t_weights.pt", "--val-data", "test.h5", *flags)
+    assert {"loss": scores["val_loss"], "acc": scores["val_acc"]} == score_plainly(load_model("mlp_t_weights.pt"))
+    assert (f"give --loss {loss}" in capsys.readouterr().err) == warns
 
 
 @pytest.mark.parametrize("rows", [60, 2])
