@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
@@ -21,9 +22,10 @@ from torch.utils.dlpack import from_dlpack
 from nnlo.adapter import adapter_of
 from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import describe_error
+from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG, warn_once
 from nnlo.model.weight_files import PROVENANCE_KEY
-from nnlo.storage.io.atomic import WriteError, atomic_write, merge_write_errors, try_side_by_side, try_write
+from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_side_by_side, try_write
 from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
 from nnlo.tensors.module_state import read_state_dict
@@ -142,15 +144,24 @@ def write_keras(path: Path, module: nn.Module) -> bool:
     """Write a .keras file; False for a torch model and, with a warning, if Keras cannot save it. Raises WriteError."""
     if not adapter_of(module).is_keras:
         return False
-    try:
-        with atomic_write(path) as temporary:
+    with atomic_write(path) as temporary:
+        try:
             adapter_of(module).save_archive(temporary)
-    except WriteError:
-        raise
-    except Exception as error:
-        LOG.warning("no .keras file is written (%s): give the model's classes a get_config()", describe_error(error))
-        return False
+        except Exception as error:
+            if _is_disk_error(error):
+                raise
+            fix = "" if isinstance(error, OSError) else ": give the model's classes a get_config()"
+            LOG.warning("no .keras file is written (%s)%s", describe_error(error), fix)
+            temporary.write_bytes(b"")  # an empty file does not replace `path`
+            return False
     return True
+
+
+def _is_disk_error(error: Exception) -> bool:
+    """Whether the disk is full or has failed. A layer may raise other OSErrors, such as for a missing asset."""
+    if not isinstance(error, OSError):
+        return False
+    return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) or find_io_error(error) is not None
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """Models and weights in the files of Keras 1, 2 and 3."""
 
+import errno
 import json
 import os
 import sys
@@ -12,7 +13,7 @@ import torch
 
 import nnlo
 from nnlo.drivers import TrainingDriver
-from nnlo.errors import DataError, OptionsError
+from nnlo.errors import DataError, OptionsError, StorageError
 from tests.support.driving import prepare_folder
 
 keras = pytest.importorskip("keras")
@@ -239,3 +240,24 @@ def test_public_files():
                 np.testing.assert_array_equal(first.get_weights()[0], group[group.attrs["weight_names"][0]])
     with pytest.raises(OptionsError, match="QDense"):
         nnlo.ModelFromJson(None, PUBLIC / "qkeras_3layer.json").build_model()
+
+
+def fit_with_failing_assets(error, folder):
+    class Failing(keras.layers.Dense):
+        def save_assets(self, dir_path):
+            raise error
+
+    x = np.ones((8, 4), "f4")
+    nnlo.fit(keras.Sequential([keras.Input((4,)), Failing(4)]), (x, x), loss="mse", epochs=1, batch=4, output=folder)
+
+
+def test_a_missing_asset_costs_only_the_keras_file(tmp_path, capsys):
+    fit_with_failing_assets(FileNotFoundError(errno.ENOENT, "No such file", "vocab.txt"), tmp_path)
+    assert "vocab.txt" in capsys.readouterr().err
+    assert list(tmp_path.glob("*_weights.pt"))
+    assert not list(tmp_path.glob("*.keras"))
+
+
+def test_a_full_disk_is_an_error_also_for_the_keras_file(tmp_path):
+    with pytest.raises(StorageError, match=r"model\.keras: cannot write \(No space"):
+        fit_with_failing_assets(OSError(errno.ENOSPC, "No space left on device"), tmp_path)
