@@ -62,6 +62,9 @@ SOME_MEMBERS = {
 
 def public_objects():
     names = {module: import_module(module).__all__ for module in EXPORTING.split()}
+    # A star import leaves these out, and releases before 0.9.0 lack them.
+    unlisted = [name for name in ("evaluate", "rank", "size") if hasattr(import_module("nnlo"), name)]
+    names["nnlo"] = [*names["nnlo"], *unlisted]
     names |= {module: text.split() for module, text in NAMES.items()}
     return {f"{module}:{name}": getattr(import_module(module), name) for module in names for name in names[module]}
 
