@@ -148,7 +148,7 @@ def write_keras(path: Path, module: nn.Module) -> bool:
         try:
             adapter_of(module).save_archive(temporary)
         except Exception as error:
-            if _is_disk_error(error):
+            if _is_disk_error(error, temporary):
                 raise
             fix = "" if isinstance(error, OSError) else ": give the model's classes a get_config()"
             LOG.warning("no .keras file is written (%s)%s", describe_error(error), fix)
@@ -157,9 +157,11 @@ def write_keras(path: Path, module: nn.Module) -> bool:
     return True
 
 
-def _is_disk_error(error: Exception) -> bool:
-    """Whether the disk is full or has failed. A layer may raise other OSErrors, such as for a missing asset."""
+def _is_disk_error(error: Exception, path: Path) -> bool:
+    """Whether the disk of `path` is full or has failed. A layer may raise other OSErrors, for its assets."""
     if not isinstance(error, OSError):
+        return False
+    if error.filename is not None and path.name not in str(error.filename):
         return False
     return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) or find_io_error(error) is not None
 

@@ -251,9 +251,10 @@ def fit_with_failing_assets(error, folder):
     nnlo.fit(keras.Sequential([keras.Input((4,)), Failing(4)]), (x, x), loss="mse", epochs=1, batch=4, output=folder)
 
 
-def test_a_missing_asset_costs_only_the_keras_file(tmp_path, capsys):
-    fit_with_failing_assets(FileNotFoundError(errno.ENOENT, "No such file", "vocab.txt"), tmp_path)
-    assert "vocab.txt" in capsys.readouterr().err
+@pytest.mark.parametrize("code", [errno.ENOENT, errno.ESTALE])
+def test_an_unreadable_asset_costs_only_the_keras_file(code, tmp_path, caplog):
+    fit_with_failing_assets(OSError(code, os.strerror(code), "vocab.txt"), tmp_path)
+    assert "vocab.txt" in caplog.text
     assert list(tmp_path.glob("*_weights.pt"))
     assert not list(tmp_path.glob("*.keras"))
 
