@@ -45,7 +45,7 @@ def _warn_of_other_loss(user_options: Values, loss: Loss) -> None:
     stored = _read_stored_options(user_options).get("loss")
     is_chosen = "loss" in user_options or loss.step.function(validates=True)
     if stored and not is_chosen and not is_same_loss(stored, loss.name):
-        LOG.warning("the weights were trained with another loss than %s: to use it, give --loss %s", loss.name, stored)
+        LOG.warning("--evaluate does not take the --loss of the training: to use that, give --loss %s", stored)
 
 
 def _warn_of_other_seed(user_options: Values) -> None:

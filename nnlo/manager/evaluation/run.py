@@ -149,8 +149,8 @@ class Evaluator:
         await raise_on_all(transport, fault if is_needed else None)
         await self._stay_alone_if(f"another rank cannot load the model ({describe_error(fault)})" if fault else "")
         module = modules[0] if modules else nn.Module()
-        has_hooks = self.given is None and any(any(module_hooks(owner)) for owner in module.modules())
-        await self._stay_alone_if("a hook of the model may keep a state" if has_hooks else "")
+        has_functions = self.given is None and _brings_user_functions(module)
+        await self._stay_alone_if("a hook, a loss or a metric of the model may keep a state" if has_functions else "")
         if len(self._ranks) > 1:
             await broadcast_model(transport, module)
         return module
@@ -246,3 +246,9 @@ def _has_user_functions(job: Job) -> bool:
     if loss.step.training or loss.step.validation or not is_built_in_loss:
         return True
     return any(isinstance(metric, CustomMetric) for metric in job.metrics)
+
+
+def _brings_user_functions(module: nn.Module) -> bool:
+    """Whether the model has a hook, or a compiled loss or metric of the user's."""
+    has_hooks = any(any(module_hooks(owner)) for owner in module.modules())
+    return has_hooks or adapter_of(module).has_user_functions()
