@@ -25,6 +25,7 @@ ATTRIBUTES = {
     "_direction": "metric",
     "_flat_losses": "compiled loss",
     "_flatten_layers": "model",
+    "_fn": "metric",
     "_fn_kwargs": "loss",
     "_functional": "model",
     "_inputs_struct": "graph",
@@ -37,6 +38,8 @@ ATTRIBUTES = {
     "_seed_generators": "model",
     "_trainable": "model",
     "_trainable_variables": "optimizer",
+    "_user_metrics": "compiled metrics",
+    "_user_weighted_metrics": "compiled metrics",
     "_value": "variable",
 }
 IMPORTS = {
@@ -59,6 +62,7 @@ def objects():
         "model": model,
         "graph": keras.Model(inputs, norm(inputs)),
         "compiled loss": model._compile_loss,
+        "compiled metrics": model._compile_metrics,
         "norm": norm,
         "optimizer": model.optimizer,
         "variable": norm.gamma,
