@@ -34,7 +34,7 @@ def format_metrics(metrics: Mapping[str, float], prefix: str = "") -> str:
 def complete_options(user_options: Values) -> dict[str, Any]:
     """The options, with the seed of the weights' training as the default. All ranks call this."""
     stored = broadcast_result(lambda: _read_stored_options(user_options))
-    stored.pop("loss", None)  # a command without --loss has always meant the default loss
+    stored.pop("loss", None)  # it may refuse labels that the default loss takes, or give no accuracy
     options = stored | dict(user_options)
     if _has_only_test_data(user_options):
         options["val_data"] = options.pop("test_data")

@@ -25,7 +25,7 @@ from nnlo.errors import describe_error
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG, warn_once
 from nnlo.model.weight_files import PROVENANCE_KEY
-from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_side_by_side, try_write
+from nnlo.storage.io.atomic import atomic_write, is_disk_full, merge_write_errors, try_side_by_side, try_write
 from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
 from nnlo.tensors.module_state import read_state_dict
@@ -163,7 +163,7 @@ def _is_disk_error(error: Exception, path: Path) -> bool:
         return False
     if error.filename is not None and path.name not in str(error.filename):
         return False
-    return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) or find_io_error(error) is not None
+    return is_disk_full(error) or error.errno == errno.EFBIG or find_io_error(error) is not None
 
 
 @contextmanager
