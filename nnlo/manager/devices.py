@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,6 +17,9 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG, warn_once
 from nnlo.runtime.accelerator import accelerator_type, count_devices, device_identity, use_device, visibility_mask
 from nnlo.training.config.devices import AUTO, CPU, DeviceArguments
+
+#: The GPU that this process has last taken for a training; the CPU if it has taken none.
+_trained_device = CPU
 
 
 class VisibleDevices(NamedTuple):
@@ -59,14 +62,40 @@ async def take_devices(
     warns: bool = True,
 ) -> DeviceAssignment:
     """Choose the device of each rank and make it the current one; ranks in one process all share one GPU."""
+    global _trained_device
+    assignment = await _take_devices(world, transport, options, gpu_ranks, validators, warns, keeps_trained=False)
+    if assignment.devices[transport.rank] != CPU:
+        _trained_device = assignment.devices[transport.rank]
+    return assignment
+
+
+async def take_trained_devices(
+    world: World, transport: Transport, options: DeviceArguments, gpu_ranks: Collection[int]
+) -> DeviceAssignment:
+    """Like `take_devices`, but each rank stays on the GPU on which it has last trained, if `options` allow that one.
+
+    On another GPU, a rank would create a second context, beside the memory that the worker of that GPU still holds.
+    """
+    return await _take_devices(world, transport, options, gpu_ranks, validators=(), warns=True, keeps_trained=True)
+
+
+async def _take_devices(
+    world: World,
+    transport: Transport,
+    options: DeviceArguments,
+    gpu_ranks: Collection[int],
+    validators: Collection[int],
+    warns: bool,
+    keeps_trained: bool,
+) -> DeviceAssignment:
     if isinstance(world, VirtualWorld):
         visible = VisibleDevices.own()
-        devices = choose_devices(options, [visible], [0])
+        devices = choose_devices(options, [visible], [0], trained=[_trained_device] if keeps_trained else [])
         assignment = DeviceAssignment(
             devices * transport.size, describe_devices([visible], devices, transport.job_ranks[:1])
         )
     else:
-        assignment = await assign_devices(transport, options, gpu_ranks, validators, warns)
+        assignment = await assign_devices(transport, options, gpu_ranks, validators, warns, keeps_trained)
     if assignment.description:
         await run_on_all(transport, partial(use_device, assignment.devices[transport.rank]))
     return assignment
@@ -78,10 +107,11 @@ async def assign_devices(
     gpu_ranks: Collection[int],
     validators: Collection[int] = (),
     warns: bool = True,
+    keeps_trained: bool = False,
 ) -> DeviceAssignment:
     """Choose each rank's device by its own `options`; they may differ between ranks. Raises OptionsError on all.
 
-    With `warns`, rank 0 warns of ranks that share a GPU.
+    With `warns`, rank 0 warns of ranks that share a GPU. For `keeps_trained`, see `take_trained_devices`.
     """
     visible_by_rank = [VisibleDevices(*fields) for fields in await all_gather_object(transport, VisibleDevices.own())]
     required = await all_gather_object(transport, options.requires_gpu)
@@ -90,11 +120,13 @@ async def assign_devices(
     rank = transport.rank
     if transport.shares_process and 1 in gpu_ranks:  # a process has one current device
         rank = 1
-    own_device = await run_on_all(
-        transport, lambda: choose_devices(options, visible_by_rank, gpu_ranks, validators, transport.job_ranks)[rank]
-    )
+    trained = await all_gather_object(transport, _trained_device) if keeps_trained else []
+    choose = partial(choose_devices, options, visible_by_rank, gpu_ranks, validators, transport.job_ranks, trained)
+    own_device = (await run_on_all(transport, choose))[rank]
     devices = await all_gather_object(transport, own_device)
-    if warns:
+    # A training has warned of its workers already, and its servers are not meant to have GPUs of their own.
+    has_trained = any(device != CPU for device in trained)
+    if warns and not has_trained:
         await _warn_of_shared_gpus(transport, own_device if transport.rank in gpu_ranks else CPU)
     return DeviceAssignment(devices, describe_devices(visible_by_rank, devices, transport.job_ranks))
 
@@ -126,12 +158,16 @@ def choose_devices(
     gpu_ranks: Collection[int],
     validators: Collection[int] = (),
     job_ranks: Sequence[int] = (),
+    trained: Sequence[str] = (),
 ) -> list[str]:
     """The device of each rank, "cpu" for those not named. Raises OptionsError if there are too few GPUs.
 
     Ranks that see the same GPUs are assigned them in turn, in the order of `gpu_ranks`. If the launcher gives each
     rank its own GPUs, each rank uses its first one. `validators` come last, and get a GPU only if they see one
     that `options` allow; with --master-gpu they need one. Errors name the ranks by `job_ranks`, if given.
+
+    `trained` has the device on which each rank has trained. A rank keeps such a GPU if `options` allow it, and the
+    other ranks get the GPUs with the fewest users.
     """
     devices = [CPU] * len(visible_by_rank)
     if options.master_gpu:
@@ -141,17 +177,27 @@ def choose_devices(
     if options.device == CPU or not (options.requires_gpu or with_gpu):
         return devices
     _check_all_have_gpus(options, visible_by_rank, gpu_ranks, with_gpu, job_ranks or range(len(devices)))
-    assigned: Counter[VisibleDevices] = Counter()
+    users: defaultdict[VisibleDevices, Counter[str]] = defaultdict(Counter)
+    unassigned = []
     for rank in [*gpu_ranks, *(rank for rank in validators if not _find_fault(options, visible_by_rank[rank]))]:
         visible = visible_by_rank[rank]
         if fault := _find_fault(options, visible):
             raise OptionsError(fault)
-        number = options.gpu_index
-        if number is None:
-            number = assigned[visible] % (options.max_gpus or visible.gpus)
-        devices[rank] = f"{visible.kind}:{number}"
-        assigned[visible] += 1
+        if trained and trained[rank] in _list_allowed_gpus(options, visible):
+            devices[rank] = trained[rank]
+            users[visible][devices[rank]] += 1
+        else:
+            unassigned.append(rank)
+    for rank in unassigned:
+        visible = visible_by_rank[rank]
+        devices[rank] = min(_list_allowed_gpus(options, visible), key=users[visible].__getitem__)
+        users[visible][devices[rank]] += 1
     return devices
+
+
+def _list_allowed_gpus(options: DeviceArguments, visible: VisibleDevices) -> list[str]:
+    numbers = range(options.max_gpus or visible.gpus) if options.gpu_index is None else [options.gpu_index]
+    return [f"{visible.kind}:{number}" for number in numbers]
 
 
 def _check_all_have_gpus(

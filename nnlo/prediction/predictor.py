@@ -117,7 +117,8 @@ class Predictor:
         """Yield the chunks of each round, in which every rank computes one, with their outputs."""
         trained = (await all_gather_object(transport, get_trained_names(self.model) if transport.rank == 0 else {}))[0]
         self._match_names(trained, warns=transport.rank == 0)
-        device = (await assign_devices(transport, self.devices, range(transport.size))).devices[transport.rank]
+        assignment = await assign_devices(transport, self.devices, range(transport.size), keeps_trained=True)
+        device = assignment.devices[transport.rank]
         if transport.size > 1:
             set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
         else:
