@@ -18,14 +18,8 @@ from nnlo.errors import DataError
 from nnlo.keras import trials
 from nnlo.keras.backend import import_keras
 from nnlo.keras.callbacks import join_callbacks
-from nnlo.keras.files import load_keras_weights, read_model
-from nnlo.keras.job import (
-    adapt_to_keras,
-    find_compiled_optimizer,
-    has_user_functions,
-    make_keras_step,
-    uses_compiled_loss,
-)
+from nnlo.keras.files import as_local_path, load_keras_weights, read_model
+from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, make_keras_step, uses_compiled_loss
 from nnlo.keras.module import KerasModule
 from nnlo.keras.norms import PooledMoments
 from nnlo.keras.optimizer import CompiledOptimizer, list_parts, read_numbers, write_settings
@@ -89,9 +83,6 @@ class KerasAdapter(ModelAdapter):
 
     def computes_loss(self, job: Job) -> bool:
         return uses_compiled_loss(job, self.module)
-
-    def has_user_functions(self) -> bool:
-        return has_user_functions(self.model)
 
     def drop_sample_weights(self, batch: Any) -> Any:
         return batch[:2] if self.module.has_sample_weights(batch) else batch
@@ -167,7 +158,7 @@ class KerasAdapter(ModelAdapter):
         # Keras builds the whole file in memory, for which the heap that its optimizer has left free is of no use.
         release_freed_memory(sum(parameter.nbytes for parameter in self.module.parameters()))
         with self.module.bound() as model:
-            model.save(path)
+            model.save(as_local_path(path))
 
     @staticmethod
     def list_settings(value: Any) -> dict[str, Any]:

@@ -23,6 +23,15 @@ from nnlo.keras.old_models import OldModelReader, code_error, unknown_class_erro
 from nnlo.logs import LOG
 
 
+def as_local_path(path: Path) -> Path:
+    """The same file, by a name that Keras opens as a local file.
+
+    Keras takes paths that begin with /cfs, /gcs, /hdfs and the like for remote, also where these are mounted folders.
+    The root is its own parent, so "/.." changes only how the name begins.
+    """
+    return Path("/..", *path.parts[1:]) if path.is_absolute() else path
+
+
 def read_model(path: Path, custom_objects: Mapping[str, Any] | None = None) -> Any:
     """The Keras model of a JSON file, with new weights, or of a .keras or .h5 file. No code in the file is run.
 
@@ -42,8 +51,8 @@ def read_model(path: Path, custom_objects: Mapping[str, Any] | None = None) -> A
                     load_keras_weights(KerasModule(model), path)
             else:
                 _refuse_code(document)
-                load = partial(keras.saving.load_model, compile=path.suffix == ".keras")
-                model = keras.saving.deserialize_keras_object(document) if path.suffix == ".json" else load(path)
+                load = partial(keras.saving.load_model, as_local_path(path), compile=path.suffix == ".keras")
+                model = keras.saving.deserialize_keras_object(document) if path.suffix == ".json" else load()
         if not is_keras(model, "Model"):
             raise OptionsError(f"it holds a {document['class_name']}: give a whole model")
         return model
@@ -98,7 +107,7 @@ def load_keras_weights(module: KerasModule, path: Path) -> None:
             has_kernels = any(is_keras(layer, "BaseConv") for layer in model._flatten_layers())
             if has_kernels and path.suffix != ".keras" and _is_of_theano(path):
                 raise ValueError("Theano has written it, whose convolution kernels are flipped")
-            retry_io(path, lambda: model.load_weights(path))
+            retry_io(path, lambda: model.load_weights(as_local_path(path)))
         except Exception as error:
             raise_if_io_error(path, error)
             raise DataError(

@@ -14,6 +14,8 @@ import torch
 import nnlo
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError, OptionsError, StorageError
+from nnlo.keras.files import load_keras_weights, read_model
+from nnlo.keras.module import KerasModule
 from tests.support.driving import prepare_folder
 
 keras = pytest.importorskip("keras")
@@ -262,3 +264,17 @@ def test_an_unreadable_asset_costs_only_the_keras_file(code, tmp_path, caplog):
 def test_a_full_disk_is_an_error_also_for_the_keras_file(tmp_path):
     with pytest.raises(StorageError, match=r"model\.keras: cannot write \(No space"):
         fit_with_failing_assets(OSError(errno.ENOSPC, "No space left on device"), tmp_path)
+
+
+def test_files_are_written_and_read_in_a_folder_that_keras_takes_for_remote(tmp_path, monkeypatch):
+    x = np.ones((8, 4), "f4")
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(4)])
+    model.save_weights(tmp_path / "first.weights.h5")
+    first_loss = np.mean((model.predict(x, verbose=0) - x) ** 2)
+    monkeypatch.setattr("keras.src.utils.file_utils.is_remote_path", lambda path: str(path).startswith(str(tmp_path)))
+    nnlo.fit(model, (x, x), loss="mse", epochs=1, batch=4, output=tmp_path)
+    [archive] = tmp_path.glob("*.keras")
+    loaded = read_model(archive)
+    np.testing.assert_array_equal(loaded.get_weights()[0], model.get_weights()[0])
+    load_keras_weights(KerasModule(loaded), tmp_path / "first.weights.h5")
+    assert np.mean((loaded.predict(x, verbose=0) - x) ** 2) == first_loss
