@@ -87,10 +87,6 @@ class ModelAdapter:
         """Whether the loss of `compile()` is used, which then gets the weights of samples and classes too."""
         return False
 
-    def has_user_functions(self) -> bool:
-        """Whether the model brings a loss or a metric that the user has written."""
-        return False
-
     def drop_sample_weights(self, batch: Any) -> Any:
         """The batch as (x, y) if the framework takes it for (x, y, sample_weight); else unchanged."""
         return batch

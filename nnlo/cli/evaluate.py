@@ -9,7 +9,7 @@ from typing import Any
 
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import broadcast_result
-from nnlo.logs import LOG
+from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
 from nnlo.manager.restore import earlier_fingerprint
 from nnlo.model.losses import Loss
@@ -103,7 +103,9 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
     metrics |= {f"test_{name}": value for name, value in (tested or {}).items()}
     if "output" in user_options:
         paths += _write_metrics(files, {"model": builder.name, "weights": str(builder.origin), **metrics})
-    print(f"{builder.name}: {format_metrics(metrics)} ({builder.origin})", *paths, sep="\n  ", flush=True)
+    for path in paths:  # not on stdout, from which scripts read the one line of metrics
+        announce(f"wrote {path}", verbose=True)
+    print(f"{builder.name}: {format_metrics(metrics)} ({builder.origin})", flush=True)
 
 
 def _write_metrics(files: OutputFiles, document: Mapping[str, Any]) -> list[Path]:

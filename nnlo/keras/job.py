@@ -24,7 +24,6 @@ from nnlo.model.batch_step import BatchStep, StepResult
 from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.global_batch.reductions import LossReduction, combine_reductions, find_reduction
 from nnlo.model.inspect.state import preserve_state
-from nnlo.model.inspect.walker import is_users
 from nnlo.model.label_weights import BALANCED, Weighting
 from nnlo.model.metrics import ClassificationMetric, CustomMetric, ObjectMetric
 from nnlo.model.replica import batch_on_device
@@ -145,27 +144,6 @@ def uses_compiled_loss(job: Job, module: KerasModule) -> bool:
     if Weighting.of(False, job.data.class_weights, None).class_weights == BALANCED or job.data.ignore_label is not None:
         return False
     return module.shared_model.loss is not None or _overrides(module.shared_model, "compute_loss")
-
-
-def has_user_functions(model: Any) -> bool:
-    """See `ModelAdapter.has_user_functions`."""
-    if _overrides(model, "compute_loss") or _overrides(model, "compute_metrics"):
-        return True
-    given = [model.loss]
-    if (metrics := model._compile_metrics) is not None:
-        given += [metrics._user_metrics, metrics._user_weighted_metrics]
-    return any(map(_is_user_function, import_keras().tree.flatten(given)))
-
-
-def _is_user_function(function: Any) -> bool:
-    """Whether a loss or a metric of `compile()` is the user's, or wraps a function of the user's."""
-    if isinstance(function, partial):
-        return _is_user_function(function.func)
-    if is_keras(function, "MeanMetricWrapper") and _is_user_function(function._fn):
-        return True
-    if is_keras(function, "LossFunctionWrapper") and _is_user_function(function.fn):
-        return True
-    return callable(function) and is_users(getattr(function, "__module__", None))
 
 
 def find_compiled_optimizer(job: Job) -> CompiledOptimizer | None:

@@ -110,6 +110,7 @@ class MPIManager:
         collate_whole: Collate the whole batch, and then cut it by rows into the workers' parts and micro-batches.
         micro_batch: The most samples that the model gets at once. The weights stay those of the whole batch.
         fixed_micro_batches: With `split_batches`, micro-batches and their random numbers do not depend on the ranks.
+        share_validation: Whether all ranks compute the batches of `evaluate()`.
         num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
         rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
         callbacks: Called on rank 0 during training.
@@ -224,6 +225,7 @@ class MPIManager:
         collate_whole: bool = False,
         micro_batch: int | None = None,
         fixed_micro_batches: bool = False,
+        share_validation: bool | None = None,
         num_servers: int = RanksArguments.n_servers,
         rounds: int | None = None,
         callbacks: Sequence[Callback] = (),
@@ -536,8 +538,8 @@ class MPIManager:
     def evaluate(self) -> dict[str, float] | None:
         """Validate once, without training; every rank has to call this.
 
-        Rank 0 evaluates alone: after `train()` the trained model, and before that the model as the builder makes it,
-        with the weights that the builder was given. `nnlo.evaluate` shares the work among the ranks.
+        After `train()` it scores the trained model, and before that the model as the builder makes it, with the weights
+        that the builder was given. Rank 0 computes alone, unless the manager has `share_validation=True`.
 
         Returns:
             {"val_loss": ..., "val_acc": ...} on rank 0, None elsewhere.
@@ -546,13 +548,14 @@ class MPIManager:
             OptionsError: On every rank, if there are no validation data, or they do not fit the model.
             DataError: On every rank, if they cannot be read.
         """
-        return self._run_evaluator({}, is_shared=False)
+        return self._run_evaluator({})
 
     def evaluate_and_export(self) -> dict[str, float] | None:
-        """As `evaluate`, but shared among the ranks. Rank 0 writes the formats of `export`, over existing files."""
-        return self._run_evaluator(self.files.exports if self.files else {}, is_shared=True)
+        """As `evaluate`. Rank 0 also writes the formats of `export`, over existing files."""
+        return self._run_evaluator(self.files.exports if self.files else {})
 
-    def _run_evaluator(self, exports: Mapping[str, Path], is_shared: bool) -> dict[str, float] | None:
+    def _run_evaluator(self, exports: Mapping[str, Path]) -> dict[str, float] | None:
+        is_shared = bool(self.job.config.ranks.share_validation)
         with self._exclusive_call("evaluate()"), self.job.release_on_exit():
             means = self.world.run(partial(self._make_session().evaluate, exports=exports, is_shared=is_shared))
         return None if means is None else {f"val_{name}": value for name, value in means.items()}

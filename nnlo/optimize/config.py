@@ -72,7 +72,7 @@ from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
 #: Options of TrainingDriver that a search refuses.
 SINGLE_TRAINING_OPTIONS = ("check_data", "report", "save_model", "restore", "keep_best")
 #: Options that are newer than programs which may have parameters of these names for the model.
-LATE_OPTIONS = ("sample_sizes", "output_kind", "class_axis", "restore_best_weights", "test_data")
+LATE_OPTIONS = ("sample_sizes", "output_kind", "class_axis", "restore_best_weights", "test_data", "share_validation")
 
 
 class SearchConfig:

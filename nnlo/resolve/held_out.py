@@ -33,7 +33,17 @@ FLAG = "--test-data"
 #: The options of a training that also say how to evaluate.
 _EVALUATION_OPTIONS = {
     *(name for section in (ModelArguments, DataArguments, DataLoadingArguments) for name in option_names(section)),
-    *("seed", "micro_batch", "device", "deterministic", "evaluate", "weights", "restore", "checkpoint"),
+    *(
+        "seed",
+        "micro_batch",
+        "device",
+        "deterministic",
+        "evaluate",
+        "weights",
+        "restore",
+        "checkpoint",
+        "share_validation",
+    ),
 } - {"train_split", "data_split", "shuffle", "shuffle_buffer"}
 
 

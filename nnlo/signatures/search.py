@@ -236,6 +236,7 @@ class SearchSignature(Protocol):
         collate_whole: Switch = None,
         micro_batch: Integer = None,
         fixed_micro_batches: Switch = None,
+        share_validation: Switch = None,
         master_trains: Switch = None,
         n_masters: Integer = None,
         n_servers: Integer = None,

@@ -152,6 +152,7 @@ class FitKeywords(TypedDict, total=False):
     collate_whole: Switch
     micro_batch: Integer
     fixed_micro_batches: Switch
+    share_validation: Switch
     master_trains: Switch
     n_masters: Integer
     n_servers: Integer

@@ -190,14 +190,16 @@ class Counting(nn.Linear):
         return super().forward(x)
 
 
-def make_manager(comm, build_model, **options):
+def make_manager(comm, build_model, shares=None, **options):
     class Builder(nnlo.ModelBuilder):
         def build_model(self):
             return build_model()
 
     data = DataLoader(TensorDataset(X, Y), 100)
     algo = nnlo.Algo("sgd", **options)
-    return nnlo.MPIManager(comm, data, algo, Builder(), 1, None, None, val_data=data, output=None)
+    return nnlo.MPIManager(
+        comm, data, algo, Builder(), 1, None, None, val_data=data, output=None, share_validation=shares
+    )
 
 
 @pytest.mark.parametrize("observer", ["hook", "metric", "loss"])
@@ -222,8 +224,7 @@ def body_the_functions_of_a_managers_user_see_all_rows_on_rank_0(comm, observer)
         seen.clear()
         evaluate()
         assert seen == (set() if comm.rank else set(X[:, 0].tolist()))
-    if observer != "hook":
-        assert builders <= {0}
+    assert builders <= {0}
 
 
 def body_a_managers_model_keeps_what_it_counts_in_an_evaluation(comm):
@@ -236,8 +237,8 @@ def body_a_managers_model_keeps_what_it_counts_in_an_evaluation(comm):
         assert manager.model.rows == len(X)
 
 
-@pytest.mark.parametrize("loss", [None, "NLL", "sparse_categorical_crossentropy"])
-def body_the_driver_shares_an_evaluation_by_built_in_functions(comm, loss):
+@pytest.mark.parametrize("shares", [None, False, True])
+def body_the_driver_shares_an_evaluation_only_when_asked(comm, shares):
     sizes = []
 
     class Noting(nn.PReLU):
@@ -245,5 +246,5 @@ def body_the_driver_shares_an_evaluation_by_built_in_functions(comm, loss):
             sizes.append(len(x))
             return x
 
-    make_manager(comm, Noting, loss=loss).evaluate_and_export()
-    assert 100 in sizes
+    make_manager(comm, Noting, shares).evaluate_and_export()
+    assert (100 in sizes) == (comm.rank == 0 or bool(shares))

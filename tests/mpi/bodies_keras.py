@@ -130,8 +130,8 @@ def body_the_best_weights_score_as_in_keras_with_the_work_shared(comm):
     assert scores["loss"] == pytest.approx(history["epochs"][0]["val_loss"], abs=1e-5)
 
 
-@pytest.mark.parametrize("own", ["loss", "wrapped loss", "metric", "wrapped metric", "nothing"])
-def body_a_compiled_function_of_the_user_keeps_the_drivers_evaluation_on_rank_0(comm, own):
+@pytest.mark.parametrize("shares", [None, True])
+def body_a_managers_evaluation_is_shared_only_when_asked(comm, shares):
     sizes = []
 
     class Noting(keras.layers.Dense):
@@ -142,21 +142,15 @@ def body_a_compiled_function_of_the_user_keeps_the_drivers_evaluation_on_rank_0(
     def error(labels, output):
         return (labels - output).abs().mean(-1)
 
-    arguments = {
-        "loss": {"loss": error},
-        "wrapped loss": {"loss": keras.src.losses.LossFunctionWrapper(error)},
-        "metric": {"loss": "mse", "weighted_metrics": [error]},
-        "wrapped metric": {"loss": "mse", "metrics": [keras.metrics.MeanMetricWrapper(error)]},
-        "nothing": {"loss": keras.losses.Huber(), "metrics": ["mae", keras.metrics.MeanSquaredError()]},
-    }
-
     class Builder(nnlo.ModelBuilder):
         def build_model(self):
             model = keras.Sequential([keras.Input((2,)), Noting(2)])
-            model.compile(**arguments[own])
+            model.compile(loss=error)
             return model
 
     data = DataLoader(TensorDataset(torch.ones(600, 2), torch.ones(600, 2)), 100)
-    manager = nnlo.MPIManager(comm, data, nnlo.Algo("sgd"), Builder(), 1, None, None, val_data=data, output=None)
+    manager = nnlo.MPIManager(
+        comm, data, nnlo.Algo("sgd"), Builder(), 1, None, None, val_data=data, output=None, share_validation=shares
+    )
     manager.evaluate_and_export()
-    assert (100 in sizes) == (comm.rank == 0 or own == "nothing")
+    assert (100 in sizes) == (comm.rank == 0 or bool(shares))

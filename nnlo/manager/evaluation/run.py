@@ -43,8 +43,6 @@ from nnlo.manager.sharing import broadcast_model
 from nnlo.manager.weighting import has_balanced_weights, resolve_weights
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.losses import torch_losses
-from nnlo.model.metrics import CustomMetric
 from nnlo.model.replica import place_model, place_objective
 from nnlo.model.step import eval_without_grad
 from nnlo.model.weight_files import get_trained_names
@@ -55,7 +53,6 @@ from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import device_of
-from nnlo.torch_compat import module_hooks
 from nnlo.training.job import Job
 from nnlo.training.seeds import JobSeeds
 
@@ -138,9 +135,6 @@ class Evaluator:
     async def _take_model(self) -> nn.Module:
         """This rank's model, with the weights of rank 0's; an empty module on a rank that needs none."""
         transport = self.transport
-        # Only the caller of `nnlo.evaluate` has agreed that its functions see some of the batches.
-        has_functions = self.given is None and _has_user_functions(self.job)
-        await self._stay_alone_if("a step, the loss or a metric may keep a state" if has_functions else "")
         is_needed = transport.rank == 0 or has_balanced_weights(self.job)  # every rank counts labels for those
         modules = [nn.Module() if self.given is None else self.given]
         fault = None
@@ -149,8 +143,6 @@ class Evaluator:
         await raise_on_all(transport, fault if is_needed else None)
         await self._stay_alone_if(f"another rank cannot load the model ({describe_error(fault)})" if fault else "")
         module = modules[0] if modules else nn.Module()
-        has_functions = self.given is None and _brings_user_functions(module)
-        await self._stay_alone_if("a hook, a loss or a metric of the model may keep a state" if has_functions else "")
         if len(self._ranks) > 1:
             await broadcast_model(transport, module)
         return module
@@ -236,19 +228,3 @@ class Evaluator:
             places = await all_gather_object(self.transport, own_placement())
             if self._computes:
                 set_threads(self.transport.rank, places, set(range(self.transport.size)).difference(self._ranks))
-
-
-def _has_user_functions(job: Job) -> bool:
-    """Whether each batch reaches a step, a loss or a metric of the user's."""
-    loss = job.given_loss
-    # Only a loss that was chosen by its name has a rule for the labels.
-    is_built_in_loss = loss.labels is not None or type(loss.function) in torch_losses().values()
-    if loss.step.training or loss.step.validation or not is_built_in_loss:
-        return True
-    return any(isinstance(metric, CustomMetric) for metric in job.metrics)
-
-
-def _brings_user_functions(module: nn.Module) -> bool:
-    """Whether the model has a hook, or a compiled loss or metric of the user's."""
-    has_hooks = any(any(module_hooks(owner)) for owner in module.modules())
-    return has_hooks or adapter_of(module).has_user_functions()

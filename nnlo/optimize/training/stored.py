@@ -38,7 +38,7 @@ JOB_OPTIONS = {
         DeviceArguments,
     )
     for name in option_names(section)
-} - {"on_bad_file"} | {"track", "log_every"}
+} - {"on_bad_file"} | {"track", "log_every", "share_validation"}
 
 
 def summarize_data_files(resolved: ResolvedConfig) -> dict[str, str]:

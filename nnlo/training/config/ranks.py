@@ -64,6 +64,7 @@ class RanksArguments(Options):
         help="with --split-batches, cut the global batch into the same micro-batches on any number of ranks, so that "
         "dropout and BatchNorm give the same weights too",
     )
+    share_validation: bool | None = option(None, help="let all ranks compute the batches of --evaluate")
     master_trains: bool = option(
         False,
         help="make rank 0 a worker too, so that N ranks are N workers; for the modes without a parameter server: "
@@ -132,6 +133,7 @@ class RanksArguments(Options):
             ("collate_whole", False),
             ("micro_batch", None),
             ("fixed_micro_batches", False),
+            ("share_validation", None),
             ("master_trains", False),
             ("n_servers", 1),
             ("collective_backend", "auto"),

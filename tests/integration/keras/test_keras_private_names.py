@@ -25,7 +25,6 @@ ATTRIBUTES = {
     "_direction": "metric",
     "_flat_losses": "compiled loss",
     "_flatten_layers": "model",
-    "_fn": "metric",
     "_fn_kwargs": "loss",
     "_functional": "model",
     "_inputs_struct": "graph",
@@ -38,8 +37,6 @@ ATTRIBUTES = {
     "_seed_generators": "model",
     "_trainable": "model",
     "_trainable_variables": "optimizer",
-    "_user_metrics": "compiled metrics",
-    "_user_weighted_metrics": "compiled metrics",
     "_value": "variable",
 }
 IMPORTS = {
@@ -62,7 +59,6 @@ def objects():
         "model": model,
         "graph": keras.Model(inputs, norm(inputs)),
         "compiled loss": model._compile_loss,
-        "compiled metrics": model._compile_metrics,
         "norm": norm,
         "optimizer": model.optimizer,
         "variable": norm.gamma,

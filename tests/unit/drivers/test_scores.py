@@ -165,6 +165,16 @@ def test_another_metric_of_keras_early_stopping_gets_a_warning():
         assert ("pass save_best='val_acc'" in str(history.get("warnings"))) == (not options)
 
 
+def test_the_metrics_are_the_only_line_of_an_evaluation_that_writes_files(capsys):
+    run_driver("--epochs", "1")
+    capsys.readouterr()
+    evaluate("mlp_t_weights.pt", "--val-data", "val.list")
+    printed = capsys.readouterr()
+    (line,) = printed.out.splitlines()
+    assert line.startswith("mlp: val_loss ")
+    assert "scores/mlp_t_evaluation.json" in printed.err
+
+
 def test_saved_weights_are_exported():
     run_driver("--epochs", "1")
     evaluate("mlp_t_weights.pt", "--val-data", "val.list", "--export", "torch-export")
