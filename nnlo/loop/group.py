@@ -15,7 +15,7 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.logs import Totals
-from nnlo.roles.blob_channel import BlobChannel
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree, deserialize, serialize
 from nnlo.tensors.flat import HEADER_BYTES
 

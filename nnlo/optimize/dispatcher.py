@@ -15,7 +15,7 @@ from nnlo.logs import LOG, warn_once
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, PackedWeights, TrialAssignment, TrialOutcome
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Parameters, Status, Trial
-from nnlo.roles.blob_channel import BlobChannel
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.topology import Blocks
 from nnlo.training.signals import SignalCatcher
 

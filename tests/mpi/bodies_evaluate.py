@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import nnlo
 from nnlo.errors import OptionsError
-from nnlo.manager.evaluation import rounds
+from nnlo.evaluation import rounds
 from nnlo.model import WholeSetMetric
 from tests.mpi.bodies import bodies_test
 from tests.support import worsening

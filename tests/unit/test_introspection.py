@@ -39,7 +39,7 @@ WALKS = {"walk", "list_members", "list_settings", "ObjectState", "ModelFingerpri
 WALKERS = {
     "loop/data/contents.py",
     "loop/data/marks.py",
-    "manager/evaluation/rounds.py",
+    "evaluation/rounds.py",
     "manager/setup/held_generators.py",
     "manager/setup/reachable.py",
     "optimize/training/shared_objects.py",

@@ -32,6 +32,7 @@ LAYERS = (
     ("algos",),
     ("comm", "data", "model"),
     ("storage",),
+    ("evaluation",),
     ("training",),
     ("reporting",),
     ("roles", "keras", "callbacks"),

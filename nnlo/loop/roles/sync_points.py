@@ -19,8 +19,8 @@ from nnlo.loop.handover import CheckpointStatus, Handover, Stage
 from nnlo.loop.optimizers import OptimizerLink, read_rate
 from nnlo.loop.roles.engine import Activity, LoopEngine, SendingEngine
 from nnlo.loop.state import LoopState
-from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.sync_points import NEVER, SyncPointSchedule
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree, serialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
 from nnlo.training.signals import SignalCatcher

@@ -1,1 +1,1 @@
-"""Loss and metrics of given weights, outside the steps of a training."""
+"""Prepares the ranks, the model and the data for `nnlo.evaluation`, outside the steps of a training."""

@@ -28,10 +28,10 @@ from nnlo.data.arrays.names import check_names
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
 from nnlo.data.sources import find_names, reorder_columns
 from nnlo.errors import DataError, OptionsError, describe_error
+from nnlo.evaluation.rounds import CannotShare, SharedEvaluation, pack, unpack
 from nnlo.logs import LOG
 from nnlo.manager.data_setup import plan_validation_data
 from nnlo.manager.devices import take_devices
-from nnlo.manager.evaluation.rounds import CannotShare, SharedEvaluation, pack, unpack
 from nnlo.manager.evaluation.stored_split import plan_stored_split
 from nnlo.manager.setup.agree import warn_of_metrics
 from nnlo.manager.setup.collation import plan_validation_collation
@@ -54,7 +54,7 @@ from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import device_of
 from nnlo.training.job import Job
-from nnlo.training.seeds import JobSeeds
+from nnlo.training.seeds import JobSeeds, SeedPurpose, derive_seed
 
 
 @dataclass(eq=False)
@@ -109,7 +109,10 @@ class Evaluator:
                     loan.enter_context(SavedState(module)).save()  # a forward pass may change weights, as with max_norm
                 loan.enter_context(eval_without_grad(module))
             data = plan_validation_collation(self.job, data)
-            return await SharedEvaluation(transport, self._ranks, self.job, data, module, facts.output_bytes).run()
+            seed = derive_seed(self.job.seed, SeedPurpose.VALIDATION)
+            return await SharedEvaluation(
+                transport, self._ranks, self.job.loss, self.job.metrics, seed, data, module, facts.output_bytes
+            ).run()
 
     @property
     def _computes(self) -> bool:

@@ -28,7 +28,7 @@ from nnlo.model.inspect.state import has_lazy_tensors, initialize_lazy_modules
 from nnlo.model.local_state import LocalState
 from nnlo.model.replica import place_model
 from nnlo.model.step import enter_training_mode
-from nnlo.roles.blob_channel import BlobChannel
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.named import named_tensors
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import HOST, copy_to, device_of

@@ -15,9 +15,9 @@ from nnlo.errors import PeerLost
 from nnlo.logs import relay_search_warnings
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, PackedWeights, TrialAssignment, TrialOutcome
 from nnlo.optimize.trial import Metrics
-from nnlo.roles.blob_channel import BlobChannel
 from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.trial_scope import collect_trial_files
+from nnlo.storage.blob_channel import BlobChannel
 
 DISPATCHER = 0
 #: Serialises the trained weights of a trial when it is called.

@@ -27,9 +27,9 @@ from nnlo.errors import (
     describe_error,
 )
 from nnlo.logs import LOG
-from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.scheduler import ValidationScheduler
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.history_log import HistoryLog
 from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, load_object_state
 from nnlo.storage.checkpoint.store import CheckpointDraft, CheckpointStore

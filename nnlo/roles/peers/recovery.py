@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, TypeAlias
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Kind
 from nnlo.errors import ProtocolError
-from nnlo.roles.blob_channel import BlobChannel, Timeout
 from nnlo.roles.peers.partition import Spans
+from nnlo.storage.blob_channel import BlobChannel, Timeout
 from nnlo.storage.checkpoint.serialize import deserialize
 
 #: The weights, counters and statistics that are the same on all workers that have completed as many rounds.

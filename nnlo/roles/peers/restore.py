@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.peers.partition import Spans, split_evenly
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
 
 

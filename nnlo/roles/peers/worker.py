@@ -24,7 +24,6 @@ from nnlo.comm.torch_group import count_group_ranks
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost
 from nnlo.roles.attributes import AttributeFollower
-from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
@@ -36,6 +35,7 @@ from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
 from nnlo.roles.peers.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
 from nnlo.roles.sync_points import schedule_sync_points
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import load_algorithm_state
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job

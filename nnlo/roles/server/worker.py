@@ -18,7 +18,6 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.logs import LOG
 from nnlo.roles.attributes import AttributeFollower
-from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.compute.gradient_download import GradientDownload
 from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
@@ -27,6 +26,7 @@ from nnlo.roles.plan import Order, ReplyContent
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.channel import ShardedChannel
 from nnlo.runtime.work_clock import WorkClock
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import algorithm_state_dict, load_algorithm_state, split_replicated
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.tensors.missing import mark_missing

@@ -12,7 +12,6 @@ from nnlo.comm.base import Channel, Transport
 from nnlo.comm.messages import Opening
 from nnlo.errors import PeerLost
 from nnlo.optim import FlatOptimizer
-from nnlo.roles.blob_channel import BlobChannel, Timeout
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -21,6 +20,7 @@ from nnlo.roles.shards.optimizers import OptimizerStates
 from nnlo.roles.shards.orders import LineReader, OrderKind, lost_server_error, open_order_channel, send_lines
 from nnlo.roles.shards.partition import slice_wire
 from nnlo.roles.shards.store import SliceStore
+from nnlo.storage.blob_channel import BlobChannel, Timeout
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job

@@ -13,7 +13,6 @@ from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import PeerLost, Stalled
-from nnlo.roles.blob_channel import BlobChannel
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -21,6 +20,7 @@ from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.shards.links import link_to_worker
 from nnlo.roles.shards.orders import LineReader, OrderKind, open_order_channel, send_lines
 from nnlo.roles.shards.store import SliceStore
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.job import Job
 

@@ -14,8 +14,8 @@ import pytest
 import nnlo
 from nnlo.errors import PeerLost, Preempted, PreemptedWithoutCheckpoint, RanksLost
 from nnlo.optimize import journal
-from nnlo.roles.blob_channel import BlobChannel
 from nnlo.runtime.status import StatusFile, read_status
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint import store
 from nnlo.storage.checkpoint.store import CheckpointStore, find_latest_checkpoint
 from tests.support import loops, search_calls

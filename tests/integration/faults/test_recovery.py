@@ -16,11 +16,11 @@ from nnlo import Algo, Callback, Data
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import TrainingError
-from nnlo.roles import blob_channel
 from nnlo.roles.peers import worker as peer_worker
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.state import NOT_BEGUN
 from nnlo.roles.peers.worker import PeerWorker
+from nnlo.storage import blob_channel
 from nnlo.storage.checkpoint.store import SavedCheckpoint
 from tests.support.counting import OneHot
 from tests.support.jobs import Rows, Run, labelled, train_here

@@ -11,7 +11,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import PeerLost
-from nnlo.roles.blob_channel import CHUNK_BYTES, BlobChannel
+from nnlo.storage.blob_channel import CHUNK_BYTES, BlobChannel
 from nnlo.tensors.flat import HEADER_BYTES
 
 

@@ -28,20 +28,19 @@ from nnlo.data.loader import Batch
 from nnlo.data.plan import ValidationDataPlan
 from nnlo.errors import describe_error
 from nnlo.logs import LOG
+from nnlo.model import Loss, Metric
 from nnlo.model.batch_step import StepResult
 from nnlo.model.inspect.fingerprint import describe_state
 from nnlo.model.metrics import DatasetMetric
 from nnlo.model.replica import move_batch
 from nnlo.model.step import BatchScore, Evaluation
-from nnlo.roles.blob_channel import BlobChannel
-from nnlo.roles.validation.validator import seed_batch
+from nnlo.runtime.rng import RngState
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import HOST, device_of
 from nnlo.tensors.staging import Staging
 from nnlo.tensors.structure import map_tensors
-from nnlo.training.job import Job
-from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: A rank keeps about this many bytes of outputs until rank 0 takes them.
 KEPT_BYTES = 64 << 20
@@ -83,7 +82,9 @@ class SharedEvaluation:
     Args:
         transport: All ranks of the job, each of which calls `run`.
         ranks: Those that compute, beginning with 0.
-        job: The job, with its adapted step.
+        loss: The loss, with its adapted step.
+        metrics: The metrics.
+        seed: The seed of the first batch.
         data: The validation data.
         module: This rank's model, on its device.
         output_bytes: The size of a sample's output, if that is known.
@@ -91,7 +92,9 @@ class SharedEvaluation:
 
     transport: Transport
     ranks: Sequence[int]
-    job: Job
+    loss: Loss
+    metrics: Sequence[Metric]
+    seed: int
     data: ValidationDataPlan
     module: nn.Module
     output_bytes: float | None
@@ -100,11 +103,10 @@ class SharedEvaluation:
         transport = self.transport
         self._is_first = transport.rank == 0
         self._computes = transport.rank in self.ranks
-        self._evaluation = Evaluation(self.job.loss, self.job.metrics)
-        self._tracker = self.job.loss.step.tracker
-        self._needs_outputs = any(isinstance(metric.for_validation(), DatasetMetric) for metric in self.job.metrics)
+        self._evaluation = Evaluation(self.loss, self.metrics)
+        self._tracker = self.loss.step.tracker
+        self._needs_outputs = any(isinstance(metric.for_validation(), DatasetMetric) for metric in self.metrics)
         self._staging = Staging(device_of(self.module))
-        self._seed = derive_seed(self.job.seed, SeedPurpose.VALIDATION)
         partners = self.ranks[1:] if self._is_first else [0] * self._computes
         self._channels = [BlobChannel(transport, transport.peers[rank], tag=tags.EVALUATION) for rank in partners]
         self._sends_batches = not self.data.batches
@@ -186,7 +188,7 @@ class SharedEvaluation:
         return batches
 
     def _score(self, number: int, batch: Batch) -> Iterator[BatchScore]:
-        seed_batch(self._seed, number)
+        RngState.seed(self.seed + number)
         x, y = move_batch(self._staging, (batch.x, batch.y))
         return self._evaluation.score_parts(self.module, x, y, batch.samples)
 
