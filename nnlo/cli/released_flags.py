@@ -90,12 +90,14 @@ _NINTH = dict.fromkeys(_FIFTH, f"{_NINTH_DATA} sample-sizes") | {"nnlo landscape
 
 _TENTH = dict.fromkeys(_NINTH, "output-kind class-axis") | {"nnlo doctor": "split-batches no-split-batches"}
 
+_ELEVENTH = dict.fromkeys(_FIFTH, "test-data restore-best-weights no-restore-best-weights")
+
 
 def _list_releases(command: str) -> list[frozenset[str]]:
     """All flags of a command in each release that has changed them, with their leading dashes."""
     names = _GENERAL.split()
     releases = []
-    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH, _NINTH, _TENTH):
+    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH, _NINTH, _TENTH, _ELEVENTH):
         if command in added:
             names += added[command].split()
             releases.append(frozenset(f"--{name}" for name in names))

@@ -66,14 +66,14 @@ RECORDS = {
 }
 
 
-def train(data=nnlo.H5Data, chunk_rows=50, is_sorted=False, workers=3, **options):
+def train(data=nnlo.H5Data, chunk_rows=50, is_sorted=False, workers=3, layer=nn.Linear, **options):
     """Returns what is repeatable of the result."""
     write_files(chunk_rows, is_sorted)
     reader = data(BATCH)
     reader.set_file_names(list(FILES))
     torch.manual_seed(5)
-    model = nn.Linear(6, CLASSES)
-    options |= {**MOMENTUM, "lr": 0.1, "epochs": 3, "metrics": [], "device": "cpu", "verbose": False}
+    model = layer(6, CLASSES)
+    options = {**MOMENTUM, "lr": 0.1, "epochs": 3, "metrics": [], "device": "cpu", "verbose": False, **options}
     val_data = None if "train_split" in options else ["events0.h5"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("nnlo.data.buffer.KEPT_BYTES", 2 * BUFFER_BYTES)
