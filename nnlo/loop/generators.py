@@ -118,7 +118,7 @@ class Generators:
         with self.use_workers():
             self.follows_parts = state is not None
             if state:
-                self._script = RngState.from_state_dict(state)
+                self._script = RngState.from_state_dict(state, is_scripts=True)
 
     def state_dict(self) -> Tree:
         """Return the worker's RNG state, with the script's state under the key "script"."""
@@ -128,4 +128,4 @@ class Generators:
         with self.use_workers():
             RngState.from_state_dict(state).restore()
             if state.get("script"):
-                self._script = RngState.from_state_dict(state["script"])
+                self._script = RngState.from_state_dict(state["script"], is_scripts=True)

@@ -29,7 +29,7 @@ async def share_random_states(workers: Transport, device: torch.device, splits_b
     if states[0] is None or workers.rank == 0 or is_seeded_by_rank:
         return
     on_host, on_device = states[0]
-    RngState.from_state_dict(on_host).restore()
+    RngState.from_state_dict(on_host, is_scripts=True).restore()
     if generator and on_device is not None:
         generator.set_state(on_device)
 

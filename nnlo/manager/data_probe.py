@@ -317,7 +317,8 @@ async def count_dataset(transport: Transport, data: DatasetData, flag: str, may_
     elif rank := _find_other(sizes) or (may_read and await compare_samples(transport, data, name)):
         fault = (
             f"rank {ranks[rank]} has other samples than rank {ranks[0]}, and nnlo shards them itself: give every rank "
-            "all of them, and seed what makes or splits them, as with torch.manual_seed(0) before random_split"
+            "all of them, and seed what makes or splits them, as with "
+            "random_split(..., generator=torch.Generator().manual_seed(0))"
         )
     await raise_on_all(transport, DataError(f"{flag}: {fault}") if fault else None)
     if data.sampler:

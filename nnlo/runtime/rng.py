@@ -28,6 +28,9 @@ _PROBE_SEED = 0x5EED_0F_9A0BE
 #: The multiplier of Fibonacci hashing, which spreads consecutive numbers and uses all their 64 bits.
 _GOLDEN_RATIO = 0x9E3779B97F4A7C15
 
+#: The seed that nnlo has chosen for NumPy's global generator. Snapshots save and restore it along with that generator.
+_own_numpy_seed: int | None = None
+
 
 class RngState:
     """A snapshot of the global generators of torch, its started devices, NumPy and Python.
@@ -39,6 +42,7 @@ class RngState:
     def __init__(self) -> None:
         self._torch = [(generator, generator.get_state()) for generator in global_generators()]
         self._numpy: Any = np.random.get_state(legacy=False)
+        self._own_numpy_seed = _own_numpy_seed
         self._python = random.getstate()
 
     def __enter__(self) -> None:
@@ -49,6 +53,7 @@ class RngState:
 
     def restore(self) -> None:
         """Give the generators these states again."""
+        global _own_numpy_seed
         for generator, state in self._torch:
             generator.set_state(state)
         numpy = self._numpy
@@ -56,6 +61,7 @@ class RngState:
             key = array("I", numpy["state"]["key"].tobytes())
             numpy = numpy | {"state": numpy["state"] | {"key": key}}
         np.random.set_state(numpy)
+        _own_numpy_seed = self._own_numpy_seed
         random.setstate(self._python)
 
     @staticmethod
@@ -74,7 +80,11 @@ class RngState:
     @staticmethod
     def seed_numpy_and_python(seed: int, *, as_stored: bool = False) -> None:
         """Seed only the generators of NumPy and Python, as `seed` does."""
-        np.random.seed(seed % 2**32 if as_stored else derive_numpy_seed(seed))
+        global _own_numpy_seed
+        numpy_seed = seed % 2**32 if as_stored else derive_numpy_seed(seed)
+        np.random.seed(numpy_seed)
+        # A search passes the user's seed on unchanged, and a trial may set that same number as the seed of one rank.
+        _own_numpy_seed = None if numpy_seed == seed else numpy_seed
         random.seed(seed)
 
     @staticmethod
@@ -94,13 +104,18 @@ class RngState:
         return state | {"devices": devices} if with_devices else state
 
     @classmethod
-    def from_state_dict(cls, state: Mapping[str, Any]) -> RngState:
-        """The snapshot that `state_dict` has stored, without the states from another kind of device."""
+    def from_state_dict(cls, state: Mapping[str, Any], *, is_scripts: bool = False) -> RngState:
+        """The snapshot that `state_dict` has stored, without the states from another kind of device.
+
+        Unless `is_scripts`, these are the streams of a training, which nnlo has seeded.
+        """
         snapshot = cls()
         devices = zip(snapshot._torch[1:], state.get("devices", ()), strict=False)
         snapshot._torch = [(torch.default_generator, state["torch"])]
         snapshot._torch += [(generator, saved) for (generator, now), saved in devices if saved.shape == now.shape]
         snapshot._numpy = _decode_numpy_state(state["numpy"])
+        if not is_scripts:
+            snapshot._own_numpy_seed = _find_numpy_seed(snapshot._numpy)
         version, words, gauss = state["python"]
         snapshot._python = (version, tuple(words.tolist()), gauss)
         return snapshot
@@ -112,8 +127,13 @@ def derive_numpy_seed(seed: int) -> int:
 
 
 def read_numpy_seed() -> int | None:
-    """The number given to `np.random.seed`; None without one, or after a draw, which erases it from the state."""
-    state: Any = np.random.get_state(legacy=False)
+    """The number that the script has given `np.random.seed`; None without one, or after a draw or a seed of nnlo."""
+    seed = _find_numpy_seed(np.random.get_state(legacy=False))
+    return None if seed == _own_numpy_seed else seed
+
+
+def _find_numpy_seed(state: Any) -> int | None:
+    """The number from which NumPy has made this state; None without one, or after a draw, which erases it."""
     if state["bit_generator"] != "MT19937":
         return None
     key = state["state"]["key"]

@@ -275,6 +275,12 @@ def body_ranks_with_seeds_of_their_own_keep_their_states(comm, library):
     assert not texts
 
 
+def body_the_seeds_that_a_training_leaves_are_no_seeds_by_rank(comm):
+    RngState.seed(2**62 + comm.rank)  # as `MPIManager.train` does
+    with running(comm, split_batches=True):
+        assert len(set(comm.allgather(draw()))) == 1
+
+
 def body_a_common_seed_of_torch_leaves_the_other_generators_to_be_shared(comm):
     leave_unseeded(comm)
     torch.manual_seed(42)

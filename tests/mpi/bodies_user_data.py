@@ -69,7 +69,8 @@ class Chosen(Dataset):
 def body_data_that_differ_between_ranks_are_refused(comm: MPI.Intracomm, form) -> None:
     rows = random.Random(comm.rank == comm.size - 1).sample(range(SAMPLES), 20)
     data = {"dataset": Chosen(rows), "tensors": (X[rows], Y[rows]), "list": [ROWS[row] for row in rows]}[form]
-    with pytest.raises(DataError, match=f"rank {comm.size - 1} has other samples than rank 0"):
+    fix = r"random_split\(\.\.\., generator=torch.Generator\(\).manual_seed\(0\)\)"
+    with pytest.raises(DataError, match=f"rank {comm.size - 1} has other samples than rank 0.*{fix}"):
         fit(comm, data)
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from nnlo.runtime.rng import RngState
+from nnlo.runtime.rng import RngState, isolated_rng, read_numpy_seed
 
 
 def draw() -> tuple[float, ...]:
@@ -64,3 +64,33 @@ def test_the_stored_form_has_the_states_as_the_libraries_give_them() -> None:
     np.testing.assert_equal([np.asarray(item) for item in state["numpy"]], list(np.random.get_state()))
     version, words, gauss = state["python"]
     assert (version, tuple(words.tolist()), gauss) == random.getstate()
+
+
+@pytest.mark.parametrize("as_stored", [False, True])
+def test_a_seed_of_nnlo_is_not_the_scripts(as_stored: bool) -> None:
+    np.random.seed(3)
+    with isolated_rng(2**62 + 1, as_stored=as_stored):
+        assert read_numpy_seed() is None
+        with isolated_rng(2**62 + 2):
+            np.random.seed(4)
+            assert read_numpy_seed() == 4
+        assert read_numpy_seed() is None
+    assert read_numpy_seed() == 3
+
+
+def test_a_stored_seed_keeps_its_owner() -> None:
+    RngState.seed(1)
+    of_worker = RngState().state_dict()
+    np.random.seed(3)
+    of_script = RngState().state_dict()
+    RngState.seed(2)
+    RngState.from_state_dict(of_worker).restore()
+    assert read_numpy_seed() is None
+    RngState.from_state_dict(of_script, is_scripts=True).restore()
+    assert read_numpy_seed() == 3
+
+
+def test_a_trial_may_set_the_seed_of_its_search() -> None:
+    RngState.seed(0, as_stored=True)
+    np.random.seed(0)
+    assert read_numpy_seed() == 0
