@@ -27,7 +27,7 @@ from torch import Tensor, UntypedStorage
 _USER_MODULE_PREFIX = "_nnlo_"
 #: The modules that tell `multiprocessing` how to pickle pipes and shared values.
 _SHARING_MODULES = ("multiprocessing.connection", "multiprocessing.heap", "multiprocessing.sharedctypes")
-#: `multiprocessing` has no public way to ask whether its resource tracker runs, or to join that of a parent.
+#: `multiprocessing` has no public way to join the resource tracker of a parent.
 _TRACKER: Any = resource_tracker._resource_tracker
 
 
@@ -70,10 +70,9 @@ def pickle_for_process(value: Any) -> ProcessPickle:
         if name.startswith(_USER_MODULE_PREFIX):
             cloudpickle.register_pickle_by_value(module)
     pickled = ProcessPickle()
-    if _TRACKER._fd is not None:
-        pickled.duplicate_for_child(_TRACKER._fd)
+    tracker = pickled.duplicate_for_child(_TRACKER.getfd())  # starts the tracker if none runs, as spawn does
     file = io.BytesIO()
-    pickle.dump((bytes(current_process().authkey), _TRACKER._fd), file)
+    pickle.dump((bytes(current_process().authkey), tracker), file)
     set_spawning_popen(pickled)  # type: ignore[arg-type]
     try:
         _SharingPickler(file, pickled).dump(value)
@@ -91,8 +90,7 @@ def load_in_process(data: bytes) -> Any:
     file = io.BytesIO(data)
     key, tracker = pickle.load(file)
     current_process().authkey = key
-    if tracker is not None:
-        _TRACKER._fd = tracker
+    _TRACKER._fd = tracker
     return pickle.load(file)
 
 

@@ -6,6 +6,7 @@ import signal
 import sys
 import time
 from collections import namedtuple
+from multiprocessing import resource_tracker
 from multiprocessing.shared_memory import SharedMemory
 
 import h5py
@@ -108,6 +109,20 @@ def test_what_processes_share_stays_shared(method, open_loader, request, tmp_pat
     assert list(raw) == list(block.buf) == tensor[:, 0].tolist() == column.tolist() == [0, 0, 2, 0, 0, 5, 0, 0]
     assert {int(queue.get(timeout=60)) for _ in range(2)} == {2, 5}
     assert not private.any() and not private.is_shared()
+
+
+@pytest.mark.slow
+def test_a_rank_without_a_resource_tracker_starts_one_for_its_loader_processes(open_loader, monkeypatch):
+    """A tracker of the loader process would delete, at its end, each SharedMemory that the dataset has attached."""
+
+    def identify_tracker(row=0):
+        return os.fstat(resource_tracker.getfd()).st_ino
+
+    monkeypatch.setattr(resource_tracker._resource_tracker, "_fd", None)
+    monkeypatch.setattr(resource_tracker._resource_tracker, "_pid", None)
+    read = open_loader(identify_tracker, num_workers=1, method="spawn", worker_init_fn=int)
+    assert read(0, 0) == identify_tracker()
+    os.close(resource_tracker.getfd())  # so that this tracker ends with the loader process
 
 
 def test_a_lock_that_only_forks_can_share_is_named():
