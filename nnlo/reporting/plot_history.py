@@ -15,7 +15,7 @@ from nnlo.reporting.plots.series import X_QUANTITIES, History, metric_names
 from nnlo.reporting.plots.style import check_plot_path
 from nnlo.reporting.report.page import write_report
 from nnlo.storage.io.atomic import atomic_write
-from nnlo.storage.io.history_reader import label_histories, read_history
+from nnlo.storage.io.history_reader import label_histories, read_histories
 from nnlo.text.formatting import pluralize
 
 
@@ -44,13 +44,8 @@ class PlotHistoryArguments(Options):
     def check(self) -> None:
         if not self.files:
             raise OptionsError("name the history of a run: PlotHistory FOLDER/..._history.json")
-        if self.labels and len(self.labels) != len(self.files):
-            names = pluralize(len(self.labels), "name")
-            raise OptionsError(f"--labels has {names} for {pluralize(len(self.files), 'file')}: name each")
         if len(set(self.labels)) < len(self.labels):
             raise OptionsError("--labels has a name twice: give each run a name of its own")
-        if self.report and len(self.files) > 1:
-            raise OptionsError(f"--report takes one run, not {len(self.files)}: name one file")
 
 
 def write_plot_and_report(options: PlotHistoryArguments) -> Iterator[Path]:
@@ -60,7 +55,7 @@ def write_plot_and_report(options: PlotHistoryArguments) -> Iterator[Path]:
         Each file, once it is written.
 
     Raises:
-        OptionsError: If a file exists already, or a history lacks the metric.
+        OptionsError: If a file exists already, or the options do not fit the histories.
         DataError: If a history cannot be read, or a file cannot be written.
     """
     _check_targets(options)
@@ -74,12 +69,17 @@ def write_plot_and_report(options: PlotHistoryArguments) -> Iterator[Path]:
 
 
 def _read_runs(options: PlotHistoryArguments) -> dict[str, History]:
-    """The histories by label. Raises OptionsError for a file named twice, or if one lacks the metric."""
+    """The histories by label. Raises OptionsError for a file named twice, or if the options do not fit them."""
     paths = [Path(name) for name in options.files]
     for path in paths:
         if paths.count(path) > 1:
             raise OptionsError(f"{path} is named twice: name each file once")
-    histories = {path: read_history(path) for path in paths}
+    histories = read_histories(paths)
+    if options.labels and len(options.labels) != len(histories):
+        labels = pluralize(len(options.labels), "name")
+        raise OptionsError(f"--labels has {labels} for {pluralize(len(histories), 'file')}: name each history")
+    if options.report and len(histories) > 1:
+        raise OptionsError(f"--report takes one run, not {len(histories)}: name one file")
     for path, history in histories.items():
         names = ["loss", *metric_names(history)]
         if options.metric and options.metric not in names:

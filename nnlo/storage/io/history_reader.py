@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -45,16 +45,45 @@ _HISTORY_SCHEMA: dict[str, Any] = {
 }
 
 
-def read_history(path: Path) -> dict[str, Any]:
-    """The history in a file that a run wrote. Raises DataError, naming the file, if it is invalid or has no curves."""
+def read_histories(paths: Sequence[Path]) -> dict[Path, dict[str, Any]]:
+    """The histories in these files. Passes over evaluations and timelines, which `FOLDER/*.json` also matches.
+
+    Raises:
+        DataError: If another file is invalid or has no curves, or if no file is a history.
+    """
+    histories = {}
+    for path in paths:
+        document = _read_document(path)
+        if not _is_other_output(document):
+            histories[path] = _check_history(path, document)
+    if not histories:
+        raise _no_history_error(paths[0])
+    return histories
+
+
+def _is_other_output(document: Any) -> bool:
+    """Whether `--evaluate` or `--timeline` has written this document."""
+    if not isinstance(document, Mapping) or "epochs" in document:
+        return False
+    return {"model", "weights"} <= document.keys() or "traceEvents" in document
+
+
+def _no_history_error(path: Path) -> DataError:
+    return DataError(f"{path}: not the history of a run: name a file ...{_HISTORY_ENDING}")
+
+
+def _read_document(path: Path) -> Any:
     try:
-        history = json.loads(path.read_text(encoding="utf-8"))
+        return json.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
         raise DataError(f"{path}: cannot read ({error.strerror}): name a file ...{_HISTORY_ENDING}") from None
     except (ValueError, RecursionError):
         raise DataError(f"{path}: not a JSON file: name a file ...{_HISTORY_ENDING}") from None
+
+
+def _check_history(path: Path, history: Any) -> dict[str, Any]:
     if not _is_history(history):
-        raise DataError(f"{path}: not the history of a run: name a file ...{_HISTORY_ENDING}")
+        raise _no_history_error(path)
     if not (history["epochs"] or history.get("steps")):
         raise DataError(f"{path}: the run ended before its first epoch did ({history.get('outcome', 'no outcome')})")
     return dict(history)

@@ -13,7 +13,7 @@ from nnlo.errors import DataError
 from nnlo.reporting.plots.overlay import models_title
 from nnlo.runtime.launcher import LAUNCHERS, RANK_VARIABLES
 from nnlo.storage.io.files import write_history
-from nnlo.storage.io.history_reader import label_histories, read_history
+from nnlo.storage.io.history_reader import label_histories, read_histories
 from tests.support.histories import history
 
 
@@ -28,6 +28,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     Path("other.json").write_text('{"cells": []}')
     Path("list.json").write_text("[1]")
     Path("odd.json").write_text(json.dumps({**history(1), "seconds": "long"}))
+    Path("a_evaluation.json").write_text('{"model": "mlp", "weights": "a_weights.pt", "val_loss": 0.5}')
+    Path("a_timeline.json").write_text('{"displayTimeUnit": "ms", "otherData": {}, "traceEvents": []}')
     Path("there.png").touch()
     return tmp_path
 
@@ -47,6 +49,8 @@ def left(*argv: str) -> int:
         ("text.json", ["text.json: not a JSON file"]),
         ("there.png", ["there.png: not a JSON file"]),
         ("other.json", ["other.json: not the history of a run"]),
+        ("a_history.json other.json", ["other.json: not the history of a run"]),
+        ("a_evaluation.json", ["a_evaluation.json: not the history of a run"]),
         ("list.json", ["list.json: not the history of a run"]),
         ("odd.json", ["odd.json: not the history of a run"]),
         (
@@ -159,8 +163,15 @@ def test_names_are_trials_else_files_else_paths() -> None:
 def test_what_is_like_a_history_and_is_none(change: dict[str, Any]) -> None:
     Path("x.json").write_text(json.dumps({**history(1), **change}))
     with pytest.raises(DataError, match=r"x\.json: not the history"):
-        read_history(Path("x.json"))
+        read_histories([Path("x.json")])
 
 
 def test_a_history_comes_back(folder: Path) -> None:
-    assert read_history(folder / "a_history.json") == {**history(3), "trial": "a"}
+    path = folder / "a_history.json"
+    assert read_histories([path]) == {path: {**history(3), "trial": "a"}}
+
+
+def test_evaluations_and_timelines_are_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nnlo.reporting.plots.style.has_matplotlib", lambda: False)
+    assert left("a_evaluation.json", "a_history.json", "a_timeline.json", "--labels", "a", "--report", "r.html") == 0
+    assert Path("r.html").exists()
