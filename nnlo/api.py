@@ -20,6 +20,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data import names_files
 from nnlo.data.base import count_at_once
 from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.data.h5 import H5Data
 from nnlo.data.sources import hint_at_several_sets
 from nnlo.errors import OptionsError
@@ -44,7 +45,9 @@ from nnlo.runtime.scoped import keep_torch_threads
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.signatures.training import EvaluateKeywords, FitKeywords, PredictKeywords
 from nnlo.signatures.values import Callbacks
+from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import device_of
+from nnlo.training.callbacks import ModelView, warn_of_older_weights
 from nnlo.training.config.core import DataArguments, OutputArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
@@ -209,7 +212,8 @@ def evaluate(
     Args:
         model: A torch module or a Keras model; on every rank it gets the weights and buffers that it has on rank 0.
             A Keras model keeps the loss and metrics of its `compile()`, unless others are given.
-        data: Any data that `fit` takes. It has to be the same on all ranks.
+        data: Any data that `fit` takes. It has to be the same on all ranks. A loader from `run.prepare` stands for the
+            samples of all workers.
         step: As the `validation_step` of `fit`: `step(model, batch)` returns the loss, or a dict with "loss", further
             numbers to average and optionally "samples". Each rank calls it for its own batches only, so a state that
             lasts from batch to batch belongs in the model.
@@ -232,8 +236,7 @@ def evaluate(
         >>> list(scores)
         ['loss', 'acc', 'auc']
     """
-    comm = choose_comm(comm)
-    model = check_model(model)
+    model, data, comm = _resolve_arguments(model, data, comm, predicts=False)
     keywords: dict[str, Any] = {**options, "step": step, "sample_weights": sample_weights}
     if is_inside_job():
         keywords.setdefault("device", str(device_of(model)))
@@ -263,7 +266,8 @@ def predict(
     Args:
         model: The model; on every rank it gets the weights and buffers that it has on rank 0.
         data: Any data that `fit` takes, or their inputs alone. Nothing is shuffled. The last item of a tuple counts as
-            the labels unless `forward` requires it; in `((a, b), None)`, all arrays are inputs.
+            the labels unless `forward` requires it; in `((a, b), None)`, all arrays are inputs. A loader from
+            `run.prepare` stands for the samples of all workers.
         step: `step(model, batch)` returns the outputs, in place of a call of the model. The batch includes any labels,
             unless the data are files.
         verbose: Shows progress.
@@ -285,8 +289,7 @@ def predict(
         >>> logits.shape
         torch.Size([50, 2])
     """
-    comm = choose_comm(comm)
-    model = check_model(model)
+    model, data, comm = _resolve_arguments(model, data, comm, predicts=True)
     if step is not None and not callable(step):
         raise OptionsError(f"step must be a function of (model, batch), not {step!r}")
     if unknown := sorted(options.keys() - PREDICTION_OPTIONS):
@@ -307,6 +310,19 @@ def predict(
 
     with RNG_LOCK, ScriptNoise() as noise, keep_torch_threads():  # a training may be reading ahead
         return run_everywhere(world, run)
+
+
+def _resolve_arguments(model: Any, data: Any, comm: Any, predicts: bool) -> tuple[nn.Module, Any, Any]:
+    """Return the module, the data and the ranks that a call of `evaluate` or `predict` means."""
+    ranks = choose_comm(comm)
+    module = check_model(model.viewed_model if isinstance(model, ModelView) else model)
+    warn_of_older_weights(module)
+    if isinstance(data, ShardedLoader):
+        is_alone = ranks is None or ranks.size == 1  # the script may then join the workers' results by itself
+        if comm is None and not data.can_share_evaluation():
+            ranks = None
+        data = data.join_shards(parameter_dtype(module), predicts, allows_shard=is_alone)
+    return module, data, ranks
 
 
 def _make_predictor(

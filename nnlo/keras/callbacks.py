@@ -21,7 +21,7 @@ from nnlo.runtime.trial_scope import note_trial_file
 from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 from nnlo.training.best_weights import BestWeightsRestorer
-from nnlo.training.callbacks import Callback, Logs
+from nnlo.training.callbacks import Callback, Logs, ModelView
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
 from nnlo.training.recorder import RESTORED_EPOCH
 
@@ -31,27 +31,27 @@ _IMPOSSIBLE_HOOKS = ("on_batch_begin", "on_train_batch_begin", "on_test_batch_be
 _ALIASES = {"acc": ("accuracy",), "binary_acc": ("binary_accuracy",)}
 
 
-class _ModelView:
+class _ModelView(ModelView):
     """A callback's `self.model`: rank 0's model, with the optimizer that stands for the workers'."""
 
     def __init__(self, model: Any, optimizer: Any) -> None:
-        vars(self).update(_model=model, optimizer=optimizer, stop_training=False)
+        vars(self).update(viewed_model=model, optimizer=optimizer, stop_training=False)
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        return type(self._model)
+        return type(self.viewed_model)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._model, name)
+        return getattr(self.viewed_model, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "stop_training":
             vars(self)[name] = value
         else:
-            setattr(self._model, name, value)
+            setattr(self.viewed_model, name, value)
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        return self._model(*arguments, **keywords)
+        return self.viewed_model(*arguments, **keywords)
 
 
 class KerasCallbacks(Callback):

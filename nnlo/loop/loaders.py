@@ -21,9 +21,11 @@ from nnlo.combinations import OTHER_SIZES, OTHER_SPLIT, OWN_SHARDS, UNSPLIT_LOAD
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.data.cut import SampleSizes
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches
+from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches, Padding, Use
+from nnlo.loop.data.joined import join_shards
 from nnlo.loop.data.marks import mark_batch
 from nnlo.loop.data.orders import find_rows
 from nnlo.loop.data.reading import BatchMetadata, is_plain
@@ -45,7 +47,7 @@ from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.staging import Staging
 
 
-class PreparedLoader:
+class PreparedLoader(ShardedLoader):
     """Yields this worker's share of a DataLoader's batches, on its device. Other attributes are the DataLoader's."""
 
     _source: LoaderSource
@@ -81,6 +83,12 @@ class PreparedLoader:
     def samples(self) -> int:
         """The size of this worker's current batch of this loader; 0 for a padding (dummy) batch."""
         return self._fetcher.count_samples(self._source)
+
+    def can_share_evaluation(self) -> bool:
+        return self._fetcher.can_share_evaluation()
+
+    def join_shards(self, dtype: torch.dtype, predicts: bool, allows_shard: bool) -> object:
+        return join_shards(self._source, dtype, predicts, allows_shard)
 
 
 class _SizedIterator:
@@ -186,6 +194,13 @@ class Fetcher:
         if source.sharding.first_batches and not source.passes:
             self._warnings.measured.add(source.key)
         return batches
+
+    def can_share_evaluation(self) -> bool:
+        """Implement `ShardedLoader.can_share_evaluation`."""
+        if self._driver.has_remote_server:  # which has left the script
+            return False
+        # Outside lockstep, each worker trains weights of its own, and may need the others to go on.
+        return self._rendezvous.is_lockstep or not self._handover.is_training
 
     # The current batch.
 

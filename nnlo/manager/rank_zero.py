@@ -43,7 +43,7 @@ from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.io.atomic import WriteError, merge_write_errors
 from nnlo.storage.io.export import ModelExporter
 from nnlo.training.best_weights import BestWeightsRestorer
-from nnlo.training.callbacks import Callback, CallbackList
+from nnlo.training.callbacks import Callback, CallbackList, OlderWeights
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.hazards import estimate_staleness, warn_of_coarse_codec, warn_of_stale_momentum
 from nnlo.training.history import History, describe_outcome
@@ -131,6 +131,7 @@ async def _train(
     model = coordinator.validation.model.module
     for trainer in list_stand_ins(model):
         trainer.locate = partial(_locate_callbacks, coordinator, context.train_data)
+    callbacks.older_weights = _find_older_weights(coordinator, context)
     state.model = model
     state.span_trace = transport.trace
     state.recorder = coordinator.recorder
@@ -190,6 +191,17 @@ async def _train(
     log.log_written(files.written if files else ())
     await raise_on_all(transport, coordinator.failure or write_error)
     state.recorder = None
+
+
+def _find_older_weights(coordinator: Coordinator, context: RankContext) -> OlderWeights | None:
+    """The callbacks' model if it gets the weights only at sync points; None if training updates it in place."""
+    # A custom loop in mode allreduce leaves the parameters out of the layout, since its own optimizer steps on them.
+    if coordinator.validation.validates_centre or not context.layout.numel:
+        return None
+    fix = "evaluate and predict in on_test_end, and set how often that is called by validate_every"
+    if coordinator.job.loop:
+        fix = "evaluate and predict in on_epoch_end or in the loop itself, since a custom loop has no validate_every"
+    return OlderWeights(coordinator.validation.model.module, fix)
 
 
 def _locate_callbacks(coordinator: Coordinator, data: TrainingDataPlan) -> WorkerInfo:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import difflib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -24,6 +26,8 @@ Logs = dict[str, Any]
 
 #: The hooks that are called around a validation.
 _VALIDATION_HOOKS = ("on_test_begin", "on_test_end", "on_epoch_end", "on_epoch_begin")
+#: The hooks that are called between two validations.
+_STEP_HOOKS = ("on_train_batch_end", "on_steps_logged")
 #: Endings of the names that Keras, Lightning and transformers give their hooks.
 _HOOK_ENDINGS = ("_begin", "_start", "_end")
 
@@ -34,8 +38,8 @@ class Callback:
     All hooks run on rank 0. `self.manager` is set before `check` is called. `self.manager.stop_training = True` stops
     training at the next validation point; with split batches, at the one whose hooks training is waiting for. In
     `on_epoch_end` and `on_test_end`, `self.manager.model` has the weights that were just validated. It is in eval mode,
-    except in `on_train_batch_end` and `on_steps_logged`. An exception in a hook ends the job; its message names
-    callback and hook.
+    except in `on_train_batch_end` and `on_steps_logged`, where it usually still has the weights of the last validation.
+    An exception in a hook ends the job; its message names callback and hook.
 
     A hook may set `self.manager.lr`, change the `param_groups` of `self.manager.optimizer`, freeze or unfreeze
     parameters of `self.manager.model`, and set numbers and strings in the model, the loss and the step: all ranks
@@ -115,6 +119,41 @@ class Callback:
 _HOOKS = [name for name in vars(Callback) if name.startswith("on_")]
 
 
+class ModelView:
+    """What a callback gets in the place of `viewed_model`, as Keras' `self.model`."""
+
+    viewed_model: Any
+
+
+@dataclass
+class OlderWeights:
+    """A model that gets the trained weights only for a validation, and what a callback can do about that."""
+
+    model: nn.Module
+    fix: str
+    has_warned: bool = False
+
+
+#: Set while this thread is in one of the `_STEP_HOOKS`.
+_OLDER_WEIGHTS: ContextVar[OlderWeights | None] = ContextVar("nnlo older weights", default=None)
+
+
+def warn_of_older_weights(model: nn.Module) -> None:
+    """Warn, once in a training, if the calling hook finds older weights in `model` than training has reached."""
+    older = _OLDER_WEIGHTS.get()
+    if older is None or older.has_warned:
+        return
+    # By parameters, since the hook may pass a part of the model, or a wrapper around it.
+    trained = {parameter for parameter in older.model.parameters() if parameter.requires_grad}
+    if not trained.isdisjoint(model.parameters()):
+        older.has_warned = True
+        LOG.warning(
+            "in on_train_batch_end and on_steps_logged, the model has older weights, from the last validation or "
+            "the start: %s",
+            older.fix,
+        )
+
+
 class CallbackList:
     """Calls the hooks of several callbacks; a hook that none of them overrides costs almost nothing.
 
@@ -125,6 +164,8 @@ class CallbackList:
         self.callbacks = list(callbacks)
         check_callbacks(self.callbacks)
         self._modes = HookModes()
+        #: None if the callbacks' model follows each update.
+        self.older_weights: OlderWeights | None = None
         self.on_train_begin: Callable[[Logs], None] = self._chain("on_train_begin")
         self.on_train_end: Callable[[Logs], None] = self._chain("on_train_end")
         self.on_epoch_begin: Callable[[int, Logs], None] = self._chain("on_epoch_begin")
@@ -146,7 +187,14 @@ class CallbackList:
                 with follow_hook(_may_change_training(callback)) if _is_users(callback) else nullcontext():
                     hook(*args)
 
-        return call_hooks
+        def call_step_hooks(*args: Any) -> None:
+            token = _OLDER_WEIGHTS.set(self.older_weights)
+            try:
+                call_hooks(*args)
+            finally:
+                _OLDER_WEIGHTS.reset(token)
+
+        return call_step_hooks if name in _STEP_HOOKS else call_hooks
 
     def lend(self, model: nn.Module, trains_on: bool = True) -> AbstractContextManager[None]:
         """A context in which the user's hooks find `model` in eval mode; see `HookModes.lend`."""

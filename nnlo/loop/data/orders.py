@@ -118,12 +118,24 @@ class LoaderOrders:
         is_in_order = type(batching) is BatchSampler and type(batching.sampler) is SequentialSampler
         return not (is_in_order or self._has_torchs_sampler)
 
-    def describe_start(self) -> list[float]:
-        """Return a digest of the sampler's first batches, drawn from a copy of it; empty if it cannot be copied."""
+    def copy_sampler(self) -> Any:
+        """Return a copy of `find_batch_sampler` with a state of its own; None if it cannot be copied."""
         dataset = self._loader.dataset
         try:
-            sampler = copy.deepcopy(find_batch_sampler(self._loader), {id(dataset): dataset})
+            return copy.deepcopy(find_batch_sampler(self._loader), {id(dataset): dataset})
         except (TypeError, RuntimeError):
+            return None
+
+    def seems_endless(self) -> bool:
+        """Return whether the sampler has no length, and a copy of it is too long to be listed."""
+        with isolated_rng(0):
+            sampler = self.copy_sampler()
+            return find_length(sampler) is None and self._list_order(sampler, 0, 0).later is not None
+
+    def describe_start(self) -> list[float]:
+        """Return a digest of the sampler's first batches, drawn from a copy of it; empty if it cannot be copied."""
+        sampler = self.copy_sampler()
+        if sampler is None:
             return []
         with isolated_rng(0, as_stored=True):
             batches = [list(keys) if np.iterable(keys) else [keys] for keys in islice(sampler, _COMPARED_BATCHES)]

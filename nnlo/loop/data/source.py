@@ -109,6 +109,7 @@ class LoaderSource:
 
     Attributes:
         passes: The number of the next pass.
+        joins: The number of calls of `nnlo.evaluate` and `nnlo.predict` that have got the loader.
         groups: Detects whether the loop fetches its batches in groups.
         stacks: Whether torch's `default_collate` makes the batches.
         is_zipped: Whether a pass has begun together with a pass over a training loader, and so is sharded alike.
@@ -140,6 +141,7 @@ class LoaderSource:
         self._layout = BatchLayout(way, self.stacks, warns=not options.worker.rank)
         self.options = options
         self.passes = 0
+        self.joins = 0
         self.is_zipped = False
         self.least_part = math.inf if loader.drop_last else LEAST_PART
         self.last_batch: FetchedBatch | None = None

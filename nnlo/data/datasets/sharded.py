@@ -1,0 +1,28 @@
+"""What `nnlo.evaluate` and `nnlo.predict` know of a prepared loader, without importing the custom loops."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+import torch
+
+
+class ShardedLoader(ABC):
+    """A loader that yields only one worker's share of the batches."""
+
+    @abstractmethod
+    def can_share_evaluation(self) -> bool:
+        """Return whether all ranks can evaluate together now, with rank 0's weights, and leave the run unchanged."""
+
+    @abstractmethod
+    def join_shards(self, dtype: torch.dtype, predicts: bool, allows_shard: bool) -> object:
+        """Return all workers' samples, as data that the call takes. Reading them does not advance the run.
+
+        Args:
+            dtype: The model's dtype.
+            predicts: Whether the data are for `nnlo.predict`, which takes fewer kinds of DataLoader.
+            allows_shard: Whether to warn, instead of raising, if only this worker's samples can be read.
+
+        Raises:
+            OptionsError: If the sampler has no end, or the user's code keeps the other workers' samples from this one.
+        """
